@@ -7,7 +7,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from peer.core.messages import Count
+from peer.core.messages import Count, PeerId
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 
@@ -26,7 +26,7 @@ class Turn(NamedTuple):
 
 
 class _Saved(msgspec.Struct, array_like=True):
-    reports: dict[str, str]
+    reports: dict[PeerId, str]
 
 
 class SavedReports:
@@ -35,11 +35,11 @@ class SavedReports:
     def __init__(self, state_folder: Path) -> None:
         self._folder = state_folder / FOLDER
 
-    def read(self, turn: Turn) -> dict[str, str] | None:
+    def read(self, turn: Turn) -> dict[PeerId, str] | None:
         saved = read_record(self._path(turn), _Saved)
         return None if saved is None else saved.reports
 
-    def write(self, turn: Turn, reports: dict[str, str]) -> None:
+    def write(self, turn: Turn, reports: dict[PeerId, str]) -> None:
         with as_store_errors(self._folder):
             self._folder.mkdir(mode=0o700, exist_ok=True)
         write_record(self._path(turn), _Saved(dict(sorted(reports.items()))))

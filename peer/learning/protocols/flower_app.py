@@ -23,7 +23,7 @@ from peer.config.components import shares_app_metrics
 from peer.config.disclosure import Disclosure
 from peer.config.sites import has_one_mean
 from peer.config.swarm_file import SwarmFile
-from peer.core.messages import PeerId, Word
+from peer.core.messages import Message, PeerId
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.snapshots import RoundReady
 from peer.core.sources import Source
@@ -46,17 +46,17 @@ MAX_SKIPPED = 256  # turns for which a device remembers its empty report
 MISSED = "missed round"
 
 
-class AppQuestion(msgspec.Struct, frozen=True):
+class AppQuestion(Message, frozen=True):
     """Requests the reports of a turn. Without one, it asks only for the member's round."""
 
     turn: Turn | None = None
 
 
-class AppAnswer(msgspec.Struct, frozen=True):
+class AppAnswer(Message, frozen=True):
     """The reports that a member knows. `is_closed`: its ServerApp gets exactly these."""
 
     round: Annotated[int, Source.PUBLIC] = -1  # in which the member can train; -1 without a trainer
-    reports: Annotated[dict[Word, Report], Source.APP_METRICS] = {}
+    reports: Annotated[dict[PeerId, Report], Source.APP_METRICS] = msgspec.field(default_factory=dict)
     is_closed: Annotated[bool, Source.PUBLIC] = False
 
 

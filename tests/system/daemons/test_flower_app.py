@@ -55,6 +55,21 @@ def test_sites_that_miss_rounds_stop_early_as_in_flower(devices: Devices, monkey
 
 
 @pytest.mark.slow
+def test_a_site_that_joins_a_finished_app_gets_its_metrics(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+    sites = {"a": {"rows": 10}, "b": {"rows": 30, "round-4": "error"}, "c": {"rows": 80}}
+    expected = central_files("FedAvg", list(sites.values()))
+    start_sites(devices, sites, f"rounds={ROUNDS}")
+    for name in sites:
+        final_status(devices, name)
+        assert_same_files(devices.folder / name, expected)
+    start_sites(devices, {"d": {"rows": 20}}, "")
+    devices.printed("d", "(learning_done)")
+    assert final_status(devices, "d").round == final_status(devices, "a").round == ROUNDS
+    np.testing.assert_allclose(np.load(devices.folder / "d" / "metrics.npy"), expected["metrics"], rtol=1e-5)
+
+
+@pytest.mark.slow
 def test_an_app_waits_for_its_nodes_and_runs_again(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
     sites = {"a": {"rows": 10}, "b": {"rows": 80, "round-2": "slow"}}
