@@ -46,7 +46,7 @@ from peer.config.protocols import (
     unused_setting,
 )
 from peer.config.unused import warnings_of_unused
-from peer.core.merge.group import MAX_GROUP
+from peer.core.merge.messages import MAX_GROUP
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
 from peer.planning.checks import (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peer.core.membership.swim import ProbeMessage, RecordsWanted, Suspicions
-from peer.core.merge.group import GroupMessage
+from peer.core.merge.messages import GroupMessage
 from peer.core.messages import (
     ChunkRequest,
     Chunks,

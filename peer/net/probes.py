@@ -15,7 +15,7 @@ from typing import Final, get_args
 import trio
 
 from peer.core.membership.swim import Ping, PingFor
-from peer.core.merge.group import MergeDecided, MergePrepare, MergeProposal, MergeVote, PartsMissing
+from peer.core.merge.messages import MergeDecided, MergePrepare, MergeProposal, MergeVote, PartsMissing
 from peer.core.merge.secret_member import MergeReply, MergeRequest, StillWorking
 from peer.core.messages import Message, PeerId
 from peer.core.modest.messages import ModelHeader, ResultWanted, ViewRequest

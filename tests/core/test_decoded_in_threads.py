@@ -7,7 +7,7 @@ import gc
 import msgspec
 import pytest
 
-from peer.core.merge.group import GroupJournal
+from peer.core.merge.journal import GroupJournal
 from peer.core.merge.secret_member import SecretJournal
 from peer.core.messages import decoded_in_threads
 from peer.core.replication import chains

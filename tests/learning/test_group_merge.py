@@ -12,9 +12,9 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-from peer.core.merge.group import (
+from peer.core.merge.journal import GroupJournal
+from peer.core.merge.messages import (
     MAX_GROUP,
-    GroupJournal,
     MergeDecided,
     MergePart,
     MergePrepare,

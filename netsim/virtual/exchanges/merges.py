@@ -17,16 +17,9 @@ from netsim.virtual.exchanges.shell import ModelProvider, SimShell, fetch
 from netsim.virtual.model_interface import Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
 from peer.core.membership.view import MembershipConfig
-from peer.core.merge.group import (
-    FetchParts,
-    FreezePart,
-    GroupConfig,
-    GroupCore,
-    GroupDecided,
-    GroupEvent,
-    GroupJournal,
-    MergePart,
-)
+from peer.core.merge.group import FetchParts, FreezePart, GroupConfig, GroupCore, GroupDecided, GroupEvent
+from peer.core.merge.journal import GroupJournal
+from peer.core.merge.messages import MergePart
 from peer.core.merge.secret import SecretMergeCore
 from peer.core.merge.secret_member import (
     FetchModels,

@@ -21,7 +21,8 @@ from peer.config.net_settings import PROFILES, ProfileName
 from peer.config.protocols import Rounds, mixes_in_step
 from peer.config.sites import counts_rows, site_rule
 from peer.core.interface import Misbehaved
-from peer.core.merge.group import GroupConfig, GroupMessage
+from peer.core.merge.group import GroupConfig
+from peer.core.merge.messages import GroupMessage
 from peer.core.merge.secret_member import MergeReply, MergeRequest, SecretConfig
 from peer.core.messages import FileHeader, FileRefused, FileRequest, Manifest, Message, Offer, PeerId
 from peer.core.rounds.exchange import ExchangeCore, Phase

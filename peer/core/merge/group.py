@@ -16,16 +16,7 @@ ballots seldom collide. Members that `meet` reports as gone are not waited for.
 majorities overlap, so a settled list is never replaced. A member that missed the end holds a ballot and is answered
 with MergeDecided.
 
-*The group.* `group` is a hash of the epoch and the members. Until it has joined a ballot, a device adopts the member
-list of any MergePrepare for its epoch, so views may differ by a newcomer. A member that arrives after the end gets the
-result too, even if it has a different list. A device leaves a failing group for a larger one, such as that of all
-online members. Of two lists of one length, the one that sorts last wins, if it has all online members. A holder
-whose list lacks an online member moves to a larger list before it proposes anything.
-
-*Small groups.* An isolated device or minority settles alone. That result does not bind a larger group in which it is
-not the majority, so all merge again with their original parts. If too few members are online for `forget_s`, they merge
-among themselves. A device that gives up a result brings the online members of its group along. An offline member can
-keep the earlier result.
+*The group.* Members may begin with different member lists. `member_lists.py` decides which one a device follows.
 
 *Durability.* Before the shell sends messages, it saves the `journal`, the frozen copy and all results of events
 atomically.
@@ -42,94 +33,32 @@ Source: single-decree synod [Lamport 1998, The Part-Time Parliament], used for a
 
 from __future__ import annotations
 
-import hashlib
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Annotated
 
 import msgspec
 
 from peer.core.interface import QueuedCore
-from peer.core.messages import Count, Digest, Message, PeerId, decoded_in_threads
+from peer.core.merge.journal import GroupJournal
+from peer.core.merge.member_lists import MemberLists
+from peer.core.merge.messages import (
+    MAX_GROUP,
+    MergeDecided,
+    MergePart,
+    MergePrepare,
+    MergePromise,
+    MergeProposal,
+    MergeVote,
+    PartsMissing,
+    fits_wire,
+    group_of,
+)
+from peer.core.messages import Message, PeerId
 from peer.core.pairs.messages import VectorName
 from peer.core.timers import Backoff, UniformSource
 
-MAX_GROUP = 256  # members of one group
-HIGHEST_BALLOT = 2**39  # half of the wire's range, so that a liar cannot make the next ballots overflow
 NUM_ASKED = 3  # members that are asked for the result of a larger group
-
-Ballot = Annotated[int, msgspec.Meta(ge=0, le=2**40)]
-Member = Annotated[PeerId, msgspec.Meta(min_length=1, max_length=64)]
-Members = Annotated[tuple[Member, ...], msgspec.Meta(max_length=MAX_GROUP)]
-
-
-class MergePart(msgspec.Struct, frozen=True, array_like=True):
-    """One member's contribution, by name."""
-
-    peer: Member
-    vectors: VectorName
-    rows: Count = 0  # its weight in the mean; 0: all parts have the same weight
-
-
-Parts = Annotated[tuple[MergePart, ...], msgspec.Meta(max_length=MAX_GROUP)]
-
-
-class MergePrepare(Message, frozen=True, tag="Gather"):
-    """Starts a ballot and ends all lower ones. Members that are ready answer with `MergePromise`."""
-
-    group: Digest
-    ballot: Ballot
-    epoch: Count
-    members: Members
-
-
-class MergePromise(Message, frozen=True, tag="Joined"):
-    """Names the sender's part, and promises to ignore ballots below `ballot`.
-
-    `parts` is its last vote, cast in ballot `voted` − 1. A `voted` of 0 means no vote. If `ballot` is higher than the
-    one in `MergePrepare`, that one is over.
-    """
-
-    group: Digest
-    ballot: Ballot
-    vectors: VectorName
-    voted: Ballot = 0
-    parts: Parts = ()
-    rows: Count = 0  # as in `MergePart`
-
-
-class MergeProposal(Message, frozen=True, tag="Together"):
-    """Proposes a list of parts. A member votes for it once it has fetched them all."""
-
-    group: Digest
-    ballot: Ballot
-    parts: Parts
-
-
-class MergeVote(Message, frozen=True, tag="Holds"):
-    """Votes for the list. The sender has all parts and can serve them."""
-
-    group: Digest
-    ballot: Ballot
-
-
-class PartsMissing(Message, frozen=True, tag="Lacks"):
-    """Rejects the list, because the parts of `peers` cannot be fetched."""
-
-    group: Digest
-    ballot: Ballot
-    peers: Members
-
-
-class MergeDecided(Message, frozen=True, tag="Settled"):
-    """Announces the final list, which a majority voted for."""
-
-    group: Digest
-    parts: Parts
-
-
-GroupMessage = MergePrepare | MergePromise | MergeProposal | MergeVote | PartsMissing | MergeDecided
 
 
 @dataclass(frozen=True)
@@ -177,25 +106,6 @@ class GroupMisbehaved(msgspec.Struct, frozen=True):
 GroupEvent = FreezePart | FetchParts | GroupDecided | GroupMisbehaved
 
 
-@decoded_in_threads
-class GroupJournal(msgspec.Struct, frozen=True, array_like=True):
-    """The state that must survive a crash. `joined` is the highest known ballot plus 1."""
-
-    epoch: int = -1
-    members: tuple[PeerId, ...] = ()
-    vectors: VectorName = b""
-    joined: int = 0
-    voted: int = 0
-    parts: tuple[MergePart, ...] = ()  # the vote in ballot `voted` − 1, or the settled list
-    is_settled: bool = False
-    is_again: bool = False  # the device has left an earlier group of this epoch
-
-
-def group_of(epoch: int, members: Iterable[PeerId]) -> bytes:
-    """Return the id of the group of these members in this epoch."""
-    return hashlib.sha256(b"\0".join([b"murmuration/group/1", str(epoch).encode(), *map(str.encode, members)])).digest()
-
-
 @dataclass(slots=True)
 class HeldBallot:
     """A ballot that this device holds."""
@@ -208,18 +118,6 @@ class HeldBallot:
     is_proposed: bool = False
     answered: set[PeerId] = field(default_factory=set)
     num_holds: int = 0
-
-
-def _fits_wire(message: GroupMessage) -> bool:
-    """Return whether messages that repeat this one's ballot and names would fit the wire format."""
-    names: Iterable[PeerId] = ()
-    match message:
-        case MergePrepare(members=members):
-            names = members
-        case MergePromise(parts=parts) | MergeProposal(parts=parts) | MergeDecided(parts=parts):
-            names = (part.peer for part in parts)
-    is_in_reach = isinstance(message, MergeDecided) or message.ballot <= HIGHEST_BALLOT
-    return is_in_reach and "".join(names).isascii()  # peer ids are ASCII, and other text takes up to 4 times the room
 
 
 class GroupCore(QueuedCore[GroupEvent]):
@@ -251,8 +149,8 @@ class GroupCore(QueuedCore[GroupEvent]):
         self._lacked: set[PeerId] = set()
         self._attempts = 0
         self._alone_since = math.inf  # since when too few members are online
-        self._online: frozenset[PeerId] | None = None  # online members, according to `meet`
-        self._met: tuple[PeerId, ...] = ()  # the same, if they outnumber the group that settled
+        self._lists = MemberLists(config.least_share)
+        self._met: tuple[PeerId, ...] = ()  # the online members, if they outnumber the group that settled
         self._timer: float | None = None
         if self._state.epoch >= 0 and not self._state.is_settled:
             self._events += [] if self._state.vectors else [FreezePart(self._state.epoch)]
@@ -324,8 +222,8 @@ class GroupCore(QueuedCore[GroupEvent]):
         If they outnumber the group that settled, some of them are asked for their result.
         """
         listed, self._met = tuple(sorted(set(members))), ()
-        self._online = frozenset(listed)
-        if not self._is_outgrown_by(listed):
+        self._lists.online = frozenset(listed)
+        if not self._lists.outgrows(listed, self._state, self._attempts):
             self._skip_offline(now)
             return
         if not self._state.is_settled:
@@ -350,7 +248,7 @@ class GroupCore(QueuedCore[GroupEvent]):
         ):
             self._events.append(GroupMisbehaved(sender, "unexpected_message"))
             return
-        if not _fits_wire(message):
+        if not fits_wire(message):
             return  # not reported, because the sender may only be repeating another member's values
         if isinstance(message, MergePrepare) and not self._consider(message, sender, now):
             return
@@ -401,70 +299,20 @@ class GroupCore(QueuedCore[GroupEvent]):
         if gather.epoch != state.epoch or gather.group == self._group:
             return True
         are_in = {sender, self.own_id} <= set(listed)
-        if are_in and self._is_outgrown_by(listed, is_invited=state.joined > 0):
-            if self._are_too_few(listed):
+        if are_in and self._lists.outgrows(listed, self._state, self._attempts, is_invited=state.joined > 0):
+            if self._lists.are_too_few(listed):
                 return False  # that group cannot settle, and the local result does not bind it
-            widened = self._with_partners(listed)
-            if widened == listed or self._is_outgrown_by(widened):
+            widened = self._lists.with_partners(listed, state)
+            if widened == listed or self._lists.outgrows(widened, self._state, self._attempts):
                 self._merge_again(widened, now)
                 return True
         if state.is_settled:
             self._send(sender, MergeDecided(gather.group, state.parts), now)
             return False
-        if are_in and self._may_adopt(listed):
+        if are_in and self._lists.may_adopt(listed, state):
             self._change(members=listed)
             self._group, self._holding = gather.group, None
         return True
-
-    def _with_partners(self, listed: tuple[PeerId, ...]) -> tuple[PeerId, ...]:
-        """Add the online members of the settled group, because they would otherwise keep its result."""
-        if not self._state.is_settled or self._online is None:
-            return listed
-        widened = tuple(sorted({*listed, *self._online.intersection(self._state.members)}))
-        return widened if len(widened) <= MAX_GROUP else listed
-
-    def _with_all_online(self) -> tuple[PeerId, ...]:
-        """Return a list that can replace the group's one, if that lacks an online member. Otherwise it is empty."""
-        members = self._state.members
-        if self._online is None or self._online.issubset(members):
-            return ()
-        lists = (tuple(sorted(one)) for one in (self._online, self._online.union(members)))
-        larger = (one for one in lists if len(one) <= MAX_GROUP and self._rank(one) > self._rank(members))
-        return next((one for one in larger if not self._are_too_few(one)), ())
-
-    def _are_too_few(self, listed: Collection[PeerId]) -> bool:
-        """Return whether too few of these members are known to be online for a merge."""
-        return self._online is not None and len(self._online.intersection(listed)) < self._least(listed)
-
-    def _is_outgrown_by(self, listed: tuple[PeerId, ...], *, is_invited: bool = False) -> bool:
-        """Return whether to leave the current group permanently for this larger one.
-
-        `is_invited` means that the larger group holds a ballot, which would leave out a member that hesitates.
-        """
-        state = self._state
-        if len(listed) > MAX_GROUP:
-            return False
-        if not state.is_settled:
-            is_larger = self._rank(listed) > self._rank(state.members)
-            is_eager = state.is_again or (is_invited and self._has_all(listed))
-            may_leave = self._attempts > 1 or (is_eager and not state.voted)  # a vote may have settled the group
-            return is_larger and may_leave and not self._are_too_few(listed)
-        if len(listed) <= len(state.members):
-            return False
-        return 2 * len({part.peer for part in state.parts}.intersection(listed)) <= len(listed)
-
-    def _rank(self, listed: tuple[PeerId, ...]) -> tuple[int, tuple[PeerId, ...]]:
-        """Order lists by length. Only a list with all online members can win a tie."""
-        return len(listed), listed if self._has_all(listed) else ()
-
-    def _has_all(self, listed: Collection[PeerId]) -> bool:
-        return self._online is not None and self._online.issubset(listed)
-
-    def _may_adopt(self, listed: tuple[PeerId, ...]) -> bool:
-        """Return whether to take another member's list. A device that has left a group keeps a list that can work."""
-        state = self._state
-        is_better = self._are_too_few(state.members) and not self._are_too_few(listed)
-        return not state.joined and (not state.is_again or is_better)
 
     def _merge_again(self, listed: tuple[PeerId, ...], now: float) -> None:
         """Enter a group of these members with the same part as before."""
@@ -534,10 +382,6 @@ class GroupCore(QueuedCore[GroupEvent]):
     def _majority(self) -> int:
         return len(self._state.members) // 2 + 1
 
-    def _least(self, members: Collection[PeerId]) -> int:
-        """Return the minimum number of parts for a group of these members."""
-        return max(len(members) // 2 + 1, math.ceil(self.config.least_share * len(members)))
-
     def _turn_s(self) -> float:
         """Return how long this device waits for members earlier on the list to hold a ballot."""
         place = self._state.members.index(self.own_id)
@@ -579,12 +423,12 @@ class GroupCore(QueuedCore[GroupEvent]):
         """Propose the newest voted list, or else the parts of the joined members. Return False if too few joined."""
         if len(holding.joined) < self._majority:
             return False
-        if not holding.voted and (widened := self._with_all_online()):
+        if not holding.voted and (widened := self._lists.with_all_online(self._state.members)):
             self._merge_again(widened, now)
             return True
         if not holding.voted:
             here = [holding.joined[peer] for peer in sorted(holding.joined) if peer not in self._lacked]
-            if len(here) < self._least(self._state.members):
+            if len(here) < self._lists.least_parts(self._state.members):
                 self._lacked.clear()  # they may have reconnected
                 return False
             holding.parts = tuple(here)
@@ -611,7 +455,7 @@ class GroupCore(QueuedCore[GroupEvent]):
     def _skip_offline(self, now: float) -> None:
         """Stop waiting for offline members, whether they are voters or the holder."""
         state, holding = self._state, self._holding
-        gone = set() if self._online is None else {*state.members} - self._online
+        gone = set() if self._lists.online is None else {*state.members} - self._lists.online
         if state.is_settled or not state.joined:
             return
         if holding is None:
@@ -628,10 +472,10 @@ class GroupCore(QueuedCore[GroupEvent]):
         self._holding = None
         self._timer = now + self.config.retry.delay(self._attempts, self._rng)
         self._attempts += 1
-        online = tuple(sorted(self._online or ()))
-        if self._is_outgrown_by(online):
+        online = tuple(sorted(self._lists.online or ()))
+        if self._lists.outgrows(online, self._state, self._attempts):
             self._merge_again(online, now)
-        if not self._are_too_few(self._state.members):
+        if not self._lists.are_too_few(self._state.members):
             self._alone_since = math.inf
             return
         self._alone_since = min(self._alone_since, now)

@@ -42,7 +42,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from peer.core.merge.group import MAX_GROUP
+from peer.core.merge.messages import MAX_GROUP
 from peer.core.merge.secret_member import (
     ForwardedShares,
     Group,

@@ -24,7 +24,7 @@ from typing import Annotated, Final, Protocol
 import msgspec
 
 from peer.core.interface import QueuedCore
-from peer.core.merge.group import MAX_GROUP, Member, Members
+from peer.core.merge.messages import MAX_GROUP, Member, Members
 from peer.core.messages import Count, Digest, Message, PeerId, PeerRecord, Signature, decoded_in_threads
 
 SHARE_BYTES: Final = 16

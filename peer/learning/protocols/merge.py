@@ -24,17 +24,16 @@ import trio
 
 from peer.core.interface import Core
 from peer.core.merge.group import (
-    MAX_GROUP,
     FetchParts,
     FreezePart,
     GroupConfig,
     GroupCore,
     GroupDecided,
     GroupEvent,
-    GroupJournal,
     GroupMisbehaved,
-    MergePart,
 )
+from peer.core.merge.journal import GroupJournal
+from peer.core.merge.messages import MAX_GROUP, MergePart
 from peer.core.messages import Message, PeerId
 from peer.core.timers import UniformSource
 from peer.learning.protocols.transfers import MAX_TRIES, ModelTransfers

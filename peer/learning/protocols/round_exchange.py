@@ -24,7 +24,7 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.core.interface import Misbehaved
-from peer.core.merge.group import GroupMessage
+from peer.core.merge.messages import GroupMessage
 from peer.core.messages import (
     Digest,
     FileHeader,

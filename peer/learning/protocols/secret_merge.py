@@ -23,7 +23,8 @@ import msgspec
 import structlog
 import trio
 
-from peer.core.merge.group import MAX_GROUP, GroupJournal, MergePart
+from peer.core.merge.journal import GroupJournal
+from peer.core.merge.messages import MAX_GROUP, MergePart
 from peer.core.merge.secret import SecretMergeCore
 from peer.core.merge.secret_member import (
     MAX_RECORDS,

@@ -5,16 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from fractions import Fraction
 
-from peer.core.merge.group import (
-    FetchParts,
-    FreezePart,
-    GroupConfig,
-    GroupCore,
-    GroupDecided,
-    GroupJournal,
-    GroupMisbehaved,
-    MergePart,
-)
+from peer.core.merge.group import FetchParts, FreezePart, GroupConfig, GroupCore, GroupDecided, GroupMisbehaved
+from peer.core.merge.journal import GroupJournal
+from peer.core.merge.messages import MergePart
 from peer.core.messages import Message, PeerId
 from peer.core.timers import Backoff
 from tests.core.lossy_world import LossyWorld, Shell

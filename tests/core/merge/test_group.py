@@ -9,12 +9,9 @@ from fractions import Fraction
 import msgspec
 import pytest
 
-from peer.core.merge.group import (
-    FetchParts,
-    GroupConfig,
-    GroupCore,
+from peer.core.merge.group import FetchParts, GroupConfig, GroupCore, GroupMisbehaved
+from peer.core.merge.messages import (
     GroupMessage,
-    GroupMisbehaved,
     MergeDecided,
     MergePart,
     MergePrepare,

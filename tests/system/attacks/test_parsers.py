@@ -29,7 +29,7 @@ from peer.core.admission.grants import Invitation
 from peer.core.admission.messages import JoinAccepted, JoinAnswer, JoinRequest, MemberAddress
 from peer.core.admission.ticket import PREFIX, Ticket, TicketError, read_ticket, ticket_text
 from peer.core.membership.swim import Ping, Suspicion
-from peer.core.merge.group import MergePart, MergePromise
+from peer.core.merge.messages import MergePart, MergePromise
 from peer.core.messages import Grant, Hello, Manifest, Offer, PeerRecord
 from peer.core.modest.messages import ModelHeader, ModelRef, ViewEntry
 from peer.core.replication.chains import START, Entries, Envelope

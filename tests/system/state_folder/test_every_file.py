@@ -16,7 +16,7 @@ import trio
 from peer.admission.keyring import read_card
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import swarm_id
-from peer.core.merge.group import GroupJournal
+from peer.core.merge.journal import GroupJournal
 from peer.core.merge.secret_member import SecretJournal
 from peer.errors import ConfigError
 from peer.identity import Identity

@@ -16,7 +16,7 @@ import trio
 from trio.testing import MockClock
 
 from peer.config.swarm_file import RoundSettings
-from peer.core.merge.group import GroupJournal
+from peer.core.merge.journal import GroupJournal
 from peer.core.merge.secret_member import ForwardedShares, Masks, MergeReply, MergeRequest
 from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 from torch import Tensor
 
-from peer.core.merge.group import MAX_GROUP
+from peer.core.merge.messages import MAX_GROUP
 from peer.core.merge.secret_member import Masks
 from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
