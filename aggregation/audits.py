@@ -6,7 +6,6 @@ reconstruction proves nothing, because real attackers may be better or know more
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -88,13 +87,6 @@ class Report:
     error of uniform noise in the box, which almost any guess beats."""
     objective: float
     """Final value of the attacker's objective, its only measure of success."""
-    box: tuple[float, float] = (0.0, 1.0)
-
-    @property
-    def psnr(self) -> list[float]:
-        """Peak signal-to-noise ratio of each sample in dB: 10 log₁₀(range² / MSE), infinite for an exact match."""
-        peak = (self.box[1] - self.box[0]) ** 2
-        return [math.inf if error == 0 else 10 * math.log10(peak / error) for error in self.mse.tolist()]
 
 
 class Audit(ABC):
@@ -110,7 +102,7 @@ def report(exposure: Exposure, found: Tensor, objective: float, generator: torch
     matched, mse_N = match(found, exposure.inputs)
     guess = _guess(exposure, generator).to(exposure.inputs)
     baseline = float(match(guess, exposure.inputs)[1].mean())
-    return Report(matched, mse_N, baseline, objective, exposure.box)
+    return Report(matched, mse_N, baseline, objective)
 
 
 def _guess(exposure: Exposure, generator: torch.Generator) -> Tensor:

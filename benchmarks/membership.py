@@ -34,7 +34,6 @@ import trio.testing
 from rich.console import Console
 from rich.table import Table
 
-from netsim.virtual.liveness import Liveness
 from peer.config.net_settings import DiscoverySettings
 from peer.config.peer_file import ControlSettings, PeerFile, StoreSettings, SwarmSettings
 from peer.config.swarm_file import LimitSettings, MembershipSettings, SwarmFile, swarm_id
@@ -43,6 +42,7 @@ from peer.core.messages import PeerId, PeerRecord, Records
 from peer.daemon import Daemon
 from peer.identity import Identity, peer_id_of, signed
 from peer.node.addresses import ADDRESS_BOOK_PAUSE_S
+from tests.core.membership.liveness import Liveness
 from tests.doubles.memory_transport import MemoryNetwork
 from topology.families import registry as families
 from topology.registry import ComponentSpec

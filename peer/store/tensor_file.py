@@ -159,11 +159,6 @@ class TensorFile:
             sink.write(piece)
 
 
-def check_snapshot(path: Path, width: int) -> str:
-    """Run `FileLayout.check` for a snapshot of `width` parameters without a codec."""
-    return snapshot_layout(width).check(path)
-
-
 def _prefix(entries: Mapping[str, _TensorEntry]) -> bytes:
     header = msgspec.json.encode(entries)
     header += b" " * (-len(header) % _ALIGNMENT)

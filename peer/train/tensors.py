@@ -104,7 +104,7 @@ def trim_heap() -> None:
 
 
 def map_snapshot(path: Path, width: int) -> Tensor:
-    """Memory-map the `x` [D] of a snapshot that passed `check_snapshot`.
+    """Memory-map the `x` [D] of a snapshot that passed `FileLayout.check`.
 
     The file may be unlinked while it is mapped. It must not be truncated, because a read past its end kills the
     process. safetensors' `safe_open` is not used, because it leaks about 30 bytes per call, and a device makes millions

@@ -20,8 +20,9 @@ from tests.acceptance.harness import (
     static,
 )
 from tests.acceptance.poisson import Poisson
+from tests.topology.matrices import metropolis_matrix
 from topology.graph import Graph
-from topology.spectra import chi, least_rate, metropolis_matrix, second_eigenvalue
+from topology.spectra import chi, least_rate, second_eigenvalue
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,5 @@
 """Gradient inversion, and the report on a reconstruction."""
 
-import math
 from itertools import permutations
 
 import pytest
@@ -8,7 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aggregation.audits import Report, _variation, candidates, descend, match, registry, report, starts
+from aggregation.audits import _variation, candidates, descend, match, registry, report, starts
 from aggregation.errors import SpaceError
 from aggregation.param_space import ParamSpace, Segment
 from tests.conformance.test_audits import CTX, SPACE, exposure, softmax_loss
@@ -169,11 +168,6 @@ def test_an_order_is_no_protection():
     matched, mse = match(truth.flip(0), truth)
     assert torch.equal(matched, truth)
     assert mse.max() == 0
-
-
-def test_psnr_is_in_decibels_below_the_range():
-    judged = Report(torch.zeros(3, 1), torch.tensor([0.04, 4.0, 0.0], dtype=torch.float64), 1.0, 0.0, (-1.0, 1.0))
-    assert judged.psnr == pytest.approx([20.0, 0.0, math.inf])
 
 
 def test_the_baseline_is_other_samples_where_there_are_any():

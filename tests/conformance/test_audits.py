@@ -45,7 +45,7 @@ def test_a_single_sample_in_an_exact_gradient_is_found(audit):
     assert report.mse.shape == (1,)
     assert report.mse.max() < 1e-3
     assert report.found.shape == (1, 2, 3)
-    assert report.psnr[0] > 30
+    assert report.mse[0] < 1e-3  # 30 dB below the range of 1
     assert report.baseline > 0.02
 
 

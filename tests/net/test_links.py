@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from peer.core.messages import FileRequest, Goodbye, Hello, OfferAck, Records
+from peer.core.messages import FileRequest, Goodbye, Hello, OfferAck
 from peer.core.routing.discovery import NEWS_S
 from peer.errors import NetError
 from peer.net.libp2p_host import Libp2pTransport
@@ -477,11 +477,6 @@ async def test_silence_before_hello_costs_the_stream(autojump_clock, network):
         await trio.sleep(1)
         assert a.links.faults == {"stalled": 1}
         nursery.cancel_scope.cancel()
-
-
-async def test_events_are_typed(autojump_clock, network):
-    assert LinkUp("p", True) != LinkUp("p", False)
-    assert Records(()) == Records(())
 
 
 async def test_a_device_that_broke_a_rule_hears_so_and_not_that_it_is_banned(autojump_clock):

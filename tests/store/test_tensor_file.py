@@ -21,8 +21,8 @@ from peer.store.tensor_file import (
     TensorData,
     TensorFile,
     TensorShape,
-    check_snapshot,
     layout_of,
+    snapshot_layout,
     snapshot_size,
 )
 from peer.system.atomic import atomic_write
@@ -44,7 +44,7 @@ def entry(**changes: object) -> bytes:
 def verdict(folder: Path, content: bytes, width: int = WIDTH) -> str:
     path = folder / "received"
     path.write_bytes(content)
-    return check_snapshot(path, width)
+    return snapshot_layout(width).check(path)
 
 
 @pytest.mark.parametrize("width", [1, 9, 2410, 100_000])
@@ -55,7 +55,7 @@ def test_what_we_write_is_what_the_library_writes(tmp_path: Path, width: int) ->
     written = atomic_write(path, content.write)
     assert path.read_bytes() == safetensors.numpy.save({"x": values})
     assert written.size_bytes == content.size_bytes == snapshot_size(width)
-    assert check_snapshot(path, width) == ""
+    assert snapshot_layout(width).check(path) == ""
 
 
 def test_several_tensors_come_back_from_the_library(tmp_path: Path) -> None:
@@ -136,7 +136,7 @@ def test_another_shape_or_type_is_named(tmp_path: Path, changes: dict[str, objec
 
 def test_a_missing_file_is_our_own_fault(tmp_path: Path) -> None:
     with pytest.raises(StoreError, match="cannot read"):
-        check_snapshot(tmp_path / "absent", WIDTH)
+        snapshot_layout(WIDTH).check(tmp_path / "absent")
 
 
 @pytest.fixture(scope="module")

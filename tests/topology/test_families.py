@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.topology.matrices import metropolis_matrix
 from topology.errors import BadParameterError
 from topology.families import registry
 from topology.families.base import SpatialFamily, scatter
@@ -21,7 +22,7 @@ from topology.families.regular import shape
 from topology.graph import Graph
 from topology.hashing import encoded, fraction, position, positions_after, words
 from topology.parameters import meanings
-from topology.spectra import metropolis_matrix, second_eigenvalue
+from topology.spectra import second_eigenvalue
 
 DODECAHEDRON = Path(__file__).parent / "dodecahedron.edges"
 

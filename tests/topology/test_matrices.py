@@ -13,19 +13,17 @@ from hypothesis import strategies as st
 
 from tests.aggregation.test_mixing import gossip
 from tests.topology.graphs import TEN, connected, family, of
+from tests.topology.matrices import max_degree_weights, metropolis_matrix, uniform_weights
 from topology.graph import Graph, metropolis
 from topology.spectra import (
     EdgeMatrix,
     disagreement_extremes,
     edge_indices,
     lazy,
-    max_degree_weights,
-    metropolis_matrix,
     metropolis_weights,
     second_eigenvalue,
     spectral_gap,
     symmetric_weights,
-    uniform_weights,
 )
 
 GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "gossip_matrix.json").read_text())

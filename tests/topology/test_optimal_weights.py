@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.topology.graphs import TEN, connected, family, of
+from tests.topology.matrices import max_degree_weights
 from topology import optimal
 from topology.errors import GraphError
 from topology.graph import Graph
@@ -17,7 +18,7 @@ from topology.optimal import (
     fastest_mixing_weights,
     is_known_edge_transitive,
 )
-from topology.spectra import max_degree_weights, metropolis_weights, second_eigenvalue, symmetric_weights
+from topology.spectra import metropolis_weights, second_eigenvalue, symmetric_weights
 
 EDGE_TRANSITIVE = {
     "complete6": of(nx.complete_graph(6)),

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from aggregation.algorithms import registry
 from tests.topology.graphs import TEN, connected, family, of
+from tests.topology.matrices import metropolis_matrix, smallest_eigenvalue
 from topology import spectra
 from topology.errors import GraphError, UnsolvedError
 from topology.graph import Graph
@@ -26,10 +27,8 @@ from topology.spectra import (
     laplacian,
     laplacian_extremes,
     least_rate,
-    metropolis_matrix,
     metropolis_weights,
     second_eigenvalue,
-    smallest_eigenvalue,
     sparse_laplacian,
     symmetric_weights,
 )

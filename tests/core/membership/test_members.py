@@ -7,7 +7,6 @@ from collections.abc import Iterable
 
 import pytest
 
-from netsim.virtual.liveness import Liveness
 from peer.core.membership.suspicion import MESSAGES_PER_S, Rumors, timeout_s
 from peer.core.membership.swim import (
     MAX_ERRANDS_EACH,
@@ -24,6 +23,7 @@ from peer.core.membership.swim import (
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import Message, PeerId, PeerRecord, Records
 from peer.core.routing.rate_limits import PeerTokenBuckets
+from tests.core.membership.liveness import Liveness
 from tests.core.membership.test_membership import GOOD, SWARM, bad, key, member, record
 
 A, B, C, D, X = map(PeerId, "abcdx")

@@ -12,9 +12,9 @@ from itertools import pairwise
 
 import pytest
 
-from netsim.virtual.liveness import Liveness
 from peer.core.membership.swim import LocalHealth, Ping
 from peer.core.messages import Records
+from tests.core.membership.liveness import Liveness
 from topology.families import registry as families
 
 PERIOD_S = 1.0

@@ -13,8 +13,8 @@ from aggregation.param_space import ParamSpace, Segment
 from aggregation.store import Store
 from tests.aggregation.algorithms.swarm import Swarm, ring
 from tests.conformance.codec_checks import context, vectors
+from tests.topology.matrices import smallest_eigenvalue
 from topology.errors import BadParameterError
-from topology.spectra import smallest_eigenvalue
 
 # Gradient tracking, D² and EXTRA: what the papers promise on data that differ from peer to peer.
 

@@ -44,7 +44,7 @@ class Liveness:
         self.num_dials = 0
         self.deaths: dict[tuple[int, int], float] = {}  # (observer, member): when it was last declared dead
         self.false_deaths: list[tuple[int, int]] = []  # (observer, member) for each live member declared dead
-        self.on_message: Callable[[int, int, Message], None] = lambda sender, receiver, message: None  # noqa: ARG005
+        self.on_message: Callable[[int, int, Message], None] = lambda sender, receiver, message: None
         self._latency_s = latency_s
         self._rng = random.Random(f"{seed}/loss")
         self._links = [set(around) for around in links]
