@@ -53,15 +53,20 @@ nav:
       - python.md
       - flower.md
       - swarms.md
+      - versions.md
       - operations.md
       - network.md
+      - slow.md
       - pace.md
       - security.md
       - data-protection.md
       - containers.md
       - questions.md
+      - upgrades.md
       - changelog.md
-  - Research: [simulation.md, methods.md, experiments.md, benchmarks.md]
-  - Details: [task-details.md, gpus.md, device-details.md, file-details.md, network-details.md, simulation-details.md]
+  - Tutorials: [tutorial-script.md, tutorial-rule.md, tutorial-disaster.md]
+  - Research: [simulation.md, simulation-details.md, methods.md, experiments.md, benchmarks.md]
+  - Data and models: [tables.md, pretrained.md, task-details.md, scripts.md, gpus.md, new-data.md, exports.md, demo.md, limits.md]
+  - Inside a swarm: [hops.md, sites.md, quality.md, faulty-data.md, members.md, device-details.md, file-details.md, network-details.md]
   - Reference: [commands.md, api.md, settings.md, scenario.md, results.md, metrics.md]
   - Contributors: [contributing.md, architecture.md, replication.md]

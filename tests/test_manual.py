@@ -23,23 +23,22 @@ from peer.config.peer_file import DataSettings, PeerFile, TrainSettings
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, example_swarm
 from peer.config.template import swarm_toml
+from peer.core.versions.log import KEPT_SHARE
 from peer.planning.checks import check_components
 from peer.planning.fitting import PATIENCE
 from peer.release import VERSION
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.rounds import Trainer
 from tests.manual import ROOT, USER_PAGES, blocks, lines_of, spans, text_of
+from topology.families.hops import Hops
 from topology.registry import ComponentSpec
 
 GENERATED = ("pieces.md", "results.md", "scenario.md", "settings.md", "metrics.md")
-DETAILS = (
-    "docs/python.md",
-    "docs/flower.md",
-    "docs/task-details.md",
-    "docs/gpus.md",
-    "docs/device-details.md",
-    "docs/network-details.md",
-    "docs/simulation-details.md",
+NOT_FOR_USERS = ("architecture.md", "replication.md", "benchmarks.md", "experiments.md", "file-details.md")
+DETAILS = tuple(
+    f"docs/{page.name}"
+    for page in sorted((ROOT / "docs").glob("*.md"))
+    if page.name not in (*GENERATED, *NOT_FOR_USERS) and f"docs/{page.name}" not in USER_PAGES
 )
 RELEASED_LINKS = (
     "../README.md#quick-start",
@@ -195,7 +194,7 @@ def test_settings_exist(page: str) -> None:
     named = set(re.findall(r"(?<![\w/.-])([a-z]+)\.(?!(?:py|toml|jsonl?|csv)\b)([a-z_]+)", code))
     for block in map(tomllib.loads, blocks(page, "toml")):
         named |= {(table, key) for table in block.keys() & tables.keys() for key in block[table]}
-    named -= {("swarm", "steps"), ("swarm", "round")}  # attributes in a training script
+    named -= {("swarm", "steps"), ("swarm", "round"), ("swarm", "step")}  # attributes in a training script
     assert [f"{table}.{key}" for table, key in named if table in tables and key not in tables[table]] == []
 
 
@@ -219,6 +218,9 @@ def test_ports_and_figures_are_those_of_the_code() -> None:
         ("docs/operations.md", f"up to {(peer.store.max_bytes + peer.store.content_bytes) >> 30} GiB"),
         ("docs/data-protection.md", f"about {peer.data.reload_after_s:g} seconds later"),
         ("docs/questions.md", f"at most {swarm.limits.max_members:,}"),
+        ("docs/versions.md", f"at least {100 * KEPT_SHARE:.0f} % as many rows"),
+        ("docs/versions.md", f"{swarm.rounds.version_patience} by default"),
+        ("docs/hops.md", f"Up to {Hops.Config().complete_up_to} members send"),
         ("CHANGELOG.md", f"\n## {VERSION}\n"),
         ("CITATION.cff", f"\nversion: {VERSION}\n"),
     ]:
