@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from peer.cli.model.audit import meaning, records_meaning
+from peer.cli.model.audit_view import meaning, records_meaning
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.core.sources import Source
 from peer.evaluation.audits import AuditResult, RecordCount, RecordTest

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import Dataset, IterableDataset
 
-from peer.train.data.splits import hashes_of
+from peer.train.data.fingerprints import hashes_of
 from peer.train.local_task import LABELS
 from peer.train.readers import sketches
 from peer.train.readers.media import ImageFile, documents

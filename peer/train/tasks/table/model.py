@@ -17,7 +17,8 @@ from torch.nn import functional
 from torch.utils.data import Dataset
 
 from aggregation.param_space import ParamSpace
-from peer.train.data.splits import HASHED_AT_ONCE, distinct_keys, mixed_bits
+from peer.train.data.fingerprints import distinct_keys, mixed_bits
+from peer.train.data.splits import HASHED_AT_ONCE
 from peer.train.readers import sketches
 from peer.train.readers.spill import joined
 from peer.train.tasks.table.statistics import FilledCells, has_person
