@@ -36,6 +36,7 @@ def progress(*, is_shown: bool) -> Iterator[Callable[[str, float], None]]:
 
 
 def show_figures(figures: Sequence[SharedFigure], person: str) -> None:
+    """Print the figures that the device shares, and those that it withholds. `person` is the column of persons."""
     rows = [(one.name, "-" if one.persons is None else f"{one.persons:,}") for one in figures if not one.why_withheld]
     print_wide(plain_table(("this device shares", "fewest persons"), rows, right=("fewest persons",)))
     if any(one.persons for one in figures):
@@ -82,6 +83,7 @@ def meaning(found: AuditResult) -> str:
 
 
 def show_records(test: RecordTest, *, has_epsilon: bool) -> None:
+    """Print the counts of recognisable records, and their verdict."""
     click.echo()
     if test.counts:
         heads = (f"recognisable records in {test.rounds} round{'s' * (test.rounds > 1)}", "used", "unused (control)")

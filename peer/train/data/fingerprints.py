@@ -24,6 +24,7 @@ MAX_SKETCHED = 1_000_000
 
 
 def present_samples(samples: Any) -> PresentSamples | None:
+    """Return all that `SavedSplit` needs to recognise these samples, or None if reading them would take too long."""
     if (hashes := sample_hashes(samples)) is None:
         return None
     persons = getattr(samples, "persons", None) if hasattr(samples, "sample_sketches") else None
