@@ -1,0 +1,116 @@
+"""A reader saves the files of each tutorial, types its commands, and gets the output that it shows."""
+
+import os
+import re
+import signal
+import sys
+
+import pytest
+import torch
+
+from netsim.results.run_folder import read_run
+from peer.config.reading import read_peer_file
+from peer.control.calls import CHECKPOINT
+from tests.manual import blocks, lines_of, text_of
+from tests.processes.devices import LISTEN, TICKET
+from tests.system.containers.conftest import docker  # noqa: F401  a fixture
+from tests.third_party.test_package import installed_in
+
+pytestmark = pytest.mark.processes
+
+STARTS = r"process (\d+) starts at step (\d+)"
+
+
+def save_files(page, folder):
+    for name, content in re.findall(r"Save this as `(\S+)`:\n\n```\w+\n(.*?)```", text_of(page), re.DOTALL):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(content)
+
+
+def commands_of(page):
+    return [line.words[1:] for line in lines_of(page) if line.words[0] == "murmuration"]
+
+
+def typed(devices, *commands):
+    output = ""
+    for words in commands:
+        done = devices.does(*words, *["--workers", "1"] * (words[0] == "sweep"))
+        assert done.returncode == 0, done.stdout + done.stderr
+        output += done.stdout + done.stderr
+    return output
+
+
+def assert_shown(page, output):
+    """Each line of output on the page was printed, apart from its numbers. A sweep's table also has its numbers."""
+
+    def form(text):
+        return " ".join(re.sub(r"\d+(\.\d+)?|@\S+", "#", text).split())
+
+    def sweep_figures(text):
+        rows = re.findall(r"([\d.]+) % +([\d.]+) % +(\d+) +(\d+)", text)
+        return [float(cell) for row in rows for cell in row]
+
+    shown = "".join(blocks(page, "text"))
+    assert [line for line in shown.splitlines() if form(line) not in form(output)] == []
+    assert sweep_figures(output) == pytest.approx(sweep_figures(shown), abs=0.9)  # machines round differently
+
+
+def last_row(devices, world):
+    (folder,) = (devices.folder / "runs").glob(f"*-{world}")
+    return read_run(folder).totals[-1]
+
+
+def test_two_scripts_survive_a_crash_and_save_one_model(devices):
+    """Unlike the reader, the test has shorter pauses between rounds, and requests the checkpoint."""
+    page = "docs/tutorial-script.md"
+    save_files(page, devices.folder)
+    new, join, status, export, *stops = commands_of(page)
+
+    def start(name, words, *options):
+        end = words.index("--")
+        devices.starts(name, *words[:end], *options, *LISTEN, "--", sys.executable, *words[end + 2 :])
+
+    start("north", new, "--set", "rounds.interval_s=0.4")
+    start("south", [devices.printed("north", TICKET) if word == "TICKET" else word for word in join])
+    pid = int(devices.printed("south", STARTS))
+    devices.until(lambda: devices.status("south").round > 10)
+    output = typed(devices, status)
+    CHECKPOINT.send(read_peer_file(devices.folder / "south" / "peer.toml"))
+    os.kill(pid, signal.SIGKILL)
+
+    accuracies = [float(devices.printed(name, r"all ten digits: ([\d.]+)%")) for name in ("north", "south")]
+    devices.until(lambda: devices.status("north").version.state == "ready")
+    typed(devices, export, *stops)
+    assert_shown(page, output + devices.log("south"))
+    first_step, resumed_step = (int(step) for _, step in re.findall(STARTS, devices.log("south")))
+    assert first_step == 0 < resumed_step
+    assert min(accuracies) > 85  # a site alone has half of the digits
+    north, south, version = (torch.load(devices.folder / f"{name}.pt") for name in ("north", "south", "model"))
+    torch.testing.assert_close(north, south)
+    assert version.keys() == north.keys()
+
+
+@pytest.mark.usefixtures("forked_commands")
+def test_the_rule_withstands_the_attack_in_simulation_and_with_daemons(devices, monkeypatch):
+    page = "docs/tutorial-rule.md"
+    save_files(page, devices.folder)
+    packages = devices.folder / "packages"
+    packages.mkdir()
+    monkeypatch.syspath_prepend(installed_in(packages, devices.folder / "near"))
+    monkeypatch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
+    assert_shown(page, typed(devices, *commands_of(page)))
+    assert last_row(devices, "processes").accuracy_mean > 0.85
+
+
+@pytest.mark.usefixtures("forked_commands")
+@pytest.mark.parametrize("world", ["processes", pytest.param("compose", marks=pytest.mark.slow)])
+def test_the_survivors_of_the_storm_repair_their_graph(devices, request, world):
+    page = "docs/tutorial-disaster.md"
+    if world == "compose":
+        request.getfixturevalue("docker")
+    save_files(page, devices.folder)
+    commands = [[world if word == "compose" else word for word in words] for words in commands_of(page)]
+    assert_shown(page, typed(devices, *commands))
+    last = last_row(devices, world)
+    assert last.num_alive == 5
+    assert last.accuracy_mean > 0.8  # 0.63 without repair
