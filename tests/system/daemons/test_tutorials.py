@@ -113,4 +113,4 @@ def test_the_survivors_of_the_storm_repair_their_graph(devices, request, world):
     assert_shown(page, typed(devices, *commands))
     last = last_row(devices, world)
     assert last.num_alive == 5
-    assert last.accuracy_mean > 0.8  # 0.63 without repair
+    assert last.accuracy_mean > 0.8  # about 0.6 without repair
