@@ -7,6 +7,7 @@ import platform
 import resource
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import cast
 
@@ -477,7 +478,7 @@ def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
         return "models are encoded, hidden in noise or attacked"
     if scenario.method.site_weights != "off":
         return "sites count by their sizes"
-    if hops_of(scenario, scenario.topology.family, scenario.topology.sampler) is not None:
+    if hops_of(scenario, scenario.topology.method_graph, scenario.topology.sampler) is not None:
         return "models are added up in hops"
     if method.mean_rounds > 1 or squares_every(scenario):
         return "a running mean is kept, or squares are shared"
@@ -497,6 +498,7 @@ def _step_counts(world: World, method: Method) -> StepCounts | None:
     if method.step_count is None:
         return None
 
+    @cache
     def rate(round: int) -> float:
         return float(method.step.rate(torch.tensor([round]))[0])
 

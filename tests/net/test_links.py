@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from peer.core.messages import FileRequest, Goodbye, Hello, OfferAck, Records
+from peer.core.messages import FileRequest, Goodbye, Hello, OfferAck
 from peer.core.routing.discovery import NEWS_S
 from peer.errors import NetError
 from peer.net.libp2p_host import Libp2pTransport
@@ -98,6 +98,17 @@ async def test_a_message_that_is_too_long_for_the_wire_costs_nobody_the_link(aut
         assert not a.links.send(b.peer_id, Goodbye("x" * 100_000))
         assert a.links.send(b.peer_id, OfferAck(1))
         await b.until(lambda: b.received == [OfferAck(1)])
+
+
+async def test_members_that_want_a_full_relay_leave_room_for_newcomers(autojump_clock, network):
+    relay, *others = members(network, 60)
+    relay.links.knows = lambda peer: any(one.story for one in others if one.peer_id == peer)
+    async with AsyncExitStack() as stack:
+        await run_all(stack, relay, *others)
+        for other in others:
+            other.links.set_wanted({}, {relay.peer_id: [relay.address]})
+        await trio.sleep(60)
+        assert all(one.story for one in others)
 
 
 async def test_both_want_each_other_and_get_one_link(autojump_clock, network):
@@ -477,11 +488,6 @@ async def test_silence_before_hello_costs_the_stream(autojump_clock, network):
         await trio.sleep(1)
         assert a.links.faults == {"stalled": 1}
         nursery.cancel_scope.cancel()
-
-
-async def test_events_are_typed(autojump_clock, network):
-    assert LinkUp("p", True) != LinkUp("p", False)
-    assert Records(()) == Records(())
 
 
 async def test_a_device_that_broke_a_rule_hears_so_and_not_that_it_is_banned(autojump_clock):

@@ -24,7 +24,7 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.core.interface import Misbehaved
-from peer.core.merge.group import GroupMessage
+from peer.core.merge.messages import GroupMessage
 from peer.core.messages import (
     Digest,
     FileHeader,
@@ -421,7 +421,7 @@ class HopExchange(RoundExchange):
             self._hosts = self._pacer.tempo(self.core.round).hosts
         plan = self._plan(self._hosts)
         self.core.set_plan(plan, now)
-        self._node.expect(plan.neighbours if self._hosts else ())
+        self._node.expect(plan.neighbours if self._hosts else (), needs_all=bool(self._hosts))
 
     def _follow_speeds(self) -> None:
         if self._pacer is not None and not self.core.hop:
