@@ -40,7 +40,7 @@ from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.modest import ModestLearning
 from peer.learning.protocols.pairs import GraphFit, PairLearning
 from peer.learning.protocols.pushes import PushLearning
-from peer.learning.protocols.round_exchange import RoundPartners, kept_snapshots
+from peer.learning.protocols.round_partners import RoundPartners, kept_snapshots
 from peer.learning.protocols.rounds import Freeze, RoundHooks, RoundLearning, RoundOptions
 from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMergeOptions, SecretMergeShell, masked_bytes
 from peer.learning.protocols.transfers import ModelTransfers

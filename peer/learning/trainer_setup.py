@@ -13,7 +13,7 @@ from peer.config.peer_file import PeerFile
 from peer.config.sites import squares_every
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
-from peer.learning.protocols.round_exchange import kept_snapshots
+from peer.learning.protocols.round_partners import kept_snapshots
 from peer.planning.checks import overlap_of
 from peer.store.snapshots import committed
 from peer.system.atomic import atomic_write

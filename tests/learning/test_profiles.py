@@ -5,7 +5,7 @@ import trio
 
 from peer.config.components import check_profiles
 from peer.config.swarm_file import PrivacySettings
-from peer.learning.protocols.round_exchange import RoundPartners
+from peer.learning.protocols.round_partners import RoundPartners
 from tests.life.device import Swarm, person
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec

@@ -39,7 +39,7 @@ from peer.learning.protocols.events import (
     TrainerChanges,
     load_record,
 )
-from peer.learning.protocols.round_exchange import RoundPartners
+from peer.learning.protocols.round_partners import RoundPartners
 from peer.learning.protocols.transfers import ModelTransfers, unchanged
 from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.shell import CoreShell

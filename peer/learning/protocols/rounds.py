@@ -47,9 +47,12 @@ from peer.errors import StoreError, TrainerError
 from peer.learning.pacer import Pacer
 from peer.learning.protocols.events import SLICE_S
 from peer.learning.protocols.flower_app import AppServer
+from peer.learning.protocols.hop_exchange import HopExchange, PlanHops
 from peer.learning.protocols.merge import AgreedModels, MergeShell
-from peer.learning.protocols.round_exchange import HopExchange, PlanHops, RoundExchange, RoundPartners, StreamExchange
+from peer.learning.protocols.round_exchange import RoundExchange
+from peer.learning.protocols.round_partners import RoundPartners
 from peer.learning.protocols.script_end import ScriptEnd
+from peer.learning.protocols.stream_exchange import StreamExchange
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import wait_before_merge, wait_for_learners
 from peer.learning.sites import Sites

@@ -39,7 +39,7 @@ from peer.core.rounds.snapshots import ExchangeConfig, ExchangeEvent, RoundReady
 from peer.core.timers import Backoff
 from peer.identity import Identity, is_authentic, peer_id_of, signed
 from peer.learning.protocols.merge import GroupMergeShell
-from peer.learning.protocols.round_exchange import RoundPartners
+from peer.learning.protocols.round_partners import RoundPartners
 from peer.learning.protocols.rounds import Freeze, RoundHooks, RoundLearning, RoundOptions
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor

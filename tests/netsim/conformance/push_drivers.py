@@ -16,7 +16,7 @@ from peer.config.protocols import Pushes, protocols
 from peer.core.push_sum import MassEvent, PushSumCore, ShareArrived, ShareBudget, ShareRefunded
 from peer.learning.protocols.events import PushRecord
 from peer.learning.protocols.pushes import PushLearning
-from peer.learning.protocols.round_exchange import RoundPartners
+from peer.learning.protocols.round_partners import RoundPartners
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.train.client.requests import Executor
 from tests.doubles.memory_transport import MemoryNetwork
