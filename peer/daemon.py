@@ -335,7 +335,7 @@ class Daemon:
         await nursery.start(self._serve_links)
         await nursery.start(self.state.run)
         await nursery.start(self.node.run)
-        if (wiring := self._peer.swarm.wiring) is not None:
+        if (wiring := self._peer.net.wiring) is not None:
             family = families.build(self._swarm.topology.name, self._swarm.topology.params)
             await nursery.start(WiredFamily(family, wiring).follow, self.node)
 

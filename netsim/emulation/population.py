@@ -139,8 +139,8 @@ class LivePopulation:
             accomplices = tuple(self.identities[other].peer_id for other in bad if other != peer)
             attack = AttackerSettings(attack=self.scenario.attack.attack, accomplices=accomplices)
         return PeerFile(
-            swarm=SwarmSettings(bootstrap=bootstrap, wiring=Path(WIRING)),
-            net=msgspec.structs.replace(net, max_links=self._max_links),
+            swarm=SwarmSettings(bootstrap=bootstrap),
+            net=msgspec.structs.replace(net, max_links=self._max_links, wiring=Path(WIRING)),
             train=TrainSettings(
                 step_s=self._step_s / self.roles.speed[peer],
                 hang_timeout_s=PATIENCE_S,

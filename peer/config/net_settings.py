@@ -161,6 +161,14 @@ class NetSettings(Section, frozen=True, kw_only=True):
             smaller="the swarm's graph may need more neighbours than are allowed",
         ),
     ] = 32
+    wiring: Annotated[
+        Path | None,
+        setting(
+            "A file by which `murmuration emulate` decides this daemon's graph and paths. Not set: a real swarm.",
+            example="wiring.json",
+            since="0.6.0",
+        ),
+    ] = None
     dial_backoff_s: Annotated[
         _Seconds | None,
         setting(

@@ -408,14 +408,6 @@ class SwarmSettings(Section, frozen=True, kw_only=True):
             "newest model, if the DHT finds one."
         ),
     ] = "seed"
-    wiring: Annotated[
-        Path | None,
-        setting(
-            "A file by which `murmuration emulate` decides this daemon's graph and paths. Not set: a real swarm.",
-            example="wiring.json",
-            since="0.6.0",
-        ),
-    ] = None
 
 
 class StoreSettings(Section, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Lets an emulation decide a daemon's graph and cut its paths, by the file `swarm.wiring`. Real swarms have none."""
+"""Lets an emulation decide a daemon's graph and cut its paths, by the file `net.wiring`. Real swarms have none."""
 
 from __future__ import annotations
 
@@ -58,4 +58,4 @@ class WiredFamily:
         try:
             return msgspec.json.decode(self._path.read_bytes(), type=Wiring)
         except (OSError, msgspec.DecodeError) as error:
-            raise ConfigError(f"swarm.wiring: {self._path}: {error}; only an emulation needs this setting") from error
+            raise ConfigError(f"net.wiring: {self._path}: {error}; only an emulation needs this setting") from error

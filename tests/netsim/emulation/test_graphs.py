@@ -51,5 +51,5 @@ def test_each_daemon_has_its_simulated_neighbours_after_a_hub_loss(tmp_path, top
 
 
 def test_a_missing_file_names_its_setting(tmp_path):
-    with pytest.raises(ConfigError, match=r"swarm\.wiring"):
+    with pytest.raises(ConfigError, match=r"net\.wiring"):
         WiredFamily(families.build("ring"), tmp_path / WIRING)
