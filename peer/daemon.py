@@ -74,6 +74,7 @@ from peer.monitoring.notice_texts import (
     note_doubtful_matches,
     note_key_in_use,
     note_move,
+    note_newer_settings,
     note_refusals,
     note_report,
 )
@@ -334,7 +335,7 @@ class Daemon:
         await nursery.start(self._serve_links)
         await nursery.start(self.state.run)
         await nursery.start(self.node.run)
-        if (wiring := self._peer.swarm.wiring) is not None:
+        if (wiring := self._peer.net.wiring) is not None:
             family = families.build(self._swarm.topology.name, self._swarm.topology.params)
             await nursery.start(WiredFamily(family, wiring).follow, self.node)
 
@@ -534,6 +535,7 @@ class Daemon:
 
     def _apply_founder_changes(self) -> None:
         """Apply the founders' latest decisions: new settings, new keys, or a move to another swarm."""
+        note_newer_settings(self.notices, self.settings.unknown())
         self.current.look()
         self._addresses.update_discovery_names()
         note_move(self.notices, self._peer.swarm.file.parent, has_moved=bool(self.admission.successor()))

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from msgspec.structs import asdict, replace
 
-from peer.config.components import check_site_privacy
+from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.sites import squares_every
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
-from peer.learning.protocols.round_exchange import kept_snapshots
+from peer.learning.protocols.round_partners import kept_snapshots
 from peer.planning.checks import overlap_of
 from peer.store.snapshots import committed
 from peer.system.atomic import atomic_write
@@ -38,7 +38,8 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
     policy = Disclosure.for_swarm(swarm)
     if policy.why_hidden or (swarm.rounds.versions and train.statistics == "auto"):  # one hash, one model
         train = replace(train, statistics="shared")
-    if swarm.privacy.is_on:  # a round that is repeated after another mix costs privacy again (`PrivateRounds`)
+    # A round that is repeated after another mix costs privacy again (`PrivateRounds`), or one of an app's few rounds.
+    if swarm.privacy.is_on or has_flower_app(swarm):
         train = replace(train, checkpoint_every_s=0.0)
     return TrainConfig(
         **asdict(replace(swarm.method, squares_every=squares_every(swarm))),
@@ -46,7 +47,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         swarm=swarm_id(swarm),
         seed=swarm.seed,
         node=identity.peer_id,
-        task=with_absolute_paths(swarm.task, peer.swarm.file.parent),
+        task=with_absolute_paths(swarm.task, peer.swarm.file.parent, peer.train.model),
         protocol=swarm.protocol.name,
         total_rounds=swarm.rounds.total,
         data=peer.data,
