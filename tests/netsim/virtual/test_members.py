@@ -166,7 +166,7 @@ def test_repaired_links_stay_while_both_ends_are_members_and_no_longer():
     town.queue.run()
     assert all(second[peer] >= first[peer] - {away} for peer in range(20) if peer != away)
     # nobody who had asked for it gets its old link back: all have enough by now
-    assert not any(town.names[away] in edge for edge in town.directory._upkeep._added)
+    assert not any(other == town.names[away] for _, other in town.directory._upkeep._added)
     assert len(town.around(away)) == 3
 
 
