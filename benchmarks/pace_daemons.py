@@ -21,6 +21,7 @@ from benchmarks import gossip
 from benchmarks.gossip import Settings
 from benchmarks.pace import HIDDEN, STEP_S, TARGET, constant, of_0_5_0
 from netsim.emulation.run import Emulation
+from peer.core.messages import PeerId
 
 COUNT, KILL_ROUND, UNTIL_S = 10, 4, 1200.0
 MEDIAN_BYTES_S = 1.25e6
@@ -45,7 +46,7 @@ class HostKiller:
             return
         is_leaf = len(status.neighbours) <= 2
         if self.host is None and is_leaf:
-            self.host = run.population.index_of.get(status.round_time.waited_for)
+            self.host = run.population.index_of.get(PeerId(status.round_time.waited_for))
         if self.host is not None and run.devices[self.host].is_wanted:
             run.devices[self.host].stop()
             run.devices[self.host].kill()
