@@ -3,26 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, NamedTuple
 
 import msgspec
 
-from peer.core.messages import Count, PeerId
+from peer.core.app_turns import Turn
+from peer.core.messages import PeerId
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 
 FOLDER = "flower-rounds"  # inside the state folder
-MAX_REPORT = 1 << 17  # characters
-
-Report = Annotated[str, msgspec.Meta(max_length=MAX_REPORT)]
-"""A ClientApp's reply without its arrays (`peer.train.flower.host.reports`). It is empty if the site has none."""
-
-
-class Turn(NamedTuple):
-    """An instruction of the ServerApp. Number 0 is the training of a round, and its evaluations follow."""
-
-    round: Count
-    number: Count
 
 
 class _Saved(msgspec.Struct, array_like=True):

@@ -23,6 +23,7 @@ from peer.config.components import shares_app_metrics
 from peer.config.disclosure import Disclosure
 from peer.config.sites import has_one_mean
 from peer.config.swarm_file import SwarmFile
+from peer.core.app_turns import Report, Turn
 from peer.core.messages import Message, PeerId
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.snapshots import RoundReady
@@ -35,7 +36,7 @@ from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream
 from peer.node.device_parts import DeviceParts
 from peer.quoting import listed, short_id
 from peer.status.waiting import Wait
-from peer.store.app_reports import Report, SavedReports, Turn
+from peer.store.app_reports import SavedReports
 from peer.train.client.requests import AdvanceApp
 
 APP_PROTOCOL: Final = "/murmuration/flower/1"

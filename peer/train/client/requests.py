@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, TypeVar, Un
 import msgspec
 
 from aggregation.sites import Weighting
+from peer.core.app_turns import Report, Turn
 from peer.core.layouts import ModelLayout
 from peer.core.merge.secret_member import Masks
 from peer.core.messages import Digest, Manifest, PeerId
@@ -43,7 +44,6 @@ from peer.core.rounds.snapshots import Summand
 from peer.evaluation.metrics import EvaluationResult, Sums
 from peer.status.device import DataStatus, GainStatus, PrivacyStatus
 from peer.status.site_figures import SiteFigures
-from peer.store.app_reports import Report, Turn
 from topology.registry import ComponentSpec
 
 A = TypeVar("A")

@@ -21,11 +21,12 @@ import numpy as np
 from peer.config.components import shares_app_metrics
 from peer.config.disclosure import Disclosure
 from peer.config.reading import read_peer_file, read_swarm_file
+from peer.core.app_turns import MAX_REPORT, Turn
 from peer.core.sources import Source
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.evaluation.metrics import EvaluationResult
 from peer.identity import public_key_in
-from peer.store.app_reports import MAX_REPORT, SavedReports, Turn
+from peer.store.app_reports import SavedReports
 from peer.train.client.requests import AppState
 from peer.train.flower.process import AppProcess
 from peer.train.flower.project import run_config_of

@@ -22,6 +22,7 @@ import pytest
 import trio
 
 from peer.core.merge.group import GroupCore
+from peer.core.merge.member_lists import MemberLists
 from peer.core.messages import Hello, Message, PeerId
 from peer.core.rounds.stream import StreamCore
 from peer.core.wire import LinkMessage
@@ -102,7 +103,7 @@ def test_a_peer_that_forgets_what_it_has_said_is_noticed(
 
 def test_a_group_that_does_without_a_majority_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GroupCore, "_majority", 1)
-    monkeypatch.setattr(GroupCore, "_least", lambda self, members: 1)
+    monkeypatch.setattr(MemberLists, "least_parts", lambda self, members: 1)
     with pytest.raises(AssertionError):
         play_all("group")
 
