@@ -257,7 +257,7 @@ class Device:
     """What the device reported as saved before it was killed."""
     num_lives: int = 0
     attack: AttackerSettings = field(default_factory=AttackerSettings)
-    train: TrainSettings = field(default_factory=partial(TrainSettings, checkpoint_every_s=0.0))
+    train: TrainSettings = field(default_factory=lambda: TrainSettings(checkpoint_every_s=0.0))
     store_limits: StoreSettings = field(default_factory=StoreSettings)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 

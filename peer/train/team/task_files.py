@@ -112,8 +112,8 @@ def why_model_is_missing(name: str) -> str:
     if not Path(name).is_absolute() or os.path.isdir(name):  # noqa: PTH112  `Path` raises without permission
         return ""
     return (
-        f"the pretrained model {name!r} is no folder on this device; copy the founder's, and name your copy with"
-        " `join --model FOLDER` (train.model in peer.toml)"
+        f"the pretrained model {name!r} cannot be loaded, because this device has no such folder; copy the founder's,"
+        " and name your copy with `join --model FOLDER` (train.model in peer.toml)"
     )
 
 

@@ -19,7 +19,7 @@ from tests.waiting import until
 
 from .conftest import VICTIM_IP, Peer, Stage
 
-LIMITS = RelayLimits(data_bytes=0, duration_s=0, bytes_per_s=0)
+LIMITS = RelayLimits(circuits_per_peer=16, data_bytes=0, duration_s=0, bytes_per_s=0)
 
 
 class Scene:
@@ -38,6 +38,7 @@ class Scene:
         self.hidden.transport.reservations.set_candidates([self.relay_address])
         await until(self.hidden.transport.reservations.addresses)
         await self.stage.friend.transport.dial(f"{self.relay_address}/p2p-circuit/p2p/{self.hidden.peer_id}")
+        self.link = await self.stage.friend.transport.open_stream(self.hidden.peer_id, ECHO)
 
     @property
     def relay_address(self) -> str:
@@ -132,6 +133,14 @@ async def test_all_circuits_together_stay_below_the_rate_and_the_honest_one_gets
         await scene.honest_circuit_goes_on()
         pouring.cancel_scope.cancel()
     assert scene.hop.relayed_bytes - before <= rate * (trio.current_time() - began) + BURST_BYTES
+
+
+async def test_a_circuit_without_streams_is_freed(autojump_clock, scene):
+    await trio.sleep(20)
+    assert scene.hop.num_circuits == 1
+    await scene.link.reset()
+    await trio.sleep(20)
+    assert scene.hop.num_circuits == 0
 
 
 async def test_circuits_of_one_attacker_leave_room_for_others(autojump_clock, scene):
