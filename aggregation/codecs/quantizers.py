@@ -72,6 +72,14 @@ class IdentityCodec(Codec):
         return packet.fields["values"].float(), None
 
 
+def _convert(values: Tensor, out: Tensor) -> Tensor:
+    """Copy between float32 and float16, and return `out`."""
+    try:
+        return out.copy_(values)
+    except RuntimeError:  # torch's fast path needs /proc/cpuinfo; float64 avoids it, and gives the same bits
+        return out.copy_(values.double())
+
+
 class Half(Codec, Component):
     """Send every entry as a float16, with 11 significant bits.
 
@@ -101,11 +109,12 @@ class Half(Codec, Component):
         values_BW = torch.empty(v.shape, dtype=torch.float16, device=v.device)
         largest = torch.finfo(torch.float16).max
         for rows, columns in self._pieces(*v.shape):
-            values_BW[rows, columns] = v[rows, columns].clamp(-largest, largest)
+            _convert(v[rows, columns].clamp(-largest, largest), out=values_BW[rows, columns])
         return {"values": values_BW}
 
     def _decode(self, packet: Packet) -> tuple[Tensor, Tensor | None]:
-        return packet.fields["values"].float(), None
+        values_BW = packet.fields["values"]
+        return _convert(values_BW, out=torch.empty_like(values_BW, dtype=torch.float32)), None
 
 
 class BlockQuant(Codec):
