@@ -58,6 +58,7 @@ def scenario(
     """Return the scenario for this number of nodes."""
     new = draft_settings(DEFAULT, ComponentSpec("file"))
     method = as_tables(new)["method"] if recipe == NEW else {}
+    pace = {"max_wait_s": MIN_WAIT_S, "leaves": new.rounds.leaves} if recipe == NEW else {}
     return scenario_of(
         {
             "name": "benchmark",
@@ -66,7 +67,7 @@ def scenario(
             "data": {"samples_per_peer": 80},
             "topology": {} if recipe == NEW else {"family": {"name": "regular", "degree": 4}},
             "method": {**method, "batch_size": 8, "local_steps": 10},
-            "rounds": {"total": rounds, "quorum": 1.0, "max_wait_s": MIN_WAIT_S if recipe == NEW else 0.0},
+            "rounds": {"total": rounds, "quorum": 1.0, **pace},
             "measure": {"every_s": 1e9},
             "world": {"backend": backend},
             "timeline": [] if is_calm else [{"at_round": 2, "event": CRASH}],

@@ -15,16 +15,18 @@ from aggregation.algorithms.coarse_squares import bounded_mean, coarse, disclose
 from aggregation.algorithms.gossip import Gossip
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
-from aggregation.neighbourhood import Ctx, Inbox, block
+from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store, model_channel
 
 # B nodes, K slots, M = K + 1 with the local node first, D entries of the model, E entries of a tensor
 
 SQUARES, STEPS = "adam.s", "adam.k"
 SHARED = "squares.shared"  # the result of the last mix, which depends only on coarse squares, [B, D]
-ADDED = "squares.added"  # by that mix to Adam's mean of the local squares, [B, D]
-MIXED_AT = "squares.mixed-at"  # Adam's number of steps at that mix, int64 [B]
-STATE = (SQUARES, STEPS, SHARED, ADDED, MIXED_AT)  # all that `outbox` and `mix` use besides the model
+ADDED = "squares.added"  # by the last `finish` to Adam's mean of the local squares, [B, D]
+MIXED_AT = "squares.mixed-at"  # Adam's number of steps at that time, int64 [B]
+SUMMED_FOR = "squares.summed-for"  # between `mix` and `finish`: the number of Adam's next step; otherwise 0
+SUM_STATE = (STEPS, SHARED, MIXED_AT, SUMMED_FOR)  # all that `outbox` and `mix` use besides x, if a node `has_sum`
+STATE = (*SUM_STATE, SQUARES, ADDED)  # the same for any node
 PRECISION = 1e-5  # of a difference between two float32 means
 
 
@@ -72,15 +74,22 @@ class SharedSquares(Gossip):
         has_squares_BK = inbox.meta.ok & inbox.first("s").isfinite()
         if self.beta2 is None or not has_squares_BK.any():
             return
-        local_BD = self.local_squares(st)
         shared_BD = self._mean(st, self._sum_so_far(st, ctx), inbox, has_squares_BK, ctx)
-        used_BD = usable(shared_BD, local_BD, disclosed(local_BD, ctx.space), ctx.space)
-        filled_B1 = self._filled(st)
         has_any_B = has_squares_BK.any(dim=1)
         st[SHARED] = _chosen(has_any_B, shared_BD, st[SHARED])
-        st[SQUARES] = _chosen(has_any_B, used_BD * filled_B1, st[SQUARES])
-        st[ADDED] = _chosen(has_any_B, used_BD.sub_(local_BD).mul_(filled_B1), st[ADDED])
-        st[MIXED_AT] = st[STEPS].where(has_any_B.cpu(), st[MIXED_AT])
+        st[SUMMED_FOR] = (st[STEPS] + 1).where(has_any_B.cpu(), st[SUMMED_FOR])
+
+    def finish(self, st: Store, ctx: Ctx) -> None:
+        """Pass the shared squares to Adam, once for all hops of a round."""
+        if SUMMED_FOR not in st or not (has_sum_B := has_sum(st)).any():
+            return
+        local_BD = self.local_squares(st)
+        used_BD = usable(st.state(SHARED, local_BD), local_BD, disclosed(local_BD, ctx.space), ctx.space)
+        filled_B1 = self._filled(st)
+        st[SQUARES] = _chosen(has_sum_B, used_BD * filled_B1, st[SQUARES])
+        st[ADDED] = _chosen(has_sum_B, used_BD.sub_(local_BD).mul_(filled_B1), st[ADDED])
+        st[MIXED_AT] = st[STEPS].where(has_sum_B, st[MIXED_AT])
+        st[SUMMED_FOR] = torch.zeros_like(st[SUMMED_FOR])
 
     def local_squares(self, st: Store) -> Tensor:
         """Return the ŝ [B, D] of the local gradients alone."""
@@ -92,7 +101,7 @@ class SharedSquares(Gossip):
     def _sum_so_far(self, st: Store, ctx: Ctx) -> Tensor:
         """Return the coarse squares after local steps, and the shared ones between two hops."""
         shared_BD = st.state(SHARED, st["x"])
-        has_trained_B = _steps_since_mix(st) > 0
+        has_trained_B = (_steps_since_mix(st) > 0) & ~has_sum(st)
         if not has_trained_B.any():
             return shared_BD
         return _chosen(has_trained_B, coarse(self.local_squares(st), ctx.space), shared_BD)
@@ -103,9 +112,11 @@ class SharedSquares(Gossip):
         w_BM = torch.cat([(1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0), w_BK], dim=1)
         mean_BD = torch.empty_like(own_BD)
         for span in (segment.span for segment in ctx.space.segments):
-            received_BKE = block(inbox.channels["s"], span, own_BD.device).clamp_min_(0.0)
-            received_BKE = _chosen(has_squares_BK, received_BKE, st[SHARED][:, None, span])
-            mean_BD[:, span] = bounded_mean(torch.cat([own_BD[:, None, span], received_BKE], dim=1), w_BM)
+            received = (inbox.channels["s"].slot(k, span, own_BD.device) for k in range(w_BK.shape[1]))
+            squares_BME = torch.stack([own_BD[:, span], *received], dim=1)
+            received_BKE = squares_BME[:, 1:].clamp_min_(0.0)
+            received_BKE.copy_(_chosen(has_squares_BK, received_BKE, st[SHARED][:, None, span]))
+            mean_BD[:, span] = bounded_mean(squares_BME, w_BM)
         return mean_BD
 
     def _left_after(self, steps_B: Tensor) -> Tensor:
@@ -116,6 +127,12 @@ class SharedSquares(Gossip):
     def _filled(self, st: Store) -> Tensor:
         """Return Adam's bias correction 1 − β₂^k, [B, 1]. Sites have done different numbers of steps."""
         return (1.0 - self._left_after(st[STEPS].clamp_min(1))).to(st["x"])
+
+
+def has_sum(st: Store) -> Tensor:
+    """Return which nodes have mixed squares that Adam does not have yet, bool [B]."""
+    steps_B = st[STEPS].cpu()
+    return st.state(SUMMED_FOR, steps_B) == steps_B + 1
 
 
 def _chosen(is_chosen: Tensor, vectors: Tensor, others: Tensor) -> Tensor:

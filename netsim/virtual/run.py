@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import math
 import platform
 import resource
 import time
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import cast
 
@@ -48,6 +50,7 @@ from netsim.scenario.scenario_file import ALONE, Scenario, StopSettings
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.curve import Columns, CurveWriter, Instant, known
+from netsim.virtual.exchanges.calm_hops import NotCalmError
 from netsim.virtual.exchanges.pairs import fit_to_world
 from netsim.virtual.first_version import FirstVersion
 from netsim.virtual.model_interface import RoundModels
@@ -55,13 +58,14 @@ from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPus
 from netsim.virtual.models.probe import ModelProbe, Quality, quality_of
 from netsim.virtual.models.rounds import PlannedRounds, RoundEffects, StepCounts
 from netsim.virtual.models.work import Evaluation
+from netsim.virtual.native.adam import with_native_adam
 from netsim.virtual.native.models import NativeModels, why_not_native
 from netsim.virtual.native.shares import NativeShares
 from netsim.virtual.population import Population
-from netsim.virtual.protocols import build_fast_protocol, why_slow
+from netsim.virtual.protocols import build_fast_protocol, build_protocol, why_slow
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.workload import counts_work
-from netsim.virtual.world import World
+from netsim.virtual.world import MakeExchange, World
 from peer.config.protocols import Pairs, protocols, traits_of
 from peer.config.sites import counts_rows, hops_of, site_rule, squares_every
 from peer.config.traits import traits_in
@@ -70,7 +74,7 @@ from peer.errors import ConfigError, MurmurationError
 from peer.planning.checks import has_plain_rounds, overlap_of
 from peer.release import VERSION
 from peer.system.atomic import atomic_path
-from peer.system.native import speed_up_mixing
+from peer.system.native import keep_freed_memory, speed_up_mixing
 from peer.train.failures import describe_error, user_traceback
 from peer.train.tensors import learned_values
 from peer.train.trainer.optimizer_state import mean_moments, moments_of, start_moments
@@ -322,10 +326,20 @@ def run_scenario(
 
     `replay` is the command that repeats this run, for the record and for errors. Raises `ConfigError` for a scenario
     that cannot run, and `SimulationError` if the simulated code raises or breaks an invariant.
+
+    A run starts again without calm rounds if one of them fails (`exchanges.calm_hops`). `on_row` then starts again too.
     """
     torch.set_num_threads(1)
     began = time.perf_counter()
-    world = _build_world(scenario, seed, threads, replay)
+    build = partial(_build_world, scenario, seed, threads, replay)
+    with contextlib.suppress(NotCalmError):
+        return _play(build(build_fast_protocol), folder, began, replay, on_row)
+    gc.collect()  # frees the first world
+    return _play(build(build_protocol), folder, began, replay, on_row)
+
+
+def _play(world: World, folder: Path, began: float, replay: str, on_row: OnRow | None) -> RunRecord:
+    scenario, seed = world.scenario, world.seed
     with RunWriter(folder) as writer:
         before = world.directory.whole
         measures = Recorder(world, writer)
@@ -335,6 +349,8 @@ def run_scenario(
         try:
             world.play()
             measures.measure()
+        except NotCalmError:
+            raise
         except MurmurationError as error:
             raise SimulationError(f"{error}{_again(replay)}") from error
         except Exception as error:
@@ -356,9 +372,9 @@ def run_scenario(
     return record
 
 
-def _build_world(scenario: Scenario, seed: int, threads: int, replay: str) -> World:
+def _build_world(scenario: Scenario, seed: int, threads: int, replay: str, make_exchange: MakeExchange) -> World:
     try:
-        return World(scenario, seed, lambda world: learning_of(world, threads), make_exchange=build_fast_protocol)
+        return World(scenario, seed, lambda world: learning_of(world, threads), make_exchange=make_exchange)
     except MurmurationError:
         raise
     except (TopologyError, AggregationError) as error:
@@ -441,7 +457,9 @@ def _new_learning(world: World, threads: int) -> RoundModels:
             )
         if scenario.world.backend == "native" and not by_events:  # released files may have this setting
             raise ConfigError(f'world.backend = "native": {why_not}; use "auto" or "torch"')
+        composition = with_native_adam(composition, cohort)
     speed_up_mixing()
+    keep_freed_memory()
     if by_events:
         return _by_events(world, cohort, composition)
     effects = RoundEffects(

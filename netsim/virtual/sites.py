@@ -21,13 +21,13 @@ class SiteSizes:
         topology = world.scenario.topology
         self._has_one_mean = has_one_mean(world.scenario, topology.method_graph, topology.sampler)
         self._sizes = Sizes(0, 0.0, 0.0)
-        self._counted_at: list[int] = []
+        self._counted_at: list[int | None] = []
         self._known: dict[tuple[int, bool], Weighting] = {}  # by peer, and whether its graph is complete
 
     def weighting(self, peer: int) -> Weighting:
         """Return how a peer counts now."""
         world = self._world
-        counts = [world.counters[name] for name in COUNTERS]
+        counts = list(map(world.counters.get, COUNTERS))
         if counts != self._counted_at:
             self._counted_at = counts
             self._known = {}

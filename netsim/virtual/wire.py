@@ -14,7 +14,7 @@ import heapq
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -422,13 +422,22 @@ class Wire:
         queue = self._queue
         queue.at(queue.now + delay_s, self._deliver, sender, receiver, message, size_bytes, owner=receiver)
 
+    def count(self, sender: int, receiver: int, *kinds: type[Message]) -> None:
+        """Count messages that arrive without being played. One of each kind must have been sent before."""
+        size_bytes = 0
+        for kind in kinds:
+            size_bytes += self._sizes[kind]
+        self.num_messages += len(kinds)
+        self.bytes_out[sender] += size_bytes
+        self._count_received(sender, receiver, size_bytes)
+
     def _size_of(self, message: Message) -> int:
         """Measure a message. For speed, all later messages of its kind count with the same size."""
         size = self._sizes[type(message)] = size_of(message)
         return size
 
     def _delay(self, sender: int, receiver: int) -> float:
-        delay_s = self._constant if self._constant is not None else self.latency_s(sender, receiver)
+        delay_s = self._direct_s(sender, receiver) if self.routes is None else self.latency_s(sender, receiver)
         return delay_s if self._jitter is None else delay_s + self._jitter.quantile(self._chance.random())
 
     def _deliver(self, sender: int, receiver: int, message: Message, size_bytes: int) -> None:
@@ -476,8 +485,8 @@ class Wire:
         self._plan_pump()
 
     def _plan_arrival(self, transfer: _Transfer) -> None:
-        ends = transfer.sender, transfer.receiver
-        self._queue.after(self._delay(*ends), self._arrive, transfer, owner=ends)
+        sender, receiver, queue = transfer.sender, transfer.receiver, self._queue
+        queue.at(queue.now + self._delay(sender, receiver), self._arrive, transfer, owner=(sender, receiver))
 
     def _arrive(self, transfer: _Transfer) -> None:
         if not self.endpoints[transfer.receiver].is_online or not self.can_reach(transfer.sender, transfer.receiver):
@@ -586,7 +595,7 @@ class Wire:
             self._break_all(crossing)
 
 
-class _Transfer(NamedTuple):
+class _Transfer(msgspec.Struct, frozen=True):
     sender: int
     receiver: int
     size_bytes: int

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import math
+from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
@@ -52,6 +53,7 @@ BAN_S = 600.0
 PROGRESS_EVERY_S = 60.0
 
 MakeLearning = Callable[["World"], RoundModels]
+MakeExchange = Callable[[ComponentSpec, WorldAccess], ExchangeProtocol]
 
 
 @contextlib.contextmanager
@@ -138,7 +140,7 @@ class World:
         make_learning: MakeLearning,
         *,
         identities: Mapping[PeerId, bytes] | None = None,
-        make_exchange: Callable[[ComponentSpec, WorldAccess], ExchangeProtocol] = build_protocol,
+        make_exchange: MakeExchange = build_protocol,
     ) -> None:
         self.scenario = scenario
         self.seed = seed
@@ -176,6 +178,7 @@ class World:
         self._step_s = self._step_time.mean if self._step_time.least == self._step_time.mean else None
         self.progress = RoundTracker(len(self.names))
         self._at_round: list[tuple[int, Callable[[], None]]] = []
+        self._event_times = sorted(one.at_s or 0.0 for one in scenario.timeline if not one.at_round)
         self._on_round: list[Callable[[int], None]] = []
         in_step = mixes_in_step(scenario.method)
         self.watch = InvariantChecker(f"{scenario.name}, seed {seed}", self.queue, self.names, in_step=in_step)
@@ -483,6 +486,7 @@ class World:
         return self.population.parts(how, shares, number, seed=self.seed)
 
     def after(self, delay_s: float, verb: Callable[..., None], *args: object) -> None:
+        insort(self._event_times, self.queue.now + delay_s)
         self.queue.after(delay_s, verb, *args)
 
     def note(self, name: str, text: str, peers: Sequence[int] = ()) -> None:
@@ -542,6 +546,12 @@ class World:
         self._at_round.append((round, action))
         self._at_round.sort(key=lambda entry: entry[0])
 
+    def next_event_at(self, since_s: float, round: int) -> float:
+        if self._at_round and self._at_round[0][0] <= round:
+            return since_s
+        place = bisect_left(self._event_times, since_s)
+        return self._event_times[place] if place < len(self._event_times) else math.inf
+
     def on_round(self, action: Callable[[int], None]) -> None:
         """Call `action(round)` each time the median peer begins a round."""
         self._on_round.append(action)
@@ -565,7 +575,7 @@ class World:
         while self.progress.follow_median(self._is_online):
             reached = self.progress.reached
             while self._at_round and self._at_round[0][0] <= reached:
-                self.queue.at(self.queue.now, self._at_round.pop(0)[1])
+                self.after(0.0, self._at_round.pop(0)[1])
             for action in self._on_round:
                 self.queue.at(self.queue.now, action, reached)
         if self.progress.are_all_done:

@@ -87,7 +87,7 @@ def test_the_bound_does_not_grow_from_exchange_to_exchange_or_in_a_forwarded_sum
     for round in range(10):
         of_right, of_wrong = right.train(round, 1.0, 64.0), wrong.train(round, slope, 64.0)
         wrong.mix(round, of_right)
-        right.mix(round, of_wrong, last=False)
+        right.mix(round, of_wrong, last=round < 9)
     forwarded = right.method.outbox(right.store, right.ctx(9), None)["s"]
     assert of_right["s"][0, 0] == 64**2
     assert 64**2 <= forwarded[0, 0] <= MAX_RATIO * 64**2

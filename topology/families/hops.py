@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import cycle
 from statistics import median_high
 from typing import Annotated, ClassVar, Generic
@@ -36,7 +37,7 @@ class Part(Generic[Node]):
     def members(self) -> Sequence[Node]:
         return self.order[self.places.start : self.places.stop]
 
-    @property
+    @cached_property
     def most_models(self) -> int:
         return len(self.places) + len(self.leaves) + self.num_standbys
 
@@ -56,7 +57,7 @@ class HopPlan(Generic[Node]):
         """Return the first hop from `hop` on that has parts, or else the last one."""
         return next((number for number in range(hop, len(self.hops)) if self.hops[number]), len(self.hops) - 1)
 
-    @property
+    @cached_property
     def neighbours(self) -> tuple[Node, ...]:
         return tuple(sorted(source for hop in self.hops for part in hop for source in part.sources))
 

@@ -293,7 +293,7 @@ class Cohort(ABC):
         return self._pass.batch_size
 
     def num_samples(self, peer: int) -> int:
-        return len(self._shares[peer])
+        return self._shares[peer].numel()
 
     def num_steps(self, peer: int, site: Weighting = UNWEIGHTED) -> int:
         batch_size, epochs, steps = self._pass

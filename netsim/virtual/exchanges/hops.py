@@ -15,24 +15,25 @@ from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Rounds
 from peer.config.sites import pace_of, site_rule
-from peer.core.messages import PeerId
+from peer.core.messages import Message, PeerId, Working
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.pace import Pace, SpeedMeter, Tempo, is_mostly_relayed
 from peer.core.rounds.snapshots import ExchangeConfig, RoundReady
 from topology.families.hops import Hops
+from topology.hashing import position
 
 
 class HopPeer(RoundPeer):
     """The shell of one peer."""
 
-    __slots__ = ("_hosts", "_is_relayed", "_meter")
+    __slots__ = ("_hosts", "_is_relayed", "meter")
     protocol: HopProtocol
 
     def __init__(self, protocol: HopProtocol, index: int, config: ExchangeConfig, interval_s: float) -> None:
         super().__init__(protocol, index, config, interval_s)
         self._hosts: Mapping[PeerId, PeerId] = {}  # of the leaves in the newest plan
-        self._meter = SpeedMeter()  # outlasts a crash, as a daemon's published speeds do
+        self.meter = SpeedMeter()  # outlasts a crash, as a daemon's published speeds do
         population = self.world.population
         others = (other for other in range(len(population.names)) if other != index) if population.has_nats else ()
         self._is_relayed = is_mostly_relayed([population.needs_relay(index, other) for other in others])
@@ -46,8 +47,14 @@ class HopPeer(RoundPeer):
             rng=self.rng,
             site=partial(protocol.weighting, self.index),
             rows=protocol.rows,
-            meter=None if protocol.pace is None else self._meter,
+            meter=None if protocol.pace is None else self.meter,
         )
+
+    def receive(self, sender: int, message: Message) -> None:
+        if type(message) is Working and self._is_training and self.core is not None:  # the core only records it
+            self.core.receive_message(message, self.world.names[sender], self.world.queue.now)
+        else:
+            super().receive(sender, message)
 
     def take_neighbours(self) -> None:
         if isinstance(self.core, HopCore):
@@ -65,7 +72,7 @@ class HopPeer(RoundPeer):
 
     def _follow_speeds(self, core: HopCore, pace: Pace) -> Tempo:
         """Publish the local speeds, and follow a change of the leaves."""
-        pace.note(self.name, self._meter.speeds(core.round, is_relayed=self._is_relayed))
+        self._publish_speeds()
         tempo = pace.tempo(self.world.directory.view(self.index), core.round)
         if tempo.hosts != self._hosts:
             self._set_plan(core)
@@ -75,21 +82,29 @@ class HopPeer(RoundPeer):
         core, pace = self.core, self.protocol.pace
         if isinstance(core, HopCore) and pace is not None and core.phase is Phase.TRAINING and not core.hop:
             tempo = self._follow_speeds(core, pace)
-            paced = partial(pace.paced, tempo=tempo, step_s=self._meter.step_s, rows=self.protocol.rows)
+            paced = partial(pace.paced, tempo=tempo, step_s=self.meter.step_s, rows=self.protocol.rows)
             self.world.paces[self.index] = cache(paced)
         super()._begin_round()
 
     def _trained(self) -> None:
         core, pace, world = self.core, self.protocol.pace, self.world
         if isinstance(core, HopCore) and pace is not None and not core.hop:
-            self._meter.note_steps(world.learning.num_steps(self.index, core.round), world.queue.now - self._began_at)
+            self.meter.note_steps(world.learning.num_steps(self.index, core.round), world.queue.now - self._began_at)
             self._follow_speeds(core, pace)
         super()._trained()
 
+    def _exchange(self, core: ExchangeCore, now: float) -> None:
+        if core.hop == 0:  # the jitter of retries must not depend on whether earlier rounds were calm
+            self.rng.state = position(self.world.seed, self.name, self.life, core.round)
+        super()._exchange(core, now)
+
     def _mix(self, core: ExchangeCore, ready: RoundReady, now: float) -> None:
-        if self.protocol.pace is not None:
-            self.protocol.pace.note(self.name, self._meter.speeds(core.round, is_relayed=self._is_relayed))
+        self._publish_speeds()
         super()._mix(core, ready, now)
+
+    def _publish_speeds(self) -> None:
+        if self.protocol.pace is not None:
+            self.protocol.pace.note(self.name, self.meter.speeds(self.round, is_relayed=self._is_relayed))
 
     def _count(self, core: ExchangeCore, ready: RoundReady) -> None:
         """Count which models of online neighbours are in the mean, at the end of a round."""
@@ -114,6 +129,14 @@ class HopProtocol(RoundProtocol):
 
     def _new_peer(self, index: int, interval_s: float, *, overlaps: bool) -> RoundPeer:  # noqa: ARG002  hops allow none
         return HopPeer(self, index, self._config, interval_s)
+
+    def start(self, peer: int) -> None:
+        """Start a peer, and link it to all that still count it as a neighbour. Not every source is mutual."""
+        super().start(peer)
+        name = self.world.names[peer]
+        for other in self.peers if self.peers[peer].life > 1 else ():
+            if other.core is not None and name in other.core.neighbours:
+                self.world.wire.connect(other.index, peer)
 
     def _online(self) -> list[int]:
         return [peer.index for peer in self.peers if peer.is_online]

@@ -64,6 +64,7 @@ class RoundPeer(Peer[ExchangeCore]):
         "_partnering",
         "_places",
         "_public",
+        "_reported_at",
         "_sent",
         "_seq",
         "_stream",
@@ -91,7 +92,7 @@ class RoundPeer(Peer[ExchangeCore]):
         self._interval_s = interval_s
         self._overlaps = overlaps
         self._seq = 0
-        self._began_at = self._trained_at = 0.0
+        self._began_at = self._trained_at = self._reported_at = 0.0
         self._ahead_at: float | None = None  # the end of local steps that started before mixing
         self._degree = 0  # as published last
         self._is_training = False
@@ -203,10 +204,17 @@ class RoundPeer(Peer[ExchangeCore]):
         core, now = self.core, self.world.queue.now
         if core is None or core.phase is Phase.DONE:
             return
+        if (due := self._reported_at + self._config.report_every_s) > now:  # the start of a round was a report too
+            self.later(due, self._keep_reporting)
+            return
         if self._is_training or core.phase is Phase.GATHERING:
-            core.report_work()
-            self.act(now)
+            self._report_work(core, now)
         self.later(now + self._config.report_every_s, self._keep_reporting)
+
+    def _report_work(self, core: ExchangeCore, now: float) -> None:
+        self._reported_at = now
+        core.report_work()
+        self.act(now)
 
     def _begin_round(self) -> None:
         core, now = self.core, self.world.queue.now
@@ -216,8 +224,7 @@ class RoundPeer(Peer[ExchangeCore]):
         if not core.skips_exchange:
             self._draw_neighbours(core)
         if core.reports_work and not core.hop:
-            core.report_work()
-            self.act(now)
+            self._report_work(core, now)
         self._trained_at = now
         if not core.has_local_steps:
             self._trained()
@@ -230,7 +237,7 @@ class RoundPeer(Peer[ExchangeCore]):
         self.later(self._trained_at, self._trained)
 
     def _trained(self) -> None:
-        """Publish at the end of the local steps."""
+        """End the local steps, and begin the exchange."""
         core, learning, now = self.core, self.world.learning, self.world.queue.now
         assert core is not None
         round = core.round // self._config.gossip_steps
@@ -238,6 +245,10 @@ class RoundPeer(Peer[ExchangeCore]):
             learning.train(self.index, round)
             self.steps_done += steps
         self._degree = len(core.neighbours)
+        self._exchange(core, now)
+
+    def _exchange(self, core: ExchangeCore, now: float) -> None:
+        """Publish, and check the snapshots that have arrived during the local steps."""
         if core.skips_exchange:
             core.rest()
         else:
@@ -264,14 +275,20 @@ class RoundPeer(Peer[ExchangeCore]):
             self.world.learning.drop_training(self.index)
             self._ahead_at = None
 
-    def _publish(self, core: ExchangeCore) -> Manifest:
-        """Return the manifest of a new snapshot. Its digest is its version number."""
-        world, config, learning = self.world, self._config, self.world.learning
+    def _take_snapshot(self, core: ExchangeCore) -> Version:
+        """Return a snapshot of the current model, and drop the oldest one."""
+        learning = self.world.learning
         version = learning.publish(self.index, core.round)
         self._own.append(version)
         if len(self._own) > core.num_kept:
             learning.release(self._own.popleft())
         self._seq += 1
+        return version
+
+    def _publish(self, core: ExchangeCore) -> Manifest:
+        """Return the manifest of a new snapshot. Its digest is its version number."""
+        world, config, learning = self.world, self._config, self.world.learning
+        version = self._take_snapshot(core)
         manifest = Manifest(
             world.swarm,
             learning.space_hash,
@@ -316,6 +333,11 @@ class RoundPeer(Peer[ExchangeCore]):
         round, step = divmod(ready.round, self._config.gossip_steps)
         is_last = step == self._config.gossip_steps - 1 and not core.is_merging and not ready.has_more_hops
         world.learning.mix(self.index, round, self._degree, received, last=is_last, catching_up=is_catching_up)
+        self._mixed(core, ready, now)
+
+    def _mixed(self, core: ExchangeCore, ready: RoundReady, now: float) -> None:
+        """Go on with the next hop or round, or publish the final model."""
+        world = self.world
         core.mixed()
         self.round = core.round
         self._trained_at = now  # for `late_by`, if the run stops before the next exchange begins
@@ -337,10 +359,11 @@ class RoundPeer(Peer[ExchangeCore]):
 
     def _count_arrived(self, core: ExchangeCore, arrived: set[PeerId]) -> None:
         tally = self.world.tally
+        due, in_time = tally.due.data, tally.arrived.data  # numpy is slow with single entries
         for name in core.neighbours:
             if self.protocol.peers[other := self.world.index_of[name]].is_online:
-                tally.due[other] += 1
-                tally.arrived[other] += name in arrived
+                due[other] += 1
+                in_time[other] += name in arrived
         tally.unmixed[self.index] = 0 if arrived else tally.unmixed[self.index] + 1
 
     def _join_merge(self) -> None:

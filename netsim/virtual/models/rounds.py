@@ -12,8 +12,10 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import Any, NamedTuple
+from operator import attrgetter
+from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 from torch import Tensor
@@ -22,14 +24,16 @@ from aggregation.algorithms import Algorithm, shared_squares
 from aggregation.algorithms.base import PublicCopies
 from aggregation.algorithms.gossip import Gossip
 from aggregation.attacks.base import Attack, AttackView
+from aggregation.best_model import BEST, CANDIDATE, MEAN
 from aggregation.codecs import Codec
 from aggregation.method import Method, ModelCodec, SlotWeights
 from aggregation.mixers.averaging import Linear
-from aggregation.neighbourhood import Ctx, Gathered, Inbox, Meta
+from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Values
+from aggregation.outer.round_momentum import LAST_MEAN
 from aggregation.param_space import ParamSpace
 from aggregation.privacy import GaussianMechanism
 from aggregation.seeding import derived_seed, peer_number
-from aggregation.sites import Weighting
+from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.step_counts.base import StepCount
 from aggregation.store import MessageLayout, Store, model_channel
 from netsim.virtual.cohorts.base import Cohort
@@ -43,6 +47,7 @@ from peer.train.trainer.rounds import VIEW
 from peer.train.trainer.snapshots import MultiChannelFormat, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
+MIXING_STATE = {shared_squares.SHARED, shared_squares.ADDED, LAST_MEAN, MEAN, CANDIDATE, BEST}  # no local step uses it
 
 
 def norms(x: Tensor, space: ParamSpace) -> Tensor:
@@ -109,17 +114,18 @@ class StepCounts:
         return self._rounds[peer][1]
 
 
-class _Training(NamedTuple):
+class _Training(msgspec.Struct, frozen=True):
     peer: int
     round: int
     row: int
+    into: int
     steps: int
     start: int  # row of the starting model if the steps began before mixing, else -1
     site: Weighting
     stretch: float  # the factor of the learning rate
 
 
-class _Mixing(NamedTuple):
+class _Mixing(msgspec.Struct, frozen=True):
     peer: int
     round: int
     degree: int
@@ -133,28 +139,28 @@ class _Mixing(NamedTuple):
     is_bare: bool  # all its snapshots are
 
 
-class _Crafting(NamedTuple):
+class _Crafting(msgspec.Struct, frozen=True):
     peer: int
     round: int
     into: int
     sent: tuple[int, ...]  # rows of each peer's last message
 
 
-class _Averaging(NamedTuple):
+class _Averaging(msgspec.Struct, frozen=True):
     rows: tuple[int, ...]
     into: int
     peer: int  # the peer that adopts the mean; -1: none
     weights: tuple[float, ...]
 
 
-class _Encoding(NamedTuple):
+class _Encoding(msgspec.Struct, frozen=True):
     peer: int
     round: int
     row: int
     into: int
 
 
-class _Snapshot(NamedTuple):
+class _Snapshot(msgspec.Struct, frozen=True):
     author: int
     row: int
     level: int
@@ -193,7 +199,9 @@ class PlannedRounds(DeferredModels):
         tally: WeightTally | None = None,
     ) -> None:
         n = len(names)
-        window = max(1, min(max(MIN_WINDOW, n // 4), MAX_WAITING_BYTES // (4 * cohort.space.width)))
+        self._squares = method.algorithm if type(method.algorithm) is shared_squares.SharedSquares else None
+        least = MIN_WINDOW if self._squares is None else 2 * MIN_WINDOW  # encodings take half of it
+        window = max(1, min(max(least, n // 4), MAX_WAITING_BYTES // (4 * cohort.space.width)))
         super().__init__(
             cohort, method, swarm=swarm, seed=seed, names=names, total_rounds=total_rounds, window=window, sites=sites
         )
@@ -210,12 +218,12 @@ class PlannedRounds(DeferredModels):
         self._message = MessageLayout(method.algorithm.channels, cohort.space)
         self._model_only = MessageLayout([model_channel()], cohort.space)
         self._level = cache(partial(self._message.level, num_exchanges=total_rounds * method.gossip_steps))
-        self._squares = method.algorithm if type(method.algorithm) is shared_squares.SharedSquares else None
         is_mean = all(type(mixer) is Linear for mixer in method.mixers.values()) and method.ledger is None
         is_gossip = self._squares is not None or type(method.algorithm) is Gossip
         self._is_plain = is_mean and is_gossip and not (self._codec and self._codec.sends_part)
         self._has_own_rows = not self._message.is_model
-        self._sent_rows = ModelRows(self._message.width, 2 * n) if self._has_own_rows else self._rows
+        self._sent_rows = ModelRows(self._message.width, 2 * n + window) if self._has_own_rows else self._rows
+        self._shares_bare = self._codec is None and not self._attackers  # a bare snapshot shares its model's row
         self._row_of = [self._rows.take() for _ in range(n)]
         self._rows.matrix[self._row_of] = cohort.first_models(names)
         self._trained = [-1] * n  # the round whose local steps the model includes
@@ -232,6 +240,8 @@ class PlannedRounds(DeferredModels):
         self.model_bytes, self._sizes_bytes = form.size_bytes, form.sizes_bytes
         self.difference_bytes = 0 if self._public is None else self._difference_bytes(self._public)
         self.num_refused = 0
+        self._has_hops = False  # until the first one is mixed
+        self._newest_round = 0
         self._counters = Counter[str]() if counters is None else counters
 
     def _init_state(self) -> None:
@@ -264,24 +274,32 @@ class PlannedRounds(DeferredModels):
     # `RoundModels` --------------------------------------------------------------------------------------------------
 
     def num_steps(self, peer: int, round: int = 0) -> int:
-        return self._site_of(peer).shortened(self._whole_steps(peer, round))[0]
+        return self._steps(peer, round, self._site_of(peer))[0]
 
-    def _whole_steps(self, peer: int, round: int) -> int:
-        """Return the local steps of a round before a small site shortens it."""
-        usual, algorithm = super().num_steps(peer, round), self._method.algorithm
-        if usual and algorithm.adapts:
-            usual = algorithm.local_steps(self._mixed_state(peer), round, usual, self._cohort.space)
-        return self._step_counts.of(peer, round, usual) if usual and self._step_counts is not None else usual
+    def _steps(self, peer: int, round: int, site: Weighting) -> tuple[int, float]:
+        """Return the local steps of a round, and the factor of their learning rate."""
+        steps = 0 if self._has_lost_data[peer] else self._cohort.num_steps(peer, site)
+        if steps and self._method.algorithm.adapts:
+            steps = self._method.algorithm.local_steps(self._mixed_state(peer), round, steps, self._cohort.space)
+        if steps and self._step_counts is not None:
+            steps = self._step_counts.of(peer, round, steps)
+        return site.shortened(steps)
 
     def train(self, peer: int, round: int) -> None:
         if self._trained[peer] == round:
             return  # after a crash the model already has these steps
         self._trained[peer] = round
+        if self._has_hops and round > self._newest_round:
+            self._newest_round = round
+            self._compute_whole_levels()  # a full window would split the batches of all hops
         level = self._next_level(self._ready[peer])
         start = self._begun.pop(peer, -1)
         site = self._site_of(peer)
-        steps, stretch = site.shortened(self._whole_steps(peer, round))
-        training = _Training(peer, round, self._row_of[peer], steps, start, site, stretch)
+        steps, stretch = self._steps(peer, round, site)
+        row = self._row_of[peer]
+        if self._has_hops:  # a peer that has crashed between two hops shares its row with its last sum
+            self._row_of[peer] = self._rows.take()
+        training = _Training(peer, round, row, self._row_of[peer], steps, start, site, stretch)
         self._add_work(level, _Training, training)
         self._ready[peer] = level
 
@@ -315,11 +333,18 @@ class PlannedRounds(DeferredModels):
         """Return whether the honest messages of `round` leave out the shared squares."""
         return self._squares is not None and not self._squares.is_due(round)
 
-    def _used_state(self, *, is_bare: bool) -> Collection[str] | None:
+    def _rows_of(self, is_bare: bool) -> ModelRows:
+        """Return the rows of bare snapshots, or those of the others."""
+        return self._rows if is_bare and self._shares_bare else self._sent_rows
+
+    def _used_state(self, peers: list[int], *, is_bare: bool) -> Collection[str] | None:
         """Return the state that a message or a hop needs besides the model, or None for all. Copying it is slow."""
         if not self._is_plain:
             return None
-        return () if is_bare or self._squares is None else shared_squares.STATE
+        if is_bare or self._squares is None:
+            return ()
+        have_sums = shared_squares.SUMMED_FOR in self._state and shared_squares.has_sum(self._state)[peers].all()
+        return shared_squares.SUM_STATE if have_sums else shared_squares.STATE
 
     def _size(self, exchange: int) -> int:
         return self._sizes_bytes[self._level(exchange)]
@@ -331,7 +356,7 @@ class PlannedRounds(DeferredModels):
         """Return the row, held once, and the level of the peer's message as receivers decode it."""
         row, level = self._row_of[peer], self._ready[peer]
         self._rows.hold(row)
-        if self._codec is None and self._public is None and not self._has_own_rows:
+        if self._codec is None and self._public is None and self._rows_of(self._is_bare(round)) is self._rows:
             return row, level
         into, level = self._sent_rows.take(), self._next_level(level)
         self._add_work(level, _Encoding, _Encoding(peer, round, row, into))
@@ -369,7 +394,8 @@ class PlannedRounds(DeferredModels):
         return _Snapshot(peer, self._row_of[peer], self._ready[peer], self.model_bytes)
 
     def _drop(self, version: Version) -> None:
-        self._sent_rows.release(self._snapshots.pop(version).row)
+        snapshot = self._snapshots.pop(version)
+        self._rows_of(snapshot.is_bare).release(snapshot.row)
 
     def verdict(self, peer: int, version: Version) -> str:
         """Check an attacker's snapshot now. Other snapshots are checked when they are mixed."""
@@ -386,17 +412,23 @@ class PlannedRounds(DeferredModels):
         self, peer: int, round: int, degree: int, received: Sequence[ReceivedSlot], *, last: bool, catching_up: bool
     ) -> None:
         slots, level = [], self._ready[peer]
+        has_shares = bool(received) and received[0].share is not None
+        self._has_hops |= has_shares
         is_bare = True
         for slot in received:
+            is_bare &= self._snapshots[slot.version].is_bare
+        for slot in received:
             snapshot = self._snapshots[slot.version]
-            is_bare &= snapshot.is_bare
+            self._rows_of(snapshot.is_bare).hold(snapshot.row)
+            if self._shares_bare and snapshot.is_bare and not is_bare:
+                snapshot = self._widened(snapshot)
             level = max(level, snapshot.level)
-            self._sent_rows.hold(snapshot.row)
             slots.append((snapshot.row, slot))
         into = self._rows.take()
         level = self._next_level(level)
         sent = self._moved.pop(peer, -1)
-        site = self._site_of(peer)
+        is_inner_hop = has_shares and not last and not catching_up
+        site = UNWEIGHTED if is_inner_hop and self._is_plain else self._site_of(peer)  # shares alone decide then
         mixing = _Mixing(
             peer, round, degree, self._row_of[peer], into, tuple(slots), last, catching_up, sent, site, is_bare
         )
@@ -406,6 +438,12 @@ class PlannedRounds(DeferredModels):
         self._row_of[peer] = into
         self._trained[peer] = -1
         self._note_outstanding()
+
+    def _widened(self, bare: _Snapshot) -> _Snapshot:
+        """Return a copy of a bare snapshot among the whole messages. It takes over one hold of the row."""
+        into, level = self._sent_rows.take(), self._next_level(bare.level)
+        self._add_work(level, _Encoding, _Encoding(bare.author, 0, bare.row, into))  # round 0 is bare, if any is
+        return _Snapshot(bare.author, into, level, bare.size_bytes)
 
     def rows_in_mean(self, peer: int) -> int:
         return self._site_of(peer).rows
@@ -438,6 +476,9 @@ class PlannedRounds(DeferredModels):
     # Work -----------------------------------------------------------------------------------------------------------
 
     def _do_level(self, level: dict[type, list[Any]]) -> None:
+        if self._has_hops:
+            for kind in (_Training, _Encoding, _Mixing):
+                level.get(kind, []).sort(key=attrgetter("peer"))
         for averaging in level.get(_Averaging, ()):
             self._average(averaging)
         if trainings := level.get(_Training):
@@ -451,14 +492,15 @@ class PlannedRounds(DeferredModels):
         for mixing in level.get(_Mixing, ()):
             self._rows.release(mixing.row)
             for row, _ in mixing.slots:
-                self._sent_rows.release(row)
+                self._rows_of(mixing.is_bare).release(row)
             if mixing.sent >= 0:
                 self._sent_rows.release(mixing.sent)
 
     def _settle(self) -> None:
-        self._rows.settle()
+        unwritten = {work.into for work in self._waiting()}
+        self._rows.settle(unwritten)
         if self._has_own_rows:
-            self._sent_rows.settle()
+            self._sent_rows.settle(unwritten)
 
     def _average(self, work: _Averaging) -> None:
         matrix = self._rows.matrix
@@ -494,7 +536,8 @@ class PlannedRounds(DeferredModels):
 
     def _train(self, work: Sequence[_Training]) -> None:
         peers, rounds = [one.peer for one in work], [one.round for one in work]
-        sub, rows = self._take(peers, [one.row for one in work])
+        used = self._state.keys() - MIXING_STATE if self._is_plain else None
+        sub = self._take(peers, [one.row for one in work], used)
         ctx = self._round_ctx(peers, rounds, [0] * len(work))
         ahead = [b for b, one in enumerate(work) if one.start >= 0]
         changes = self._take_back(sub["x"], ahead, [work[b].start for b in ahead]) if ahead else None
@@ -505,7 +548,10 @@ class PlannedRounds(DeferredModels):
             self._noise.hide(before, sub["x"], ctx, [b for b, peer in enumerate(peers) if self._cohort.num_steps(peer)])
         if changes is not None:
             sub["x"][ahead] += self._overlap * changes
-        self._put(peers, rows, sub)
+        self._put(peers, torch.tensor([one.into for one in work]), sub)
+        for one in work:
+            if one.into != one.row:
+                self._rows.release(one.row)
         self._loss[peers] = loss
         if self.probe is not None:
             self.probe.trained(peers, [round + 1 for round in rounds], sub["x"])
@@ -522,7 +568,8 @@ class PlannedRounds(DeferredModels):
     def _encode(self, work: Sequence[_Encoding]) -> None:
         """Write the messages as receivers decode them. NaN marks entries that the codec does not send."""
         peers = [one.peer for one in work]
-        sub, _ = self._take(peers, [one.row for one in work], self._used_state(is_bare=self._is_bare(work[0].round)))
+        used = self._used_state(peers, is_bare=self._is_bare(work[0].round))
+        sub = self._take(peers, [one.row for one in work], used)
         ctx = self._round_ctx(peers, [one.round for one in work], [0] * len(work))
         if self._public is not None:
             self._public.send(sub, ctx)
@@ -547,11 +594,11 @@ class PlannedRounds(DeferredModels):
         peers, rounds = [one.peer for one in work], [one.round for one in work]
         first = work[0]
         is_hop = _has_shares(first) and not first.last and not first.catching_up
-        used = self._used_state(is_bare=first.is_bare) if is_hop else None
-        sub, _ = self._take(peers, [one.row for one in work], used)
+        used = self._used_state(peers, is_bare=first.is_bare) if is_hop else None
+        sub = self._take(peers, [one.row for one in work], used)
         ctx = self._round_ctx(peers, rounds, [one.degree for one in work])
         ctx = replace(ctx, sites=[one.site for one in work])
-        if self._noise is None:
+        if self._noise is None and used is None:
             ctx = replace(ctx, eval=self._cohort.evaluator(peers, ctx.rng))
         most = max(len(one.slots) for one in work)
         ids, meta = self._slots(work, most, sub["x"])
@@ -559,7 +606,7 @@ class PlannedRounds(DeferredModels):
         too_few_B = ~self._method.has_enough_models(meta)
         if num_held_back := int(too_few_B.sum()):
             self._counters["mixings_refused"] += num_held_back
-        inbox = Inbox(meta, self._message.unpack(Gathered(self._sent_rows.matrix, ids)), self._arrived(ids))
+        inbox = Inbox(meta, self._channels(ids, is_bare=first.is_bare), self._arrived(ids))
         if _has_shares(first):
             shares = [[header.share for _, header in one.slots] + [0.0] * (most - len(one.slots)) for one in work]
             inbox = replace(inbox, shares=torch.tensor(shares, dtype=torch.float64))
@@ -574,13 +621,21 @@ class PlannedRounds(DeferredModels):
             ended = [self.probe.round_after(one.round, last=one.last, catching_up=one.catching_up) for one in work]
             self.probe.mixed(peers, ended, sub["x"])
 
+    def _channels(self, ids: Tensor, *, is_bare: bool) -> dict[str, Values]:
+        """Return the channels of the snapshots in the rows `ids` [B, K]."""
+        if not is_bare or self._squares is None:
+            return self._message.unpack(Gathered(self._sent_rows.matrix, ids))
+        width = self._cohort.space.width
+        left_out = torch.tensor(torch.nan).expand(*ids.shape, width)
+        return {"x": Gathered(self._rows_of(is_bare).matrix[:, :width], ids), "s": Dense(left_out)}
+
     def _count_weights(self, work: Sequence[_Mixing], weights: SlotWeights, ok_BK: Tensor, too_few_B: Tensor) -> None:
         """Count which part of its mixing weight the rule has left to each received model."""
         authors = np.array([header.author for one in work for _, header in one.slots], dtype=np.int64)
-        is_slot_BK = torch.arange(ok_BK.shape[1]) < torch.tensor([[len(one.slots)] for one in work])
+        is_slot_BK = np.arange(ok_BK.shape[1]) < np.array([len(one.slots) for one in work])[:, None]
         too_few_BK = too_few_B[:, None].expand_as(ok_BK)
         kept_BK = (weights.got / weights.planned).where(weights.planned > 0, 1.0).masked_fill(~ok_BK | too_few_BK, 0.0)
-        self._tally.note_weights(authors, kept_BK[is_slot_BK].numpy(), too_few_BK[is_slot_BK].numpy())
+        self._tally.note_weights(authors, kept_BK.numpy()[is_slot_BK], too_few_BK.numpy()[is_slot_BK])
 
     def _move(self, public: PublicCopies, sub: Store, sent: Tensor) -> None:
         """Update the public copies in `sub` to the rows `sent` [B]; -1 means that nothing was sent."""
@@ -601,7 +656,7 @@ class PlannedRounds(DeferredModels):
 
     def _slots(self, work: Sequence[_Mixing], most: int, x_BD: Tensor) -> tuple[Tensor, Meta]:
         """Return the rows [B, K] of the received snapshots and their metadata. Rejected snapshots are masked."""
-        present = torch.arange(most) < torch.tensor([[len(one.slots)] for one in work])
+        present = torch.arange(most) < torch.tensor([len(one.slots) for one in work])[:, None]
         fields = [
             (row, self._numbers[slot.author], slot.age_rounds, slot.steps, slot.degree, slot.samples, slot.seq)
             for one in work
@@ -610,9 +665,8 @@ class PlannedRounds(DeferredModels):
         table = np.zeros((7, len(work), most), dtype=np.int64)
         table[:, present.numpy()] = np.array(fields, dtype=np.int64).reshape(-1, 7).T
         ids, index, age, steps, degree, samples, seq = (torch.from_numpy(part) for part in table)
-        form = self._model_only if work[0].is_bare else self._message
         meta = Meta.of(
-            present & self._admitted(ids, present, x_BD, form),
+            present & self._admitted(work, ids, present, x_BD),
             ids=index,
             age=age.double(),
             steps=steps,
@@ -622,22 +676,31 @@ class PlannedRounds(DeferredModels):
         )
         return ids, meta
 
-    def _admitted(self, ids: Tensor, present: Tensor, x_BD: Tensor, form: MessageLayout) -> Tensor:
+    def _admitted(self, work: Sequence[_Mixing], ids: Tensor, present: Tensor, x_BD: Tensor) -> Tensor:
         """Return which snapshots are finite and not too large, as the trainer checks them, [B, K] bool."""
-        rows, place = torch.unique(ids[present], return_inverse=True)
-        fine = torch.zeros(ids.shape, dtype=torch.bool)
-        if not len(rows):
-            return fine
-        messages = self._sent_rows.matrix[:, : form.width].index_select(0, rows)
+        is_slot_BK, space = present.numpy(), self._cohort.space
+        rows = ids.numpy()[is_slot_BK].tolist()
+        own_B = norms(x_BD, space)
+        size_of: dict[int, float] = {}
+        if work[0].is_bare and self._shares_bare:  # most are the models of other peers in this batch
+            known_B = own_B.where(are_valid(x_BD, self._model_only, space), torch.nan)
+            size_of = dict(zip([one.row for one in work], known_B.tolist(), strict=True))
+        if others := sorted(set(rows) - size_of.keys()):
+            size_of |= zip(others, self._valid_sizes(others, is_bare=work[0].is_bare).tolist(), strict=True)
+        size_BK = np.full(ids.shape, np.nan)
+        size_BK[is_slot_BK] = [size_of[row] for row in rows]
+        fine_BK = np.isfinite(size_BK) & (size_BK <= self._norm_cap * own_B.clamp_min(1).numpy()[:, None])
+        self.num_refused += len(rows) - int(fine_BK.sum())
+        return torch.from_numpy(fine_BK)
+
+    def _valid_sizes(self, rows: list[int], *, is_bare: bool) -> Tensor:
+        """Return the `sizes` of the snapshots in `rows`, and NaN for those that are not valid."""
+        form, space = self._model_only if is_bare else self._message, self._cohort.space
+        messages = self._rows_of(is_bare).matrix[:, : form.width].index_select(0, torch.tensor(rows))
         if self._codec is not None and self._codec.sends_part:
             messages = messages.masked_fill(messages.isnan(), 0.0)
-        messages, space = form.filled(messages), self._cohort.space
-        received = sizes(messages, form, space)[place]
-        cap = self._norm_cap * norms(x_BD, space).clamp_min(1)
-        is_small = received.isfinite() & (received <= cap[:, None].expand(ids.shape)[present])
-        fine[present] = is_small & are_valid(messages, form, space)[place]
-        self.num_refused += int(len(place) - fine.sum())
-        return fine
+        messages = form.filled(messages)
+        return sizes(messages, form, space).where(are_valid(messages, form, space), torch.nan)
 
     def _check_view(self, sub: Store, work: Sequence[_Mixing], ctx: Ctx) -> None:
         """Call the algorithm's `on_view` for the peers whose senders have changed since the previous round."""
@@ -657,22 +720,22 @@ class PlannedRounds(DeferredModels):
             algorithm.on_view(part, ctx.rows(changed))
             sub.put(changed, part)
 
-    def _take(
-        self, peers: Sequence[int], rows: Sequence[int], names: Collection[str] | None = None
-    ) -> tuple[Store, Tensor]:
-        index = torch.tensor(rows)
-        ids = torch.tensor(peers)
-        sub = Store(
-            {name: self._state[name].index_select(0, ids) for name in self._state if names is None or name in names}
-        )
-        sub["x"] = self._rows.matrix.index_select(0, index)
-        return sub, index
+    def _take(self, peers: list[int], rows: Sequence[int], names: Collection[str] | None = None) -> Store:
+        """Return the models in `rows`, with the peers' state. The state of a whole swarm in hops is not copied."""
+        sub = Store({name: tensor for name, tensor in self._state.items() if names is None or name in names})
+        if sub and not self._is_whole(peers):
+            sub = sub.take(torch.tensor(peers))
+        sub["x"] = self._rows.matrix.index_select(0, torch.tensor(rows))
+        return sub
 
-    def _put(self, peers: Sequence[int], rows: Tensor, sub: Store) -> None:
+    def _is_whole(self, peers: list[int]) -> bool:
+        return self._has_hops and self._is_plain and peers == list(range(len(self._names)))
+
+    def _put(self, peers: list[int], rows: Tensor, sub: Store) -> None:
         put_rows(self._rows.matrix, rows, sub["x"])
         ids = torch.tensor(peers)
         for name, tensor in sub.items():
-            if name == "x":
+            if name == "x" or tensor is self._state.get(name):
                 continue
             if name not in self._state:
                 self._state[name] = tensor.new_zeros((len(self._names), *tensor.shape[1:]))
@@ -702,4 +765,5 @@ def _has_shares(one: _Mixing) -> bool:
 def _kind_of(one: _Mixing) -> tuple[bool, bool, bool, bool, int]:
     """Return the key of mixes that fit into one call: the same flags, and a similar number of slots."""
     size_class = (len(one.slots) - 1).bit_length() if one.slots else -1
-    return one.last, one.catching_up, one.is_bare, _has_shares(one), size_class
+    is_hop = _has_shares(one)  # its groups are small
+    return one.last, one.catching_up, one.is_bare, is_hop, min(size_class, 1) if is_hop else size_class

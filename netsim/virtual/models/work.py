@@ -13,8 +13,9 @@ Shapes: S rows, D entries of a model.
 from __future__ import annotations
 
 import hashlib
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Container, Hashable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import numpy as np
@@ -69,10 +70,10 @@ class ModelRows:
         if not self._holders[row]:
             self._released.append(row)
 
-    def settle(self) -> None:
-        """Allow released rows to be reused. Call this when no work is waiting."""
-        self._free.extend(reversed(self._released))
-        self._released.clear()
+    def settle(self, unwritten: Container[int] = ()) -> None:
+        """Allow released rows to be reused, except the `unwritten` ones, which waiting work will write."""
+        self._free += [row for row in reversed(self._released) if row not in unwritten]
+        self._released = [row for row in self._released if row in unwritten]
 
     @property
     def num_held(self) -> int:
@@ -248,12 +249,22 @@ class DeferredModels(Evaluation):
 
     def compute(self) -> None:
         """Run all waiting work."""
-        for number in sorted(self._levels):
-            self._do_level(self._levels[number])
+        self._compute_up_to(math.inf)
+
+    def _compute_whole_levels(self) -> None:
+        """Run the levels that all active peers have passed. Later work then still joins the batches of its level."""
+        if self._outstanding >= BATCH:
+            self._compute_up_to(min((level for level in self._ready if level > self._done), default=0))
+
+    def _compute_up_to(self, last: float) -> None:
+        for number in sorted(number for number in self._levels if number <= last):
+            self._do_level(self._levels.pop(number))
             self._done = number
-        self._levels.clear()
-        self._outstanding = 0
+        self._outstanding = len(self._waiting())
         self._settle()
+
+    def _waiting(self) -> list[Any]:
+        return [one for level in self._levels.values() for work in level.values() for one in work]
 
     @abstractmethod
     def _do_level(self, level: dict[Any, list[Any]]) -> None:

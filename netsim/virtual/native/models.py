@@ -36,6 +36,7 @@ from netsim.virtual.cohorts.base import Cohort, StackedCohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Reports, Version
 from netsim.virtual.models.work import CHUNK_ROWS, Evaluation, finite_mean
 from netsim.virtual.native import plans
+from netsim.virtual.native.layout import NativeLayer, Player, RowLayer, native_layers, row_layout
 from netsim.virtual.native.plans import Plan, library, why_none
 from netsim.virtual.stacked.perceptron import StackedPerceptron
 from peer.train.task import Data
@@ -43,59 +44,8 @@ from peer.train.tensors import packet_layout
 from peer.train.trainer.snapshots import PlainFormat
 
 SUMMED_ROWS = 32  # their float64 copies fit into the cache
-UNITS = 16  # layer widths are rounded up to a multiple of this, as in C
 
 Floats = npt.NDArray[np.float64]
-
-
-class NativeLayer(NamedTuple):
-    """A linear layer with biases: its size, and the offsets of its parameters in a model."""
-
-    num_in: int
-    num_out: int
-    weight: int
-    bias: int
-
-
-class _Layer(ctypes.Structure):
-    _fields_ = (
-        ("num_in", ctypes.c_int32),
-        ("num_out", ctypes.c_int32),
-        ("weight", ctypes.c_int64),
-        ("bias", ctypes.c_int64),
-    )
-
-
-class _Player(ctypes.Structure):
-    _fields_ = (
-        ("models", ctypes.c_void_p),
-        ("size", ctypes.c_void_p),
-        ("stride", ctypes.c_int64),
-        ("layers", ctypes.c_void_p),
-        ("inputs", ctypes.c_void_p),
-        ("targets", ctypes.c_void_p),
-        ("shares", ctypes.c_void_p),
-        ("first_share", ctypes.c_void_p),
-        ("names", ctypes.c_void_p),
-        ("first_name", ctypes.c_void_p),
-        ("num_steps", ctypes.c_void_p),
-        ("rates", ctypes.c_void_p),
-        ("losses", ctypes.c_void_p),
-        ("momentum", ctypes.c_double),
-        ("max_growth", ctypes.c_double),
-        ("decay", ctypes.c_double),
-        ("velocities", ctypes.c_void_p),
-        ("publics", ctypes.c_void_p),
-        ("public_size", ctypes.c_void_p),
-        ("gamma", ctypes.c_double),
-        ("masses", ctypes.c_void_p),
-        ("trained", ctypes.c_void_p),
-        ("num_refused", ctypes.c_int64),
-        ("num_layers", ctypes.c_int32),
-        ("batch_size", ctypes.c_int32),
-        ("is_uniform", ctypes.c_int32),
-        ("num_sent", ctypes.c_int32),
-    )
 
 
 class _Copies(ctypes.Structure):
@@ -148,8 +98,8 @@ class Perceptrons:
     ) -> None:
         choco = mixing.choco
         self._library = library
-        self._places, stride, own = _layout(layers)
-        self._layers = (_Layer * len(own))(*own)
+        self._places, stride, own = row_layout(layers)
+        self._layers = (RowLayer * len(own))(*own)
         self._inputs = data.inputs.flatten(1).contiguous()
         self._targets = data.targets.contiguous()
         self._shares = torch.cat([*shares, torch.zeros(1, dtype=torch.int64)])
@@ -170,7 +120,7 @@ class Perceptrons:
         self._copies = torch.empty(CHUNK_ROWS, stride)
         self._probe: Reports | None = None
         self._is_wanted = np.zeros(len(shares), np.bool_)
-        self._player = _Player(
+        self._player = Player(
             stride=stride,
             layers=ctypes.addressof(self._layers),
             inputs=self._inputs.data_ptr(),
@@ -299,33 +249,6 @@ def _report(probe: Reports, numbers: Plan, entries: npt.NDArray[np.int64], x_RD:
     probe.mixed(peers, ended, x_RD)
 
 
-def _layout(layers: Sequence[NativeLayer]) -> tuple[Tensor, int, list[_Layer]]:
-    """Return the index of each model entry in a row, the length of a row, and the layers with their offsets in it.
-
-    The first layer is ordered by inputs. Later layers are ordered by outputs, padded to an even number.
-    """
-    places = torch.zeros(sum((layer.num_in + 1) * layer.num_out for layer in layers), dtype=torch.int64)
-    own: list[_Layer] = []
-    end = num_before = 0
-    for layer in layers:
-        num_in, num_out, weight, bias = layer
-        out, into = torch.arange(num_out)[:, None], torch.arange(num_in)
-        width = _filled(num_out)
-        if not own:
-            found, size = end + into * width + out, num_in * width
-        else:
-            found, size = end + out * num_before + into, (num_out + num_out % 2) * num_before
-        places[weight : weight + num_in * num_out] = found.reshape(-1)
-        places[bias : bias + num_out] = end + size + torch.arange(num_out)
-        own.append(_Layer(num_in, num_out, end, end + size))
-        end, num_before = end + size + width, width
-    return places, _filled(end), own
-
-
-def _filled(num: int) -> int:
-    return -(-num // UNITS) * UNITS
-
-
 def _ends(sizes: Sequence[int]) -> npt.NDArray[np.int64]:
     return np.concatenate([np.zeros(1, np.int64), np.cumsum(np.array(sizes, np.int64), dtype=np.int64)])
 
@@ -341,7 +264,7 @@ def why_not_native(cohort: Cohort, method: Method) -> str:
     )
     if not is_plain:
         return "the method is more than gradient descent and weighted means"
-    if not isinstance(cohort, StackedCohort) or cohort.public_of is not None or _layers(cohort) is None:
+    if not isinstance(cohort, StackedCohort) or cohort.public_of is not None or native_layers(cohort) is None:
         return "the task is no perceptron with ReLU and cross-entropy"
     return why_none()
 
@@ -356,22 +279,6 @@ def _top_k_gossip(method: Method, cohort: Cohort) -> TopKGossip | None:
         return None
     gamma = algorithm.gamma(Store(x=torch.zeros(1, width)), ctx)
     return TopKGossip(gamma, kept(codec.config.ratio, width), packet_layout(codec.layout(width)).size_bytes)
-
-
-def _layers(cohort: StackedCohort) -> list[NativeLayer] | None:
-    model, data = cohort.model, cohort.train_set
-    if not isinstance(model, StackedPerceptron) or not model.descends_on(data):
-        return None
-    *hidden, last = model.layers
-    if any(layer.activation != "relu" for layer in hidden) or last.activation:
-        return None
-    found = []
-    for layer in model.layers:
-        if layer.bias is None:
-            return None
-        num_out, num_in = layer.weight.shape
-        found.append(NativeLayer(num_in, num_out, layer.weight.span.start, layer.bias.span.start))
-    return found
 
 
 class NativeModels(Evaluation):
@@ -391,7 +298,7 @@ class NativeModels(Evaluation):
         assert native is not None
         assert isinstance(cohort, StackedCohort)
         assert isinstance(method.step, SGD)
-        layers = _layers(cohort)
+        layers = native_layers(cohort)
         assert layers is not None
         self._cohort = cohort
         model, self._tests = cohort.model, cohort.test_set

@@ -81,6 +81,15 @@ static inline vec fma8(vec a, vec b, vec c) {
 #endif
 }
 
+static inline vec sqrt8(vec a) {
+#if defined(__AVX2__) && defined(__FMA__)
+    return (vec)_mm256_sqrt_ps((__m256)a);
+#else
+    EACH(i, LANES) a[i] = sqrtf(a[i]);
+    return a;
+#endif
+}
+
 static inline vec all(float a) { return (vec){a, a, a, a, a, a, a, a}; }
 static inline vec where(ivec is, vec a) { return (vec)((ivec)a & is); }
 static inline float sum8(vec a) { return ((a[0] + a[4]) + (a[1] + a[5])) + ((a[2] + a[6]) + (a[3] + a[7])); }
@@ -420,6 +429,25 @@ static void compute(const player *p, const bench *k, const float *model, int32_t
     later_layers(p, k, model, N);
 }
 
+/* Add -rate times the gradient at `x` to `v`, and return the loss. The first `count` of the samples `k->x` count. */
+static double add_step(const player *p, const bench *k, const float *x, float *v, int32_t N, int32_t count, float rate) {
+    const layer *l = p->layers;
+    int32_t last = p->num_layers - 1, P = filled(l[last].num_out);
+    int32_t num_used = used_inputs(k->x, N, l->num_in, k->used);
+    compute(p, k, x, N, num_used);
+    double loss = descend(k->values[last], N, count, l[last].num_out, P, k->y, rate / (float)count) / count;
+    const float *d = k->values[last];
+    for (int32_t i = last; i; i--) {
+        int32_t Q = filled(l[i - 1].num_out);
+        back(k->values[i - 1], N, Q, x + l[i].weight, l[i].num_out, d, P, k->slopes[i - 1], v + l[i].weight);
+        step_biases(v + l[i].bias, d, N, P);
+        d = k->slopes[i - 1], P = Q;
+    }
+    first_step(k->x, N, k->used, num_used, v + l->weight, P, d);
+    step_biases(v + l->bias, d, N, P);
+    return loss;
+}
+
 static void add_change(double *restrict sum, double mass, const float *after, const float *before, int64_t width) {
     for (int64_t i = 0; i < width; i++) sum[i] += mass * ((double)after[i] - before[i]);
 }
@@ -427,7 +455,7 @@ static void add_change(double *restrict sum, double mass, const float *after, co
 static void train(player *p, const bench *k, int32_t peer, int32_t round, int32_t row, int32_t steps) {
     if (!steps) return;
     const int64_t *share = p->shares + p->first_share[peer];
-    int32_t num = (int32_t)(p->first_share[peer + 1] - p->first_share[peer]), last = p->num_layers - 1;
+    int32_t num = (int32_t)(p->first_share[peer + 1] - p->first_share[peer]);
     int32_t width = num < p->batch_size ? num : p->batch_size, per_epoch = (num + width - 1) / width;
     const layer *l = p->layers;
     float *model = p->models + row * p->stride, *x = k->model, rate = (float)p->rates[round];
@@ -449,18 +477,7 @@ static void train(player *p, const bench *k, int32_t peer, int32_t round, int32_
             k->x[n] = p->inputs + chosen * l->num_in;
             k->y[n] = p->targets[chosen];
         }
-        int32_t num_used = used_inputs(k->x, N, l->num_in, k->used), P = filled(l[last].num_out);
-        compute(p, k, x, N, num_used);
-        sum += descend(k->values[last], N, count, l[last].num_out, P, k->y, (is_unscaled ? 1 : rate) / (float)count) / count;
-        const float *d = k->values[last];
-        for (int32_t i = last; i; i--) {
-            int32_t Q = filled(l[i - 1].num_out);
-            back(k->values[i - 1], N, Q, x + l[i].weight, l[i].num_out, d, P, k->slopes[i - 1], v + l[i].weight);
-            step_biases(v + l[i].bias, d, N, P);
-            d = k->slopes[i - 1], P = Q;
-        }
-        first_step(k->x, N, k->used, num_used, v + l->weight, P, d);
-        step_biases(v + l->bias, d, N, P);
+        sum += add_step(p, k, x, v, N, count, is_unscaled ? 1 : rate);
         for (int64_t i = 0; v != x && i < p->stride; i += LANES) AT(x + i) += (is_unscaled ? rate : 1) * AT(v + i);
     }
     for (int64_t i = 0; p->masses && i < p->stride; i += LANES) /* the steps move the mass, not the model */
@@ -686,6 +703,62 @@ int32_t count_right(const player *p, const float *models, int64_t num_rows, cons
     }
     free(list);
     leave(p, &k);
+    return fine;
+}
+
+/* Adam, on B models of D entries that torch keeps ---------------------------------------------------------------------- */
+
+typedef struct {
+    float *x, *m, *s;       /* [B][D] */
+    int64_t *num_done;      /* k of Adam, [B] */
+    const int64_t *strides; /* the usual steps that each step replaces, [B] */
+    const double *rates;    /* [B] */
+    const int64_t *samples; /* of each mini-batch, [num_steps][B][batch_size] */
+    const int64_t *counts;  /* their numbers, [num_steps][B]; 0: the model has done its steps */
+    const int64_t *places;  /* of each entry in a row, [D] */
+    double *losses;         /* summed over the steps, [B] */
+    int64_t num_models, width, num_steps, batch_size;
+    double beta1, beta2, epsilon, decay;
+} adam;
+
+/* Move the row `x` of model `b` as `aggregation.steps.optimizers.Adam` does, and clear the gradient `g`. */
+static void follow(const adam *a, int32_t b, int64_t stride, float *x, float *m, float *s, float *g) {
+    int64_t k = a->num_done[b] += a->strides[b];
+    double beta1 = pow(a->beta1, a->strides[b]), beta2 = pow(a->beta2, a->strides[b]);
+    vec new_m = all(1 - beta1), old_s = all(beta2), new_s = all(1 - beta2), epsilon = all(a->epsilon);
+    vec rate = all(-a->rates[b] / (1 - pow(a->beta1, k))), unbiased = all(1 / (1 - pow(a->beta2, k)));
+    vec decay = all(-a->rates[b] * a->decay);
+    for (int64_t i = 0; i < stride; i += LANES) {
+        vec mean = fma8(new_m, AT(g + i) - AT(m + i), AT(m + i));
+        vec square = fma8(new_s * AT(g + i), AT(g + i), old_s * AT(s + i));
+        AT(x + i) += fma8(rate, mean / (sqrt8(square * unbiased) + epsilon), decay * AT(x + i));
+        AT(m + i) = mean, AT(s + i) = square, AT(g + i) = all(0);
+    }
+}
+
+/* Do the local steps of all models. `p` needs only its layers and samples. Return 0 if there is no memory. */
+int32_t train_with_adam(const player *p, const adam *a) {
+    bench k;
+    float *x = aligned(3 * sizeof *x * p->stride);
+    int32_t fine = enter(p, &k, (int32_t)a->batch_size + SAMPLES, 1) && x;
+    EACH(b, fine ? a->num_models : 0) {
+        float *kept[3] = {a->x + b * a->width, a->m + b * a->width, a->s + b * a->width};
+        memset(x, 0, 3 * sizeof *x * p->stride); /* the last model may have left NaN in what fills up */
+        EACH(j, 3) EACH(i, a->width) x[j * p->stride + a->places[i]] = kept[j][i];
+        for (int64_t at = b; at < a->num_steps * a->num_models && a->counts[at]; at += a->num_models) {
+            int32_t count = (int32_t)a->counts[at], N = (count + SAMPLES - 1) / SAMPLES * SAMPLES;
+            EACH(n, N) {
+                int64_t chosen = a->samples[at * a->batch_size + (n < count ? n : 0)];
+                k.x[n] = p->inputs + chosen * p->layers->num_in;
+                k.y[n] = p->targets[chosen];
+            }
+            a->losses[b] += add_step(p, &k, x, k.velocity, N, count, -1);
+            follow(a, b, p->stride, x, x + p->stride, x + 2 * p->stride, k.velocity);
+        }
+        EACH(j, 3) EACH(i, a->width) kept[j][i] = x[j * p->stride + a->places[i]];
+    }
+    leave(p, &k);
+    free(x);
     return fine;
 }
 

@@ -195,8 +195,8 @@ class StackedOracle:
         self._model = model
         self._data = data
         self._rng = rng
-        self._batches = RowBatches(shards, batch_size, epochs=epochs, steps=steps, rng=rng)
-        self.H = self._batches.H  # steps of each row, int64 [B]
+        self.batches = RowBatches(shards, batch_size, epochs=epochs, steps=steps, rng=rng)
+        self.H = self.batches.H  # steps of each row, int64 [B]
         self._gradient: Tensor | None = None
         self._num_calls = 0
         self._at = self._newest = -1
@@ -247,7 +247,7 @@ class StackedOracle:
         return self._model.descend(x, rate, self._blocks(H))
 
     def _blocks(self, H: Tensor) -> Iterator[MiniBatches]:
-        index, share = self._batches.whole(H)
+        index, share = self.batches.whole(H)
         if not len(index):
             return
         sample_bytes = self._data.inputs[:1].numel() * self._data.inputs.element_size()
@@ -259,17 +259,17 @@ class StackedOracle:
         """Return the samples of all rows, followed by those of rows with another batch size if necessary."""
         if h != self._at:
             self._samples = self._weighed(x, h) or [
-                _Samples(rows, *self._gather(index), None) for rows, index in self._batches.pieces(h)
+                _Samples(rows, *self._gather(index), None) for rows, index in self.batches.pieces(h)
             ]
             self._at = h
         return self._samples
 
     def _weighed(self, x: Tensor, h: int) -> list[_Samples] | None:
         """Return one padded batch with weights, or None if all batches are full or the model cannot weigh samples."""
-        if self._batches.is_full(h):
+        if self.batches.is_full(h):
             return None
         if self._whole is None:
-            self._whole = self._batches.whole(self.H)
+            self._whole = self.batches.whole(self.H)
         index, share = self._whole
         inputs, targets = self._gather(index[h])
         return [_Samples(None, inputs, targets, share[h])] if self._model.weighs(x, inputs, targets) else None

@@ -375,7 +375,7 @@ class ExchangeCore:
         self._close_round_if_ready(now)
 
     def report_work(self) -> None:
-        """Ask the linked peers to wait for this device. Call it when a round begins, and every `report_every_s`."""
+        """Ask the linked peers to wait for this device. Call it when a round begins, then every `report_every_s`."""
         if self.reports_work and self.phase is not _DONE:
             report = Working(self.round)
             self._queue += [(peer, report) for peer in sorted(self._reported_to())]

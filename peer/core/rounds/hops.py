@@ -220,7 +220,7 @@ class HopCore(ExchangeCore):
     def _receive_report(self, report: Working, sender: PeerId, now: float) -> None:
         super().receive_message(report, sender, now)
         self._sources.note_round(sender, report.round, now)
-        if self.has_hops and not 0 <= report.round - self.round <= bool(self.hop):
+        if self.phase is Phase.GATHERING and self.has_hops and not 0 <= report.round - self.round <= bool(self.hop):
             self._close_round_if_ready(now)
 
     def round_of(self, peer: PeerId) -> int:
@@ -273,16 +273,20 @@ class HopCore(ExchangeCore):
     def _is_catching_up(self) -> bool:
         return self._gathering.round > self.round
 
-    def _catch_up_if_behind(self, now: float) -> None:
-        current = self._gathering.round
+    def round_to_catch_up(self, now: float) -> int | None:
+        """Return the round of the other peers, if they are so far ahead that this device must catch up."""
+        current = max(self.round, self._gathering.round)
         may_be_next = self.hop > 0 or self._is_catching_up  # others may end this round first
         if self._sources.latest <= current + may_be_next:
-            return
+            return None
         rounds = self._sources.rounds(now) or [self.round]
         latest = max(rounds)
         is_new = current < NEW_ROUNDS and latest > 2 * (current + 1)  # most linked peers may be new too
         ahead = latest if is_new else median_low(rounds)
-        if ahead > current + may_be_next:
+        return ahead if ahead > current + may_be_next else None
+
+    def _catch_up_if_behind(self, now: float) -> None:
+        if (ahead := self.round_to_catch_up(now)) is not None:
             self._gathering = Gathering(self._sources, self.plan, ahead, 0.0, now, catches_up=True)
             self._answer_requests()
 

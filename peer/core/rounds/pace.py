@@ -55,7 +55,7 @@ class SpeedMeter:
 
     @property
     def step_s(self) -> float:
-        return min(self._steps_s, default=0.0)
+        return min(self._steps_s) if self._steps_s else 0.0
 
     def note_steps(self, num_steps: int, took_s: float) -> None:
         if num_steps > 0:
@@ -67,7 +67,7 @@ class SpeedMeter:
     def speeds(self, round: int, *, is_relayed: bool = False) -> Speeds:
         """Return the speeds to publish in `round`. They seldom change."""
         old = self._published
-        measured_s = max(min(self._uploads_s, default=0.0), min(self._downloads_s, default=0.0))
+        measured_s = max(min(self._uploads_s or (0.0,)), min(self._downloads_s or (0.0,)))
         transfer_s = _coarse(measured_s, old.transfer_s)
         has_same_line = (transfer_s, is_relayed) == (old.transfer_s, old.is_relayed)
         from_round = old.from_round if has_same_line else round + NOTICE_ROUNDS
@@ -108,7 +108,9 @@ class Pace:
 
     def note(self, member: PeerId, speeds: Speeds) -> None:
         """Record the speeds that a member has published."""
-        known = self._speeds.setdefault(member, deque([Speeds()], maxlen=NOTICE_ROUNDS + 2))
+        if member not in self._speeds:
+            self._speeds[member] = deque([Speeds()], maxlen=NOTICE_ROUNDS + 2)
+        known = self._speeds[member]
         if speeds != known[-1]:
             if speeds.from_round == known[-1].from_round:
                 known.pop()

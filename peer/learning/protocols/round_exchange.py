@@ -12,6 +12,7 @@ Snapshots are files in the content store, named by the digest of their root bloc
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -69,6 +70,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self._sites = sites
         self._partners = partners
         self._graph: tuple[PeerId, ...] = ()
+        self.reported_at = -math.inf  # the time of the last `report_work`
         self.merge: MergeShell[Any] | None = None  # set after the last round, if the swarm merges
         self._fetched: dict[tuple[PeerId, int], FetchedFiles] = {}
         self._started: set[PeerId] = set()  # linked peers that have sent an offer
@@ -96,6 +98,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def report_work(self) -> None:
         """Ask the neighbours to wait for this device."""
+        self.reported_at = trio.current_time()
         if self.core.reports_work:
             self.core.report_work()
             self._node.flush()

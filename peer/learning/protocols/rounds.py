@@ -327,6 +327,8 @@ class RoundLearning:
         core = exchange.core
         while core.phase is not Phase.DONE:
             await trio.sleep(core.config.report_every_s)
+            while (due := exchange.reported_at + core.config.report_every_s) > trio.current_time():
+                await trio.sleep_until(due)  # the start of a round was a report too
             if self.supervisor.has_worked() or (core.phase is Phase.GATHERING and self.supervisor.is_free):
                 exchange.report_work()
 
