@@ -49,7 +49,6 @@ FAULTS: Mapping[str, Mapping[str, Any]] = {
     "slow devices": {"peers.classes": [{"name": "slow", "share": 0.25, "speed": 0.1}]},
     "attackers": {"attack": {"attack": {"name": "sign-flip"}, "who": {"name": "random", "count": 3}}},
 }
-NOT_SIMULATED = {("DADAO", "attackers")}  # the simulator has no attacks on the protocol `pairs`
 
 Case = tuple[str, str]
 """A method and a fault."""
@@ -73,7 +72,7 @@ def planned(source: str) -> dict[Case, list[RunSpec]]:
         (method, fault): run_specs(scenario, {"variant": [method]} | {key: [one[key]] for key in one}, source)
         for method in scenario.variants
         for fault, one in FAULTS.items()
-        if method != ONE_PLACE and (method, fault) not in NOT_SIMULATED
+        if method != ONE_PLACE
     }
 
 
@@ -104,7 +103,7 @@ def table(title: str, results: Mapping[Case, list[Run]], cell: Callable[[list[Ru
     yield f"| {title} | {' | '.join(FAULTS)} |"
     yield "|---|" + "--:|" * len(FAULTS)
     for method in dict.fromkeys(method for method, _ in results):
-        cells = (cell(results[method, fault]) if (method, fault) in results else "not simulated" for fault in FAULTS)
+        cells = (cell(results[method, fault]) for fault in FAULTS)
         yield f"| {method} | {' | '.join(cells)} |"
 
 

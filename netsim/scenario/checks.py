@@ -274,7 +274,7 @@ def _check_protocol(scenario: Scenario) -> None:
         raise ValueError(f"method.{unused}: protocol {name!r} makes no use of it: leave it out")
     if not traits_of(name).all_members_train and scenario.measure.trained:
         raise ValueError(f"measure.trained: protocol {name!r} has one model, which is measured after averaging")
-    if traits_of(name).is_asynchronous and scenario.attack.attack is not None:
+    if traits_of(name).is_asynchronous and name != "pairs" and scenario.attack.attack is not None:
         raise ValueError(f"attack.attack: no attack is written for protocol {name!r} yet")
 
 

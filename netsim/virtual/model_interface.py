@@ -163,6 +163,9 @@ class PairModels(EventModels, Protocol):
     def meet(self, peer: int, round: int, at: float, own: Version, theirs: Version) -> None:
         """Add the change that an exchange of these two copies makes to `own`."""
 
+    def verdict(self, peer: int, version: Version) -> str:
+        """Return why `peer` rejects the message of a copy, or "" if it admits it."""
+
     def churn(self, peer: int, round: int, at: float) -> None:
         """Call the algorithm's `on_churn` for the peer."""
 

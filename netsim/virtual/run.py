@@ -20,6 +20,7 @@ import torch
 from aggregation.algorithms.pairwise import asks_for_graph
 from aggregation.algorithms.push_sum import PushSum
 from aggregation.attacks import registry as attacks
+from aggregation.attacks.base import Attack
 from aggregation.codecs import registry as codecs
 from aggregation.contribution import with_scoring
 from aggregation.errors import AggregationError
@@ -54,6 +55,7 @@ from netsim.virtual.exchanges.calm_hops import NotCalmError
 from netsim.virtual.exchanges.pairs import fit_to_world
 from netsim.virtual.first_version import FirstVersion
 from netsim.virtual.model_interface import RoundModels
+from netsim.virtual.models.attacked_pairs import AttackedPairs
 from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPushes
 from netsim.virtual.models.probe import ModelProbe, Quality, quality_of
 from netsim.virtual.models.rounds import PlannedRounds, RoundEffects, StepCounts
@@ -461,7 +463,7 @@ def _new_learning(world: World, threads: int) -> RoundModels:
     speed_up_mixing()
     keep_freed_memory()
     if by_events:
-        return _by_events(world, cohort, composition)
+        return _by_events(world, cohort, composition, attack)
     effects = RoundEffects(
         norm_cap_factor=scenario.limits.norm_cap_factor,
         step_counts=_step_counts(world, composition),
@@ -531,9 +533,13 @@ def fitted_to_graph(algorithm: ComponentSpec, world: World) -> ComponentSpec:
     return fit_to_world(algorithm, world, protocol.config).algorithm
 
 
-def _by_events(world: World, cohort: Cohort, method: Method) -> RoundModels:
+def _by_events(world: World, cohort: Cohort, method: Method, attack: Attack | None) -> RoundModels:
     scenario, codec = world.scenario, world.scenario.method.codec
-    planned = BY_EVENTS[traits_of(scenario.protocol.name).delivery](
+    build: Callable[..., PlannedEvents] = BY_EVENTS[traits_of(scenario.protocol.name).delivery]
+    if attack is not None:  # a scenario has none under `pushes`
+        cap = scenario.limits.norm_cap_factor
+        build = partial(AttackedPairs, attack=attack, attackers=world.population.attackers, norm_cap_factor=cap)
+    planned = build(
         cohort,
         method,
         swarm=world.swarm,

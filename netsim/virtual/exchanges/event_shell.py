@@ -52,6 +52,10 @@ class EventPeer(Peer[C]):
     def missed(self, core: C, message: Any, sender: int, now: float) -> None:
         """Report to the core that the vectors of a message could not be fetched."""
 
+    def admits(self, message: Any, sender: int) -> bool:  # noqa: ARG002  a protocol with attackers checks them
+        """Check the fetched vectors of a message."""
+        return True
+
     def start(self) -> None:
         self.protocol.learning.wake(self.index, self.at)
         super().start()
@@ -128,7 +132,7 @@ class EventPeer(Peer[C]):
         if message is None or self.core is None:
             return
         now = self.world.queue.now
-        if is_here:
+        if is_here and self.admits(message, sender):
             self.core.receive_message(message, self.world.names[sender], now)
         else:
             self.missed(self.core, message, sender, now)

@@ -171,6 +171,11 @@ class PairPeer(EventPeer[PairCore]):
         else:
             core.decline(message, self.world.names[sender])
 
+    def admits(self, message: Propose | Accept, sender: int) -> bool:
+        if reason := self.protocol.learning.verdict(self.index, version_of(message.vectors)):
+            self.punish(self.world.names[sender], reason)
+        return not reason
+
     def holds(self, version: Version) -> bool:
         return any(version in held for held in self._held.values())
 

@@ -243,6 +243,9 @@ class PlannedPairs(PlannedEvents):
     def meet(self, peer: int, round: int, at: float, own: Version, theirs: Version) -> None:
         self._plan("meet", peer, round, at, reads=(own, theirs))
 
+    def verdict(self, peer: int, version: Version) -> str:  # noqa: ARG002  only `AttackedPairs` checks messages
+        return ""
+
     def churn(self, peer: int, round: int, at: float) -> None:
         self._conserved = None  # the repair changes the sum on purpose
         self._plan("churn", peer, round, at)
@@ -279,11 +282,14 @@ class PlannedPairs(PlannedEvents):
         """Return copies of the rows `own` before and after they mix the messages of the rows `theirs`."""
         before = self._copies.get(torch.tensor(own))
         after = Store({name: tensor.clone() for name, tensor in before.items()})
-        one = torch.ones(len(own), dtype=torch.int64)
-        sent = self._channels.arriving(self._method.outbox(self._copies.get(torch.tensor(theirs)), ctx, one), ctx)
+        sent = self._channels.arriving(self._outbox(theirs, ctx), ctx)
         meta = Meta.of(torch.ones(len(own), 1, dtype=torch.bool))
         self._method.mix(after, Inbox(meta, {name: Dense(v_BW[:, None]) for name, v_BW in sent.items()}), ctx)
         return before, after
+
+    def _outbox(self, rows: Sequence[int], ctx: Ctx) -> dict[str, Tensor]:
+        """Return the messages of the copies in `rows`."""
+        return self._method.outbox(self._copies.get(torch.tensor(rows)), ctx, torch.ones(len(rows), dtype=torch.int64))
 
 
 class PlannedPushes(PlannedEvents):

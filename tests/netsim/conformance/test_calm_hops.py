@@ -87,12 +87,13 @@ def test_rounds_are_calm_before_and_after_a_restart():
     assert 0.6 < calm_share(in_hops(19, rounds={"total": 30}, timeline=[event(35.0, **EVENTS[1])])) < 0.9
 
 
+@pytest.mark.slow
 def test_a_slow_peer_of_a_large_swarm_waits_for_free_downloads_and_uploads():
     one = in_hops(250, rounds={"total": 3}, world={"spread": 0.6}, links={"up_bytes_s": lognormal(1e6, 0.1)})
     assert calm_share(one) == 1 / 3
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 300), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 300), marks=pytest.mark.slow)])
 def test_random_worlds_are_those_of_the_cores(seeds):
     shares = []
     for seed in seeds:

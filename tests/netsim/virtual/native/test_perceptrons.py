@@ -74,6 +74,27 @@ def test_choco_is_torchs(tables):
     assert (apart < 1e-5).double().mean() > 0.99  # rounding may change which entry is the k-th largest
 
 
+ADAM_CASES = {
+    **{name: tables for name, tables in CASES.items() if "step" not in tables.get("method", {})},
+    "other parameters": {"method": {"step": {"name": "adam", "beta1": 0.5, "beta2": 0.9, "weight_decay": 0.5}}},
+    "small sites with fewer and longer steps": {
+        "data": {"how": "dirichlet", "alpha": 0.05},
+        "method": {"site_weights": "rows", "max_stretch": 8.0, "batch_size": 8},
+    },
+}
+
+
+@pytest.mark.parametrize("case", ADAM_CASES)
+def test_adam_is_torchs(case):
+    tables = {"rounds": {"total": 2}, **ADAM_CASES[case]}
+    tables["method"] = {"step": {"name": "adam"}, **tables.get("method", {})}
+    native, torchs = (played(backend, **tables).learning for backend in ("auto", "torch"))
+    assert native.digest(range(6)) != torchs.digest(range(6))  # C has computed one of them
+    assert torch.allclose(native.models(range(6)), torchs.models(range(6)), rtol=1e-4, atol=1e-5)
+    assert native.mean_loss(range(6)) == pytest.approx(torchs.mean_loss(range(6)), rel=1e-4)
+    assert torch.equal(native.method_state["adam.k"], torchs.method_state["adam.k"])
+
+
 def test_a_model_that_leaves_all_bounds_stays_as_it_was():
     native = World(scenario(4), 1, lambda world: learning_of(world, 1)).learning
     assert isinstance(native, NativeModels)
