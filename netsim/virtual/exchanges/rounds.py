@@ -65,6 +65,7 @@ class RoundPeer(Peer[ExchangeCore]):
         "_places",
         "_public",
         "_reported_at",
+        "_requests",
         "_sent",
         "_seq",
         "_stream",
@@ -104,6 +105,7 @@ class RoundPeer(Peer[ExchangeCore]):
         self._stream: StreamCore | None = None
         self._public = self._sent = INITIAL  # digests of the public copy: in the checkpoint, and as last sent
         self._ways: dict[PeerId, FetchPlan] = {}
+        self._requests: dict[int, tuple[int, int]] = {}  # the id of the last one to each peer, and that peer's `life`
         self._partnering = PartnerSelector(lambda round: Partners(*self.world.directory.exchange(index, round)))
 
     # Start and stop -------------------------------------------------------------------------------------------------
@@ -429,6 +431,8 @@ class RoundPeer(Peer[ExchangeCore]):
         if type(message) is FileHeader:
             self._upload(to, message)
             return
+        if type(message) is FileRequest:
+            self._requests[to] = message.request_id, self.protocol.peers[to].life
         if self._stream is not None:
             if type(message) is Offer:
                 message = self._stream.offer(message)
@@ -466,6 +470,15 @@ class RoundPeer(Peer[ExchangeCore]):
             self.protocol.peers[to].receive(self.index, model)
         else:
             self.protocol.peers[to].transfer_broke(self.index, model.request_id)
+
+    def link_up(self, other: int) -> None:
+        """Also fail a request to an earlier process of `other`, if the round would wait until its timeout."""
+        super().link_up(other)
+        if other in self._requests and self.core is not None and self.core.reports_work:
+            request_id, life = self._requests[other]
+            if life != self.protocol.peers[other].life:
+                self.core.fetch_failed(self.world.names[other], request_id, self.world.queue.now)
+                self.act(self.world.queue.now)
 
     def lacks_bytes(self, provider: int, model: FileHeader) -> int:
         """Return how many bytes this peer must fetch for a model of `provider`."""

@@ -37,6 +37,15 @@ def test_all_links_of_the_plans_return_after_a_short_crash():
     assert all(set(peer.core.plan.neighbours) <= peer.core.linked() for peer in played.protocol.peers)
 
 
+@pytest.mark.parametrize("count", [4, 9])
+def test_no_round_waits_for_a_request_that_a_restarted_peer_has_lost(count):
+    crash = event(1.03 if count == 4 else 1.05, name="crash", who={"name": "random", "count": 1}, for_s=1.0)
+    played = world(count, **HOPS, rounds={"max_wait_s": 600.0}, timeline=[crash])
+    played.play()
+    assert played.all_counters()["requests_failed"]
+    assert played.queue.now < 15.0  # a request times out after more than a minute
+
+
 def trained_models():
     one = scenario(3, **HOPS, method={"step": {"name": "adam"}, "squares_every": 2, "mean_rounds": 1})
     models = World(one, 1, lambda world: learning_of(world, 1)).learning
