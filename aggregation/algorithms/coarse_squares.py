@@ -8,6 +8,8 @@ Each tensor is treated separately. Its *size* is the mean of its squares.
 
 from __future__ import annotations
 
+import struct
+
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.param_space import ParamSpace
 
@@ -24,10 +26,19 @@ MIN_KEPT = 0.01  # of the local squares, so that no message makes a step more th
 
 
 def rounded(squares: Tensor, octaves: int) -> Tensor:
-    """Round to the nearest power of 2^`octaves`. Zeros stay."""
-    exponents = squares.clamp_min(2.0**-MAX_EXPONENT).log2_()  # the logarithm of 0 is slow
-    exponents.div_(octaves).round_().mul_(octaves).clamp_(-MAX_EXPONENT, MAX_EXPONENT)
-    return exponents.exp2_().mul_(squares.sign().relu_())
+    """Round to the nearest power of 2^`octaves`, which must be 1, 2, 4 or 8. Zeros stay.
+
+    The bits of a positive float32 rise with its logarithm, and rounding them is five times as fast as `log2`.
+    """
+    one, middle, power = (_bits_of(2.0**exponent) for exponent in (0, octaves / 2, octaves))
+    step = power - one
+    bits = squares.clamp(2.0**-MAX_EXPONENT, 2.0**MAX_EXPONENT).float().view(torch.int32)
+    bits.add_(step - middle).bitwise_and_(-step).add_(one)
+    return bits.view(torch.float32) * squares.sign().relu_()
+
+
+def _bits_of(value: float) -> int:
+    return int.from_bytes(struct.pack(">f", value))
 
 
 def coarse(squares_BD: Tensor, space: ParamSpace) -> Tensor:

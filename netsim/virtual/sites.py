@@ -32,7 +32,7 @@ class SiteSizes:
             self._counted_at = counts
             self._known = {}
             self._sizes = self.rule.sizes(map(world.learning.samples, self._online() or world.everybody()))
-        is_complete = self._is_complete(peer)
+        is_complete = self._has_one_mean or self._is_complete(peer)
         if (peer, is_complete) not in self._known:
             rows = world.learning.samples(peer)
             self._known[peer, is_complete] = self.rule.weighting(rows, self._sizes, is_complete=is_complete)
@@ -43,7 +43,5 @@ class SiteSizes:
 
     def _is_complete(self, peer: int) -> bool:
         directory = self._world.directory
-        if self._has_one_mean:
-            return True
         knows_all = len(directory.neighbours(peer)) == directory.knows(peer) - 1
         return knows_all and directory.graph.is_complete()

@@ -319,7 +319,6 @@ class Wire:
         self.num_broken = 0
         self.links: list[set[int]] = [set() for _ in range(n)]
         self._queue = queue
-        self._num_endpoints = n
         self._seed = seed
         self._latency = latency
         self._constant = latency.quantile(0.5) if latency.least == latency.mean else None
@@ -327,7 +326,7 @@ class Wire:
         self.silence_s = silence_s
         self._sizes: dict[type, int] = {}
         self._banned: dict[tuple[int, int], float] = {}
-        self._pairs: dict[int, float] = {}
+        self._pairs: list[dict[int, float]] = [{} for _ in range(n)]  # the drawn latencies of each peer
         self._needs_relay: Callable[[int, int], bool] | None = None
         self._measured: Callable[[int, int, float], float] | None = None
         self.routes: Routes | None = None
@@ -375,15 +374,14 @@ class Wire:
         if self._constant is not None:
             return self._constant
         a, b = (one, other) if one < other else (other, one)
-        key = a * self._num_endpoints + b
-        found = self._pairs.get(key)
+        found = self._pairs[a].get(b)
         if found is None:
             found = draw(self._latency, self._seed, "latency", a, b)
             if self._measured is not None:
                 found = self._measured(a, b, found)
             if self._needs_relay is not None and self._needs_relay(a, b):
                 found += draw(self._latency, self._seed, "relay", a, b)
-            self._pairs[key] = found
+            self._pairs[a][b] = self._pairs[b][a] = found
         return found
 
     def can_reach(self, one: int, other: int) -> bool:
@@ -437,7 +435,8 @@ class Wire:
         return size
 
     def _delay(self, sender: int, receiver: int) -> float:
-        delay_s = self._direct_s(sender, receiver) if self.routes is None else self.latency_s(sender, receiver)
+        known_s = self._pairs[sender].get(receiver) if self.routes is None else None
+        delay_s = known_s or self._constant or self.latency_s(sender, receiver)
         return delay_s if self._jitter is None else delay_s + self._jitter.quantile(self._chance.random())
 
     def _deliver(self, sender: int, receiver: int, message: Message, size_bytes: int) -> None:

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from aggregation.algorithms.coarse_squares import MAX_RATIO, bounded_mean
+from aggregation.algorithms.coarse_squares import MAX_RATIO, bounded_mean, rounded
 from aggregation.algorithms.shared_squares import SHARED, SQUARES, STEPS, SharedSquares
 from aggregation.codecs import registry as codecs
 from aggregation.method import Composition, ModelCodec
@@ -98,6 +98,14 @@ def test_a_site_with_another_scale_takes_no_longer_steps_than_alone():
     wrong.train(0, 1e6, 1.0)
     before, _ = wrong.mix(0, right.train(0, 1.0, 1.0), share=1.0)
     assert wrong.train(1, 1e6, 1.0)["x"][0, 0] - before == pytest.approx(0.01, rel=0.01)
+
+
+@pytest.mark.parametrize("octaves", [1, 4])
+def test_rounding_by_bits_equals_rounding_of_the_logarithm(octaves):
+    squares = torch.linspace(-140.1, 130.0, 20_001).exp2()
+    exponents = (squares.double().log2() / octaves + 0.5).floor() * octaves
+    assert torch.equal(rounded(squares, octaves), exponents.clamp(-120, 120).exp2().float())
+    assert rounded(torch.tensor([0.0, -1.0]), octaves).tolist() == [0.0, 0.0]
 
 
 def test_rounding_does_not_freeze_the_squares():

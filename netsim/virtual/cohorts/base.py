@@ -297,7 +297,7 @@ class Cohort(ABC):
 
     def num_steps(self, peer: int, site: Weighting = UNWEIGHTED) -> int:
         batch_size, epochs, steps = self._pass
-        own = num_steps(len(self._shares[peer]), batch_size, epochs=epochs, steps=steps)
+        own = num_steps(self._shares[peer].numel(), batch_size, epochs=epochs, steps=steps)
         return site.common_steps(own, epochs, batch_size) if own and site.typical and not steps else own
 
     def private_of(self, peer: int) -> Mapping[str, Tensor]:  # noqa: ARG002  most cohorts have none

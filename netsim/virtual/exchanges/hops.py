@@ -6,8 +6,8 @@ Each peer measures its speeds, and all peers know the published ones at once.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import cache, partial
+from collections.abc import Callable, Mapping
+from functools import partial
 
 from aggregation.sites import UNWEIGHTED, Weighting
 from netsim.virtual.exchanges.rounds import RoundPeer, RoundProtocol
@@ -22,6 +22,16 @@ from peer.core.rounds.pace import Pace, SpeedMeter, Tempo, is_mostly_relayed
 from peer.core.rounds.snapshots import ExchangeConfig, RoundReady
 from topology.families.hops import Hops
 from topology.hashing import position
+
+
+class _Paced(dict[Weighting, Weighting]):
+    """The results of `paced` in one round. `functools.cache` takes longer to set up than a round saves."""
+
+    def __init__(self, paced: Callable[[Weighting], Weighting]) -> None:
+        self._paced = paced
+
+    def __missing__(self, site: Weighting) -> Weighting:
+        return self.setdefault(site, self._paced(site))
 
 
 class HopPeer(RoundPeer):
@@ -83,7 +93,7 @@ class HopPeer(RoundPeer):
         if isinstance(core, HopCore) and pace is not None and core.phase is Phase.TRAINING and not core.hop:
             tempo = self._follow_speeds(core, pace)
             paced = partial(pace.paced, tempo=tempo, step_s=self.meter.step_s, rows=self.protocol.rows)
-            self.world.paces[self.index] = cache(paced)
+            self.world.paces[self.index] = _Paced(paced).__getitem__
         super()._begin_round()
 
     def _trained(self) -> None:

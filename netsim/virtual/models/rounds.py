@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -28,7 +29,8 @@ from aggregation.best_model import BEST, CANDIDATE, MEAN
 from aggregation.codecs import Codec
 from aggregation.method import Method, ModelCodec, SlotWeights
 from aggregation.mixers.averaging import Linear
-from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Values
+from aggregation.mixers.base import combine
+from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbourhood, Values
 from aggregation.outer.round_momentum import LAST_MEAN
 from aggregation.param_space import ParamSpace
 from aggregation.privacy import GaussianMechanism
@@ -137,6 +139,7 @@ class _Mixing(msgspec.Struct, frozen=True):
     sent: int  # row of the public copy as it was sent; -1: there is none
     site: Weighting
     is_bare: bool  # all its snapshots are
+    has_shares: bool  # it is a hop
 
 
 class _Crafting(msgspec.Struct, frozen=True):
@@ -217,6 +220,7 @@ class PlannedRounds(DeferredModels):
         self._rows = ModelRows(cohort.space.width, 2 * n + 2 * window + min(64, window))
         self._message = MessageLayout(method.algorithm.channels, cohort.space)
         self._model_only = MessageLayout([model_channel()], cohort.space)
+        self._is_bare = cache(self._lacks_squares)
         self._level = cache(partial(self._message.level, num_exchanges=total_rounds * method.gossip_steps))
         is_mean = all(type(mixer) is Linear for mixer in method.mixers.values()) and method.ledger is None
         is_gossip = self._squares is not None or type(method.algorithm) is Gossip
@@ -318,7 +322,8 @@ class PlannedRounds(DeferredModels):
         if algorithm.adapts and isinstance(self._format, MultiChannelFormat):
             lengths = algorithm.lengths(self._mixed_state(peer), round // self._method.gossip_steps, self._cohort.space)
             size_bytes = self._format.size_with(self._level(round), lengths)
-        version = self._new_snapshot(peer, *self._written(peer, round), size_bytes, is_bare=self._is_bare(round))
+        row, level = self._written(peer, round)
+        version = self._new_snapshot(peer, row, level, size_bytes, is_bare=self._is_bare(round))
         if not self._attackers:
             return version
         if peer in self._sent:
@@ -329,7 +334,7 @@ class PlannedRounds(DeferredModels):
         self.hold(version)
         return version
 
-    def _is_bare(self, round: int) -> bool:
+    def _lacks_squares(self, round: int) -> bool:
         """Return whether the honest messages of `round` leave out the shared squares."""
         return self._squares is not None and not self._squares.is_due(round)
 
@@ -430,7 +435,18 @@ class PlannedRounds(DeferredModels):
         is_inner_hop = has_shares and not last and not catching_up
         site = UNWEIGHTED if is_inner_hop and self._is_plain else self._site_of(peer)  # shares alone decide then
         mixing = _Mixing(
-            peer, round, degree, self._row_of[peer], into, tuple(slots), last, catching_up, sent, site, is_bare
+            peer,
+            round,
+            degree,
+            self._row_of[peer],
+            into,
+            tuple(slots),
+            last,
+            catching_up,
+            sent,
+            site,
+            is_bare,
+            has_shares,
         )
         self._add_work(level, _Mixing, mixing)
         self._last_mix[peer] = level
@@ -593,9 +609,12 @@ class PlannedRounds(DeferredModels):
     def _mix(self, work: Sequence[_Mixing]) -> None:
         peers, rounds = [one.peer for one in work], [one.round for one in work]
         first = work[0]
-        is_hop = _has_shares(first) and not first.last and not first.catching_up
+        is_hop = first.has_shares and not first.last and not first.catching_up
         used = self._used_state(peers, is_bare=first.is_bare) if is_hop else None
         sub = self._take(peers, [one.row for one in work], used)
+        if used == () and self._codec is None:
+            self._add_sums(work, sub["x"])
+            return
         ctx = self._round_ctx(peers, rounds, [one.degree for one in work])
         ctx = replace(ctx, sites=[one.site for one in work])
         if self._noise is None and used is None:
@@ -607,7 +626,7 @@ class PlannedRounds(DeferredModels):
         if num_held_back := int(too_few_B.sum()):
             self._counters["mixings_refused"] += num_held_back
         inbox = Inbox(meta, self._channels(ids, is_bare=first.is_bare), self._arrived(ids))
-        if _has_shares(first):
+        if first.has_shares:
             shares = [[header.share for _, header in one.slots] + [0.0] * (most - len(one.slots)) for one in work]
             inbox = replace(inbox, shares=torch.tensor(shares, dtype=torch.float64))
         if self._codec is not None:
@@ -621,6 +640,21 @@ class PlannedRounds(DeferredModels):
             ended = [self.probe.round_after(one.round, last=one.last, catching_up=one.catching_up) for one in work]
             self.probe.mixed(peers, ended, sub["x"])
 
+    def _add_sums(self, work: Sequence[_Mixing], x_BD: Tensor) -> None:
+        """Mix a hop that needs only the models and their shares, which saves the context and the metadata."""
+        slots = [slot for one in work for slot in one.slots]
+        is_slot_BK = _slot_mask(work)
+        ids_BK, share_BK = np.zeros(is_slot_BK.shape, np.int64), np.zeros(is_slot_BK.shape)
+        ids_BK[is_slot_BK] = [row for row, _ in slots]
+        share_BK[is_slot_BK] = [header.share for _, header in slots]
+        ok_BK = self._admitted(work, is_slot_BK, x_BD)
+        sums = self._channels(torch.from_numpy(ids_BK), is_bare=work[0].is_bare)["x"]
+        around = Neighbourhood(x_BD, sums, Meta.of(ok_BK))
+        mean_BD = combine(around, torch.from_numpy(share_BK), Linear.chunk_entries)
+        put_rows(self._rows.matrix, torch.tensor([one.into for one in work]), mean_BD)
+        authors = np.array([header.author for _, header in slots])
+        self._tally.note_weights(authors, ok_BK.double().numpy()[is_slot_BK], np.zeros(len(slots), np.bool_))
+
     def _channels(self, ids: Tensor, *, is_bare: bool) -> dict[str, Values]:
         """Return the channels of the snapshots in the rows `ids` [B, K]."""
         if not is_bare or self._squares is None:
@@ -632,7 +666,7 @@ class PlannedRounds(DeferredModels):
     def _count_weights(self, work: Sequence[_Mixing], weights: SlotWeights, ok_BK: Tensor, too_few_B: Tensor) -> None:
         """Count which part of its mixing weight the rule has left to each received model."""
         authors = np.array([header.author for one in work for _, header in one.slots], dtype=np.int64)
-        is_slot_BK = np.arange(ok_BK.shape[1]) < np.array([len(one.slots) for one in work])[:, None]
+        is_slot_BK = _slot_mask(work)
         too_few_BK = too_few_B[:, None].expand_as(ok_BK)
         kept_BK = (weights.got / weights.planned).where(weights.planned > 0, 1.0).masked_fill(~ok_BK | too_few_BK, 0.0)
         self._tally.note_weights(authors, kept_BK.numpy()[is_slot_BK], too_few_BK.numpy()[is_slot_BK])
@@ -656,17 +690,17 @@ class PlannedRounds(DeferredModels):
 
     def _slots(self, work: Sequence[_Mixing], most: int, x_BD: Tensor) -> tuple[Tensor, Meta]:
         """Return the rows [B, K] of the received snapshots and their metadata. Rejected snapshots are masked."""
-        present = torch.arange(most) < torch.tensor([len(one.slots) for one in work])[:, None]
+        is_slot_BK = _slot_mask(work)
         fields = [
             (row, self._numbers[slot.author], slot.age_rounds, slot.steps, slot.degree, slot.samples, slot.seq)
             for one in work
             for row, slot in one.slots
         ]
         table = np.zeros((7, len(work), most), dtype=np.int64)
-        table[:, present.numpy()] = np.array(fields, dtype=np.int64).reshape(-1, 7).T
+        table[:, is_slot_BK] = np.array(fields, dtype=np.int64).reshape(-1, 7).T
         ids, index, age, steps, degree, samples, seq = (torch.from_numpy(part) for part in table)
         meta = Meta.of(
-            present & self._admitted(work, ids, present, x_BD),
+            self._admitted(work, is_slot_BK, x_BD),
             ids=index,
             age=age.double(),
             steps=steps,
@@ -676,10 +710,10 @@ class PlannedRounds(DeferredModels):
         )
         return ids, meta
 
-    def _admitted(self, work: Sequence[_Mixing], ids: Tensor, present: Tensor, x_BD: Tensor) -> Tensor:
+    def _admitted(self, work: Sequence[_Mixing], is_slot_BK: npt.NDArray[np.bool_], x_BD: Tensor) -> Tensor:
         """Return which snapshots are finite and not too large, as the trainer checks them, [B, K] bool."""
-        is_slot_BK, space = present.numpy(), self._cohort.space
-        rows = ids.numpy()[is_slot_BK].tolist()
+        space = self._cohort.space
+        rows = [row for one in work for row, _ in one.slots]
         own_B = norms(x_BD, space)
         size_of: dict[int, float] = {}
         if work[0].is_bare and self._shares_bare:  # most are the models of other peers in this batch
@@ -687,7 +721,7 @@ class PlannedRounds(DeferredModels):
             size_of = dict(zip([one.row for one in work], known_B.tolist(), strict=True))
         if others := sorted(set(rows) - size_of.keys()):
             size_of |= zip(others, self._valid_sizes(others, is_bare=work[0].is_bare).tolist(), strict=True)
-        size_BK = np.full(ids.shape, np.nan)
+        size_BK = np.full(is_slot_BK.shape, np.nan)
         size_BK[is_slot_BK] = [size_of[row] for row in rows]
         fine_BK = np.isfinite(size_BK) & (size_BK <= self._norm_cap * own_B.clamp_min(1).numpy()[:, None])
         self.num_refused += len(rows) - int(fine_BK.sum())
@@ -758,12 +792,15 @@ class PlannedRounds(DeferredModels):
         return kept + sent + 4 * self._rows.num_held * self._cohort.space.width
 
 
-def _has_shares(one: _Mixing) -> bool:
-    return bool(one.slots) and one.slots[0][1].share is not None
+def _slot_mask(work: Sequence[_Mixing]) -> npt.NDArray[np.bool_]:
+    """Return which slots of a batch have a snapshot, [B, K]."""
+    counts_B = np.array([len(one.slots) for one in work])
+    return np.asarray(np.arange(counts_B.max()) < counts_B[:, None])
 
 
 def _kind_of(one: _Mixing) -> tuple[bool, bool, bool, bool, int]:
     """Return the key of mixes that fit into one call: the same flags, and a similar number of slots."""
     size_class = (len(one.slots) - 1).bit_length() if one.slots else -1
-    is_hop = _has_shares(one)  # its groups are small
-    return one.last, one.catching_up, one.is_bare, is_hop, min(size_class, 1) if is_hop else size_class
+    if one.has_shares and size_class > 1:  # the groups of a hop are small
+        size_class = 1
+    return one.last, one.catching_up, one.is_bare, one.has_shares, size_class

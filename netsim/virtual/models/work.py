@@ -15,6 +15,7 @@ from __future__ import annotations
 import hashlib
 import math
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Container, Hashable, Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -189,7 +190,7 @@ class DeferredModels(Evaluation):
         self._names = names
         self._total_rounds = total_rounds
         self._window = window or max(MIN_WINDOW, len(names))
-        self._levels: dict[int, dict[Any, list[Any]]] = {}  # work of each level, by kind
+        self._levels: dict[int, dict[Any, list[Any]]] = defaultdict(lambda: defaultdict(list))  # by level and kind
         self._ready = [0] * len(names)  # the level that completes each peer's model
         self._done = 0  # levels up to this one are done
         self._outstanding = 0
@@ -237,10 +238,10 @@ class DeferredModels(Evaluation):
     # Work -----------------------------------------------------------------------------------------------------------
 
     def _next_level(self, above: int) -> int:
-        return max(above, self._done) + 1
+        return (above if above > self._done else self._done) + 1
 
     def _add_work(self, level: int, kind: Any, work: Any) -> None:
-        self._levels.setdefault(level, {}).setdefault(kind, []).append(work)
+        self._levels[level][kind].append(work)
 
     def _note_outstanding(self) -> None:
         self._outstanding += 1

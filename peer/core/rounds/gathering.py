@@ -52,8 +52,9 @@ class Sources:
 
     def note_round(self, peer: PeerId, round: int, now: float) -> None:
         if peer in self.linked:
-            self.reports[peer] = _Report(min(round, MAX_CATCH_UP_ROUND), now + self.config.deadline_s)
-            self.latest = max(self.latest, round)
+            if round > self.latest:
+                self.latest = round = min(round, MAX_CATCH_UP_ROUND)
+            self.reports[peer] = _Report(round, now + self.config.deadline_s)
             self.idle.discard(peer)
 
     def rounds(self, now: float) -> list[int]:

@@ -218,7 +218,8 @@ class HopCore(ExchangeCore):
                 self._note_request(SumRequest(self.round, 0) if is_outdated else request, sender)
 
     def _receive_report(self, report: Working, sender: PeerId, now: float) -> None:
-        super().receive_message(report, sender, now)
+        if self._stragglers is not None:
+            self._stragglers.note_working(sender, report.round, now)
         self._sources.note_round(sender, report.round, now)
         if self.phase is Phase.GATHERING and self.has_hops and not 0 <= report.round - self.round <= bool(self.hop):
             self._close_round_if_ready(now)

@@ -44,34 +44,48 @@ class Speeds(msgspec.Struct, frozen=True):
     is_relayed: Annotated[bool, Source.SPEED] = False
 
 
+class _Times:
+    """The last `WINDOW` measurements. `shortest_s` is 0 without any, and otherwise at least `least_s`."""
+
+    def __init__(self, least_s: float) -> None:
+        self.shortest_s = 0.0
+        self._least_s = least_s
+        self._times_s: deque[float] = deque(maxlen=WINDOW)
+
+    def note(self, time_s: float) -> None:
+        loses_shortest = not self._times_s or self._times_s[0] <= self.shortest_s
+        self._times_s.append(time_s)
+        if loses_shortest or time_s < self.shortest_s:
+            self.shortest_s = max(self._least_s, min(self._times_s))
+
+
 class SpeedMeter:
     """Measures the speeds of this device."""
 
     def __init__(self) -> None:
-        self._steps_s: deque[float] = deque(maxlen=WINDOW)
-        self._uploads_s: deque[float] = deque(maxlen=WINDOW)
-        self._downloads_s: deque[float] = deque(maxlen=WINDOW)
+        self._steps = _Times(MIN_STEP_S)
+        self._uploads = _Times(MIN_TRANSFER_S)
+        self._downloads = _Times(MIN_TRANSFER_S)
         self._published = Speeds()
 
     @property
     def step_s(self) -> float:
-        return min(self._steps_s) if self._steps_s else 0.0
+        return self._steps.shortest_s
 
     def note_steps(self, num_steps: int, took_s: float) -> None:
         if num_steps > 0:
-            self._steps_s.append(max(MIN_STEP_S, took_s / num_steps))
+            self._steps.note(took_s / num_steps)
 
     def note_transfer(self, took_s: float, *, is_upload: bool) -> None:
-        (self._uploads_s if is_upload else self._downloads_s).append(max(MIN_TRANSFER_S, took_s))
+        (self._uploads if is_upload else self._downloads).note(took_s)
 
     def speeds(self, round: int, *, is_relayed: bool = False) -> Speeds:
         """Return the speeds to publish in `round`. They seldom change."""
         old = self._published
-        measured_s = max(min(self._uploads_s or (0.0,)), min(self._downloads_s or (0.0,)))
-        transfer_s = _coarse(measured_s, old.transfer_s)
-        has_same_line = (transfer_s, is_relayed) == (old.transfer_s, old.is_relayed)
+        transfer_s = _coarse(max(self._uploads.shortest_s, self._downloads.shortest_s), old.transfer_s)
+        has_same_line = transfer_s == old.transfer_s and is_relayed == old.is_relayed
         from_round = old.from_round if has_same_line else round + NOTICE_ROUNDS
-        self._published = Speeds(_coarse(self.step_s, old.step_s), transfer_s, from_round, is_relayed)
+        self._published = Speeds(_coarse(self._steps.shortest_s, old.step_s), transfer_s, from_round, is_relayed)
         return self._published
 
 

@@ -32,7 +32,7 @@ def test_a_peer_reports_work_again_only_after_a_third_of_the_deadline(deadline_s
 
 def test_all_links_of_the_plans_return_after_a_short_crash():
     crash = event(1.5, name="crash", who={"name": "random", "share": 0.5}, for_s=1.0)
-    played = world(19, **HOPS, timeline=[crash])
+    played = world(25, **HOPS, timeline=[crash])
     played.play()
     assert all(set(peer.core.plan.neighbours) <= peer.core.linked() for peer in played.protocol.peers)
 
