@@ -1,9 +1,9 @@
 """The models of the protocols `rounds` and `modest`, computed by torch in batches (see `work.py`).
 
 A snapshot shares the row of its author's model. If the algorithm sends other or more vectors, snapshots have separate
-rows. `norms`, `sizes` and `are_valid` are the trainer's checks (`peer.train.tensors.check_message`) for many rows.
+rows. A *bare* snapshot leaves out the shared squares, so it can share the model's row too.
 
-Shapes: R rows, B peers of a batch, K slots, D entries of a model, W entries of a message.
+Shapes: B peers of a batch, K slots, D entries of a model.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from aggregation.mixers.averaging import Linear
 from aggregation.mixers.base import combine
 from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbourhood, Values
 from aggregation.outer.round_momentum import LAST_MEAN
-from aggregation.param_space import ParamSpace
 from aggregation.privacy import GaussianMechanism
 from aggregation.seeding import derived_seed, peer_number
 from aggregation.sites import UNWEIGHTED, Weighting
@@ -40,9 +39,10 @@ from aggregation.step_counts.base import StepCount
 from aggregation.store import MessageLayout, Store, model_channel
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
+from netsim.virtual.models.checks import are_valid, norms, sizes
+from netsim.virtual.models.round_work import Averaging, Crafting, Encoding, Mixing, Training, kind_of, slot_mask
 from netsim.virtual.models.work import MIN_WINDOW, DeferredModels, ModelRows, batches, put_rows
 from netsim.virtual.sites import SiteSizes
-from netsim.virtual.stacked.training import finite_rows
 from netsim.virtual.tally import WeightTally
 from peer.train.tensors import check_message, mean_of, norm, packet_layout
 from peer.train.trainer.rounds import VIEW
@@ -50,45 +50,6 @@ from peer.train.trainer.snapshots import MultiChannelFormat, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
 MIXING_STATE = {shared_squares.SHARED, shared_squares.ADDED, LAST_MEAN, MEAN, CANDIDATE, BEST}  # no local step uses it
-
-
-def norms(x: Tensor, space: ParamSpace) -> Tensor:
-    """Return the norm of the parameters in each row of `x` [R, D], float64 [R], without running statistics."""
-    parts = [_norm(x[:, span]) for span in space.parameters]
-    size_R: Tensor = parts[0] if len(parts) == 1 else torch.linalg.vector_norm(torch.stack(parts), dim=0)
-    return size_R
-
-
-def _norm(x: Tensor) -> Tensor:
-    norm_R: Tensor = torch.linalg.vector_norm(x, dim=1).double()
-    if norm_R.isinf().any():  # float32 is faster, but its squares may overflow
-        norm_R = torch.linalg.vector_norm(x, dim=1, dtype=torch.float64)
-    return norm_R
-
-
-def sizes(rows: Tensor, form: MessageLayout, space: ParamSpace) -> Tensor:
-    """Return the largest norm among the model-like channels of each of `rows` [R, W], float64 [R]."""
-    if form.is_model:
-        return norms(rows, space)
-    found = [norms(rows[:, span], space) for span in form.like_models]
-    return torch.stack(found).amax(dim=0) if found else rows.new_zeros(len(rows), dtype=torch.float64)
-
-
-def are_valid(rows: Tensor, form: MessageLayout, space: ParamSpace) -> Tensor:
-    """Return which `rows` [R, W] have no negative variance, and are finite in the parts that `sizes` skips, [R]."""
-    if form.is_model:
-        return _has_valid_buffers(rows, space)
-    sound_R = finite_rows(rows)
-    return sound_R & _has_valid_buffers(rows[:, form.spans["x"]], space) if form.has_model else sound_R
-
-
-def _has_valid_buffers(x: Tensor, space: ParamSpace) -> Tensor:
-    sound_R = torch.ones(len(x), dtype=torch.bool)
-    for span in space.spans("buffer"):
-        sound_R &= x[:, span].isfinite().all(dim=1)
-    for span in space.variances:
-        sound_R &= (x[:, span] >= 0).all(dim=1)
-    return sound_R
 
 
 class StepCounts:
@@ -114,53 +75,6 @@ class StepCounts:
             self._rounds[peer] = round, steps
             self._measured[peer] = self._step_s(peer, round)
         return self._rounds[peer][1]
-
-
-class _Training(msgspec.Struct, frozen=True):
-    peer: int
-    round: int
-    row: int
-    into: int
-    steps: int
-    start: int  # row of the starting model if the steps began before mixing, else -1
-    site: Weighting
-    stretch: float  # the factor of the learning rate
-
-
-class _Mixing(msgspec.Struct, frozen=True):
-    peer: int
-    round: int
-    degree: int
-    row: int
-    into: int
-    slots: tuple[tuple[int, ReceivedSlot], ...]  # (row, header)
-    last: bool
-    catching_up: bool
-    sent: int  # row of the public copy as it was sent; -1: there is none
-    site: Weighting
-    is_bare: bool  # all its snapshots are
-    has_shares: bool  # it is a hop
-
-
-class _Crafting(msgspec.Struct, frozen=True):
-    peer: int
-    round: int
-    into: int
-    sent: tuple[int, ...]  # rows of each peer's last message
-
-
-class _Averaging(msgspec.Struct, frozen=True):
-    rows: tuple[int, ...]
-    into: int
-    peer: int  # the peer that adopts the mean; -1: none
-    weights: tuple[float, ...]
-
-
-class _Encoding(msgspec.Struct, frozen=True):
-    peer: int
-    round: int
-    row: int
-    into: int
 
 
 class _Snapshot(msgspec.Struct, frozen=True):
@@ -303,8 +217,8 @@ class PlannedRounds(DeferredModels):
         row = self._row_of[peer]
         if self._has_hops:  # a peer that has crashed between two hops shares its row with its last sum
             self._row_of[peer] = self._rows.take()
-        training = _Training(peer, round, row, self._row_of[peer], steps, start, site, stretch)
-        self._add_work(level, _Training, training)
+        training = Training(peer, round, row, self._row_of[peer], steps, start, site, stretch)
+        self._add_work(level, Training, training)
         self._ready[peer] = level
 
     def begin_training(self, peer: int) -> None:
@@ -364,7 +278,7 @@ class PlannedRounds(DeferredModels):
         if self._codec is None and self._public is None and self._rows_of(self._is_bare(round)) is self._rows:
             return row, level
         into, level = self._sent_rows.take(), self._next_level(level)
-        self._add_work(level, _Encoding, _Encoding(peer, round, row, into))
+        self._add_work(level, Encoding, Encoding(peer, round, row, into))
         self._ready[peer] = level  # mixing changes the codec's state
         if self._public is not None:
             self._sent_rows.hold(into)
@@ -392,7 +306,7 @@ class PlannedRounds(DeferredModels):
         level = self._next_level(max(snapshot.level for snapshot in sent))
         into = self._sent_rows.take()
         rows = tuple(snapshot.row for snapshot in sent)
-        self._add_work(level, _Crafting, _Crafting(peer, round, into, rows))
+        self._add_work(level, Crafting, Crafting(peer, round, into, rows))
         return self._new_snapshot(peer, into, level, self._size(round))
 
     def _current(self, peer: int) -> _Snapshot:
@@ -434,7 +348,7 @@ class PlannedRounds(DeferredModels):
         sent = self._moved.pop(peer, -1)
         is_inner_hop = has_shares and not last and not catching_up
         site = UNWEIGHTED if is_inner_hop and self._is_plain else self._site_of(peer)  # shares alone decide then
-        mixing = _Mixing(
+        mixing = Mixing(
             peer,
             round,
             degree,
@@ -448,7 +362,7 @@ class PlannedRounds(DeferredModels):
             is_bare,
             has_shares,
         )
-        self._add_work(level, _Mixing, mixing)
+        self._add_work(level, Mixing, mixing)
         self._last_mix[peer] = level
         self._ready[peer] = level
         self._row_of[peer] = into
@@ -458,7 +372,7 @@ class PlannedRounds(DeferredModels):
     def _widened(self, bare: _Snapshot) -> _Snapshot:
         """Return a copy of a bare snapshot among the whole messages. It takes over one hold of the row."""
         into, level = self._sent_rows.take(), self._next_level(bare.level)
-        self._add_work(level, _Encoding, _Encoding(bare.author, 0, bare.row, into))  # round 0 is bare, if any is
+        self._add_work(level, Encoding, Encoding(bare.author, 0, bare.row, into))  # round 0 is bare, if any is
         return _Snapshot(bare.author, into, level, bare.size_bytes)
 
     def rows_in_mean(self, peer: int) -> int:
@@ -484,8 +398,8 @@ class PlannedRounds(DeferredModels):
             self._rows.hold(snapshot.row)
         level = self._next_level(max(snapshot.level for snapshot in found))
         into = self._rows.take()
-        work = _Averaging(tuple(snapshot.row for snapshot in found), into, peer, weights)
-        self._add_work(level, _Averaging, work)
+        work = Averaging(tuple(snapshot.row for snapshot in found), into, peer, weights)
+        self._add_work(level, Averaging, work)
         self._note_outstanding()
         return into, level
 
@@ -493,19 +407,19 @@ class PlannedRounds(DeferredModels):
 
     def _do_level(self, level: dict[type, list[Any]]) -> None:
         if self._has_hops:
-            for kind in (_Training, _Encoding, _Mixing):
+            for kind in (Training, Encoding, Mixing):
                 level.get(kind, []).sort(key=attrgetter("peer"))
-        for averaging in level.get(_Averaging, ()):
+        for averaging in level.get(Averaging, ()):
             self._average(averaging)
-        if trainings := level.get(_Training):
+        if trainings := level.get(Training):
             self._train(trainings)
-        for crafting in level.get(_Crafting, ()):
+        for crafting in level.get(Crafting, ()):
             self._do_craft(crafting)
-        for encodings in batches(level.get(_Encoding, ()), lambda one: self._is_bare(one.round)):
+        for encodings in batches(level.get(Encoding, ()), lambda one: self._is_bare(one.round)):
             self._encode(encodings)
-        for mixings in batches(level.get(_Mixing, ()), _kind_of):
+        for mixings in batches(level.get(Mixing, ()), kind_of):
             self._mix(mixings)
-        for mixing in level.get(_Mixing, ()):
+        for mixing in level.get(Mixing, ()):
             self._rows.release(mixing.row)
             for row, _ in mixing.slots:
                 self._rows_of(mixing.is_bare).release(row)
@@ -518,7 +432,7 @@ class PlannedRounds(DeferredModels):
         if self._has_own_rows:
             self._sent_rows.settle(unwritten)
 
-    def _average(self, work: _Averaging) -> None:
+    def _average(self, work: Averaging) -> None:
         matrix = self._rows.matrix
         if len(work.rows) == 1:
             matrix[work.into] = matrix[work.rows[0]]
@@ -533,7 +447,7 @@ class PlannedRounds(DeferredModels):
         for row in work.rows:
             self._rows.release(row)
 
-    def _do_craft(self, work: _Crafting) -> None:
+    def _do_craft(self, work: Crafting) -> None:
         assert self._attack is not None
         matrix, place = self._sent_rows.matrix, self._attackers.index(work.peer)
         sent = matrix.index_select(0, torch.tensor(work.sent))
@@ -550,7 +464,7 @@ class PlannedRounds(DeferredModels):
         for row in work.sent:
             self._sent_rows.release(row)
 
-    def _train(self, work: Sequence[_Training]) -> None:
+    def _train(self, work: Sequence[Training]) -> None:
         peers, rounds = [one.peer for one in work], [one.round for one in work]
         used = self._state.keys() - MIXING_STATE if self._is_plain else None
         sub = self._take(peers, [one.row for one in work], used)
@@ -581,7 +495,7 @@ class PlannedRounds(DeferredModels):
             self._rows.release(row)
         return changes
 
-    def _encode(self, work: Sequence[_Encoding]) -> None:
+    def _encode(self, work: Sequence[Encoding]) -> None:
         """Write the messages as receivers decode them. NaN marks entries that the codec does not send."""
         peers = [one.peer for one in work]
         used = self._used_state(peers, is_bare=self._is_bare(work[0].round))
@@ -606,7 +520,7 @@ class PlannedRounds(DeferredModels):
         for one in work:
             self._rows.release(one.row)
 
-    def _mix(self, work: Sequence[_Mixing]) -> None:
+    def _mix(self, work: Sequence[Mixing]) -> None:
         peers, rounds = [one.peer for one in work], [one.round for one in work]
         first = work[0]
         is_hop = first.has_shares and not first.last and not first.catching_up
@@ -640,10 +554,10 @@ class PlannedRounds(DeferredModels):
             ended = [self.probe.round_after(one.round, last=one.last, catching_up=one.catching_up) for one in work]
             self.probe.mixed(peers, ended, sub["x"])
 
-    def _add_sums(self, work: Sequence[_Mixing], x_BD: Tensor) -> None:
+    def _add_sums(self, work: Sequence[Mixing], x_BD: Tensor) -> None:
         """Mix a hop that needs only the models and their shares, which saves the context and the metadata."""
         slots = [slot for one in work for slot in one.slots]
-        is_slot_BK = _slot_mask(work)
+        is_slot_BK = slot_mask(work)
         ids_BK, share_BK = np.zeros(is_slot_BK.shape, np.int64), np.zeros(is_slot_BK.shape)
         ids_BK[is_slot_BK] = [row for row, _ in slots]
         share_BK[is_slot_BK] = [header.share for _, header in slots]
@@ -663,10 +577,10 @@ class PlannedRounds(DeferredModels):
         left_out = torch.tensor(torch.nan).expand(*ids.shape, width)
         return {"x": Gathered(self._rows_of(is_bare).matrix[:, :width], ids), "s": Dense(left_out)}
 
-    def _count_weights(self, work: Sequence[_Mixing], weights: SlotWeights, ok_BK: Tensor, too_few_B: Tensor) -> None:
+    def _count_weights(self, work: Sequence[Mixing], weights: SlotWeights, ok_BK: Tensor, too_few_B: Tensor) -> None:
         """Count which part of its mixing weight the rule has left to each received model."""
         authors = np.array([header.author for one in work for _, header in one.slots], dtype=np.int64)
-        is_slot_BK = _slot_mask(work)
+        is_slot_BK = slot_mask(work)
         too_few_BK = too_few_B[:, None].expand_as(ok_BK)
         kept_BK = (weights.got / weights.planned).where(weights.planned > 0, 1.0).masked_fill(~ok_BK | too_few_BK, 0.0)
         self._tally.note_weights(authors, kept_BK.numpy()[is_slot_BK], too_few_BK.numpy()[is_slot_BK])
@@ -688,9 +602,9 @@ class PlannedRounds(DeferredModels):
             arrived[:, slot] = ~self._rows.matrix[ids[:, slot]].isnan()
         return {"x": arrived}
 
-    def _slots(self, work: Sequence[_Mixing], most: int, x_BD: Tensor) -> tuple[Tensor, Meta]:
+    def _slots(self, work: Sequence[Mixing], most: int, x_BD: Tensor) -> tuple[Tensor, Meta]:
         """Return the rows [B, K] of the received snapshots and their metadata. Rejected snapshots are masked."""
-        is_slot_BK = _slot_mask(work)
+        is_slot_BK = slot_mask(work)
         fields = [
             (row, self._numbers[slot.author], slot.age_rounds, slot.steps, slot.degree, slot.samples, slot.seq)
             for one in work
@@ -710,7 +624,7 @@ class PlannedRounds(DeferredModels):
         )
         return ids, meta
 
-    def _admitted(self, work: Sequence[_Mixing], is_slot_BK: npt.NDArray[np.bool_], x_BD: Tensor) -> Tensor:
+    def _admitted(self, work: Sequence[Mixing], is_slot_BK: npt.NDArray[np.bool_], x_BD: Tensor) -> Tensor:
         """Return which snapshots are finite and not too large, as the trainer checks them, [B, K] bool."""
         space = self._cohort.space
         rows = [row for one in work for row, _ in one.slots]
@@ -736,7 +650,7 @@ class PlannedRounds(DeferredModels):
         messages = form.filled(messages)
         return sizes(messages, form, space).where(are_valid(messages, form, space), torch.nan)
 
-    def _check_view(self, sub: Store, work: Sequence[_Mixing], ctx: Ctx) -> None:
+    def _check_view(self, sub: Store, work: Sequence[Mixing], ctx: Ctx) -> None:
         """Call the algorithm's `on_view` for the peers whose senders have changed since the previous round."""
         algorithm = self._method.algorithm
         if type(algorithm).on_view is Algorithm.on_view:
@@ -790,17 +704,3 @@ class PlannedRounds(DeferredModels):
         kept = sum(tensor.numel() * tensor.element_size() for tensor in self._state.values())
         sent = 4 * self._sent_rows.num_held * self._message.width if self._has_own_rows else 0
         return kept + sent + 4 * self._rows.num_held * self._cohort.space.width
-
-
-def _slot_mask(work: Sequence[_Mixing]) -> npt.NDArray[np.bool_]:
-    """Return which slots of a batch have a snapshot, [B, K]."""
-    counts_B = np.array([len(one.slots) for one in work])
-    return np.asarray(np.arange(counts_B.max()) < counts_B[:, None])
-
-
-def _kind_of(one: _Mixing) -> tuple[bool, bool, bool, bool, int]:
-    """Return the key of mixes that fit into one call: the same flags, and a similar number of slots."""
-    size_class = (len(one.slots) - 1).bit_length() if one.slots else -1
-    if one.has_shares and size_class > 1:  # the groups of a hop are small
-        size_class = 1
-    return one.last, one.catching_up, one.is_bare, one.has_shares, size_class

@@ -23,6 +23,7 @@ from netsim.virtual.native.plans import library
 from netsim.virtual.stacked.oracle import StackedOracle
 from peer.train.task import Data
 
+MAX_WIDTH = 50_000  # entries of a model; torch is about as fast for larger ones
 _TENSORS = ("x", "m", "s", "num_done", "strides", "rates", "samples", "counts", "places", "losses")
 
 
@@ -87,7 +88,7 @@ class NativeAdam(Adam):
 
 def with_native_adam(method: Method, cohort: Cohort) -> Method:
     """Return `method` with `NativeAdam` if the C code can do its local steps, or else unchanged."""
-    if type(method.step) is not Adam or not isinstance(cohort, StackedCohort):
+    if type(method.step) is not Adam or not isinstance(cohort, StackedCohort) or cohort.space.width > MAX_WIDTH:
         return method
     layers = native_layers(cohort)
     if layers is None or (native := library()) is None:
