@@ -47,7 +47,7 @@ def may_be_calm(scenario: Scenario) -> bool:
     """Return whether rounds wait for all sums, and only the built-in events of the timeline can disturb them."""
     return (
         scenario.rounds.quorum == 1
-        and not scenario.rounds.interval_s
+        and scenario.rounds.interval_s <= scenario.rounds.deadline_s / 3  # no report of work expires in a pause
         and scenario.world.membership == "directory"
         and (scenario.churn, scenario.battery.who, scenario.attack.attack, scenario.links.jitter_s) == (None,) * 4
         and all(happenings.is_builtin(one.event.name) for one in scenario.timeline)

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from netsim.experiments.campaign import load_scenario, run_specs
 from netsim.results.run_folder import read_run
 from netsim.virtual.exchanges.calm_hops import NotCalmError
 from netsim.virtual.protocols import build_fast_protocol, build_protocol
@@ -58,7 +59,12 @@ def drawn(seed):
         pick([9, 11, 16, 19, 35]),
         links={"latency_s": lognormal(pick([0.005, 0.05]), pick([0.0, 0.5, 1.2])), **lines},
         world={"spread": pick([0.0, 0.3, 0.8]), "step_s": lognormal(pick([0.001, 0.1]), pick([0.0, 0.7]))},
-        rounds={"total": 16, "max_wait_s": pick([0.0, 60.0, 60.0]), "leaves": pick([False, True])},
+        rounds={
+            "total": 16,
+            "max_wait_s": pick([0.0, 60.0, 60.0]),
+            "leaves": pick([False, True]),
+            "interval_s": 1.5 * (seed % 2),
+        },
         timeline=[{**pick(starts), "event": pick(EVENTS)} for _ in range(pick([0, 1, 1, 2]))],
     )
 
@@ -81,6 +87,13 @@ def calm_share(one):
 
 def test_all_rounds_but_the_first_two_are_calm_without_faults():
     assert calm_share(in_hops()) == 10 / 12
+
+
+def test_the_settings_of_swarm_new_have_calm_rounds():
+    spec, *_ = run_specs(load_scenario("six-methods"), {"variant": ["default"], "stop.time_s": [20.0]}, "six-methods")
+    calm, cores = played(spec.scenario, build_fast_protocol), played(spec.scenario, build_protocol)
+    assert calm.learning.mixes == cores.learning.mixes
+    assert calm.protocol.num_calm_sums > 0.7 * cores.all_counters()["models_admitted"]
 
 
 def test_rounds_are_calm_before_and_after_a_restart():
