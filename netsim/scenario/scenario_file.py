@@ -411,7 +411,8 @@ class WorldSettings(Section, frozen=True, kw_only=True):
         Literal["auto", "native", "torch"],
         setting(
             "The code that computes the models. native: C, several times faster, for small ReLU perceptrons with SGD "
-            "and linear mixing. torch: all models. auto: native if possible. Results differ by rounding."
+            "and linear mixing. torch: all models. auto: native if possible, and also Adam's steps in C. "
+            "Results differ by rounding."
         ),
     ] = "auto"
     device: Annotated[

@@ -8,6 +8,9 @@ After each, the members have one log and one default version, whose stated figur
 version is within five points of a new swarm on the present members' present data. That swarm is not played if the
 version is within five points of the Bayes classifier, which a swarm beats only by chance. To save more time, no device
 computes its gain for `status`.
+
+A right figure misses the limit of three standard errors in about one of 300 checks. Seed 89 fails for that reason: its
+152 held-out rows are hard ones, and the stated accuracy on them is exact.
 """
 
 import contextlib
@@ -66,28 +69,27 @@ async def swap_labels(world, device):
 # Acts -----------------------------------------------------------------------------------------------------------------
 
 
-async def ban(world):
-    founder, *_, wrong = world.members
+async def ban(world, wrong=None):
+    """Ban a site with swapped labels. The swarm continues from the last version without it, or names it."""
+    founder, wrong = world.members[0], wrong or world.members[-1]
+    earlier = founder.saved().log.lineage()
+    clean = next((one for one in earlier if all(site.name != wrong.name for site in one.contributors)), None)
     spoiled = await swap_labels(world, wrong)
     await order(founder, lambda daemon: daemon.admission.ban(wrong.identity.peer_id, "", with_invited=False))
     await world.stop(wrong)
     version = await world.until_rest()
     assert version.number > spoiled.number, "the ban has not woken the swarm"
-    assert f"learned from {wrong.name}, which is banned" in " ".join(founder.saved().notes(version))
+    notes, lineage = founder.saved().notes(version), list(founder.saved().log.lineage())
+    if clean is None:
+        assert f"learned from {wrong.name}, which is banned" in " ".join(notes)
+    else:
+        assert clean in lineage
+        assert spoiled not in lineage
+        assert not notes
 
 
 async def ban_newcomer(world):
-    founder, wrong = world.members[0], world.newcomer()
-    clean = founder.saved().log.current
-    spoiled = await swap_labels(world, wrong)
-    await order(founder, lambda daemon: daemon.admission.ban(wrong.identity.peer_id, "", with_invited=False))
-    await world.stop(wrong)
-    version = await world.until_rest()
-    assert version.number > spoiled.number, "the ban has not woken the swarm"
-    lineage = list(founder.saved().log.lineage())
-    assert clean in lineage
-    assert spoiled not in lineage
-    assert not founder.saved().notes(version)
+    await ban(world, world.newcomer())
 
 
 async def leave(world):

@@ -194,7 +194,7 @@ class CalmPeer(HopPeer):
     def is_settled(self, num_online: int) -> bool:
         """Return whether this peer has a plan with all online peers and no leaves, and good links to its sources."""
         core, wire = self._core, self.world.wire
-        if self._hosts or not core.has_hops or len(core.plan.members) != num_online:
+        if self._hosts or not core.has_hops or len(core.plan.members) != num_online or not core.hears_all_sources():
             return False
         others = [self.world.index_of[name] for name in core.neighbours]
         if core.neighbours != core.plan.neighbours or not wire.links[self.index].issuperset(others):
@@ -233,7 +233,7 @@ class CalmPeer(HopPeer):
             self._plan_fetches(core)
         self.requested_at = now
         self._num_due = list(map(len, self._fetches))
-        oldest = max(0, self.round - max(1, self._config.max_age_rounds))
+        oldest = self.round - max(1, self._config.max_age_rounds)
         for fetch in chain.from_iterable(self._fetches):
             if core.round_of(fetch.source.name) < oldest:
                 raise NotCalmError("a source seems to lag")

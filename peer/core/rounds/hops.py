@@ -228,6 +228,10 @@ class HopCore(ExchangeCore):
         report = self._sources.reports.get(peer) if self.has_hops else None  # a sum arrives only after a request
         return super().round_of(peer) if report is None else report.round
 
+    def hears_all_sources(self) -> bool:
+        """Return whether the first source of each part reports work. Otherwise a round may ask others."""
+        return all(self._sources.works(part.sources[0]) for hop in self.plan.hops for part in hop)
+
     def is_awaited(self) -> bool:
         return bool(self._sums.waiting) or super().is_awaited()
 

@@ -63,7 +63,7 @@ def drawn(seed):
             "total": 16,
             "max_wait_s": pick([0.0, 60.0, 60.0]),
             "leaves": pick([False, True]),
-            "interval_s": 1.5 * (seed % 2),
+            "interval_s": 0.0 if seed % 2 else 1.5,
         },
         timeline=[{**pick(starts), "event": pick(EVENTS)} for _ in range(pick([0, 1, 1, 2]))],
     )
@@ -106,7 +106,7 @@ def test_a_slow_peer_of_a_large_swarm_waits_for_free_downloads_and_uploads():
     assert calm_share(one) == 1 / 3
 
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 300), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [(0, 1, 2, 3, 219), pytest.param(range(300), marks=pytest.mark.slow)])
 def test_random_worlds_are_those_of_the_cores(seeds):
     shares = []
     for seed in seeds:
