@@ -85,7 +85,8 @@ async def ban(world, wrong=None):
     else:
         assert clean in lineage
         assert spoiled not in lineage
-        assert not notes
+        dropped = [f"It has not learned from {one.name}." for one in world.members if version.is_robust]
+        assert set(notes) <= set(dropped)  # MoNNA drops a model in each mix, and may always drop the same honest one
 
 
 async def ban_newcomer(world):
