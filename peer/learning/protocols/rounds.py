@@ -324,13 +324,15 @@ class RoundLearning:
 
     async def _report_work(self, exchange: RoundExchange) -> None:
         """Keep the neighbours waiting while the trainer makes progress, or while this device waits for others."""
-        core = exchange.core
+        core, since = exchange.core, trio.current_time()
         while core.phase is not Phase.DONE:
-            await trio.sleep(core.config.report_every_s)
-            while (due := exchange.reported_at + core.config.report_every_s) > trio.current_time():
-                await trio.sleep_until(due)  # the start of a round was a report too
+            await trio.sleep_until(since + core.config.report_every_s)
+            if exchange.reported_at > since:  # the start of a round was a report too
+                since = exchange.reported_at
+                continue
             if self.supervisor.has_worked() or (core.phase is Phase.GATHERING and self.supervisor.is_free):
                 exchange.report_work()
+            since = trio.current_time()
 
     async def _follow_members(self, isolation: IsolationDetector) -> None:
         membership = self._node.membership
