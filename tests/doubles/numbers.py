@@ -81,6 +81,9 @@ class Numbers:
         """Return a copy."""
         return self._copy(self.mass_ND1[peer])
 
+    def verdict(self, peer, version):
+        return ""
+
     def meet(self, peer: int, round: int, at: float, own: Version, theirs: Version) -> None:
         """Go halfway from one copy to the other."""
         self.mass_ND1[peer] += self._halfway(own, theirs)
