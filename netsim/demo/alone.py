@@ -23,7 +23,7 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import SwarmFile
 from peer.evaluation.metrics import AUC
 from peer.identity import Identity
-from peer.train.client.requests import CompareWithAlone
+from peer.train.client.version_requests import CompareWithAlone
 from peer.train.task import public_task, task_traits
 
 

@@ -30,7 +30,8 @@ from peer.state.held_out import SoloModel
 from peer.state.member_report import MAX_ALONE
 from peer.status.device import GainStatus
 from peer.store.content_objects import StoredObject
-from peer.train.client.requests import CompareWithAlone, Measure, TrainerOpened
+from peer.train.client.requests import TrainerOpened
+from peer.train.client.version_requests import CompareWithAlone, Measure
 from peer.train.task import task_traits
 
 LOOK_S = 2.0

@@ -21,7 +21,7 @@ from peer.errors import StoreError, TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import Offload
 from peer.status.notices import Notices
-from peer.train.client.requests import Reload
+from peer.train.client.data_requests import Reload
 from peer.train.readers.changes import Stamps, is_open_for_writing, stamps_of, version_of, with_whole_lines
 
 LOOK_S = 5.0

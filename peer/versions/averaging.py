@@ -15,7 +15,7 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.store.content_index import MERGED_MODEL, NEXT_VERSION
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
-from peer.train.client.requests import AdmitModel, MergeModels
+from peer.train.client.version_requests import AdmitModel, MergeModels
 from peer.versions.files import VersionFiles
 
 MAX_AT_ONCE = 16  # models in the store; a median has no more than these

@@ -16,7 +16,8 @@ from peer.status.site_figures import loss_of
 from peer.store.content_index import BEST_MODEL
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
-from peer.train.client.requests import OutgoingFile, WriteModel
+from peer.train.client.requests import OutgoingFile
+from peer.train.client.version_requests import WriteModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY, HISTORY_SHARE, VersionFiles
 

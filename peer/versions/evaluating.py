@@ -10,7 +10,7 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import TRAINED_ALONE
 from peer.status.site_figures import SetFigures, SiteFigures
 from peer.store.content_objects import StoredObject
-from peer.train.client.requests import EvaluateModel
+from peer.train.client.version_requests import EvaluateModel
 from peer.versions.files import VersionFiles
 
 

@@ -17,7 +17,7 @@ from peer.core.versions.posts import SiteStage, SiteState
 from peer.core.versions.survey import Survey
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import round_of_secret_mean
-from peer.train.client.requests import DataDigest, DigestData
+from peer.train.client.data_requests import DataDigest, DigestData
 from peer.versions.ledger import LocalData
 from peer.versions.merging import MemberParts
 from peer.versions.posts import CURVE, PROVISIONAL, SITE, settings_stamp

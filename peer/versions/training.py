@@ -23,7 +23,7 @@ from peer.core.versions.log import Version
 from peer.errors import StoreError
 from peer.learning.shell import LearningLoop
 from peer.status.waiting import Wait
-from peer.train.client.requests import RestoreModel
+from peer.train.client.version_requests import RestoreModel
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY

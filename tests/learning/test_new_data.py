@@ -19,7 +19,7 @@ from peer.learning.new_data import WRITER_S, DataWatcher
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import inline
 from peer.status.notices import Notices
-from peer.train.client import requests
+from peer.train.client import data_requests, event_requests
 from peer.train.client.settings import TrainConfig
 from peer.train.readers import changes as data_files
 from peer.train.readers.changes import stamps_of, version_of
@@ -115,7 +115,7 @@ def data(path):
     trainer = opened(config)
     before = split_of(trainer)
     file.write_text(lines(range(150)))
-    assert trainer.reload(on_disk(file)) == requests.Reloaded()
+    assert trainer.reload(on_disk(file)) == data_requests.Reloaded()
     assert split_of(trainer) == before
 
 
@@ -123,14 +123,14 @@ def test_sliced_steps_are_repeated_with_the_new_data(tmp_path):
     config, file = device(tmp_path, protocol="pairs", algorithm=ComponentSpec("ad-psgd"))
     trainer = new_trainer(config)
     trainer.open()
-    trainer.do(requests.BeginSteps(0, 0.0))
-    assert not trainer.do(requests.ContinueSteps(0.0)).is_done
+    trainer.do(event_requests.BeginSteps(0, 0.0))
+    assert not trainer.do(event_requests.ContinueSteps(0.0)).is_done
     file.write_text(lines(range(400)))
-    samples = trainer.do(requests.Reload(on_disk(file))).data.samples
-    assert not trainer.do(requests.FinishSteps(0.0)).is_known
-    trainer.do(requests.BeginSteps(0, 0.0))
-    trainer.do(requests.ContinueSteps(1e9))
-    assert trainer.do(requests.FinishSteps(1.0)).steps == -(-samples // config.batch_size)
+    samples = trainer.do(data_requests.Reload(on_disk(file))).data.samples
+    assert not trainer.do(event_requests.FinishSteps(0.0)).is_known
+    trainer.do(event_requests.BeginSteps(0, 0.0))
+    trainer.do(event_requests.ContinueSteps(1e9))
+    assert trainer.do(event_requests.FinishSteps(1.0)).steps == -(-samples // config.batch_size)
 
 
 @on_linux

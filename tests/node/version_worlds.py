@@ -33,7 +33,7 @@ from peer.core.admission.ticket import read_ticket
 from peer.errors import MurmurationError
 from peer.identity import Identity, public_key_of, verify
 from peer.net.admission.joining import ask_to_join
-from peer.train.client.requests import WriteModel
+from peer.train.client.version_requests import WriteModel
 from peer.versions.best import BestModel
 from peer.versions.ledger import SavedVersions, read_ledger
 from peer.versions.service import VersionService

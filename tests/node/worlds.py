@@ -68,7 +68,8 @@ from peer.store.content import ContentStore
 from peer.store.content_index import EXCHANGE, newest_for
 from peer.store.snapshots import SnapshotStore
 from peer.system.atomic import Disk
-from peer.train.client.requests import AnyRequest, ContinueSteps, Mix, Train, TrainFrom, WriteSnapshot
+from peer.train.client.event_requests import ContinueSteps
+from peer.train.client.requests import AnyRequest, Mix, Train, TrainFrom, WriteSnapshot
 from peer.train.trainer import checkpoint
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport

@@ -41,22 +41,17 @@ from peer.node.node import Node
 from peer.status.waiting import Wait
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
-from peer.train.client.requests import (
-    A,
+from peer.train.client.event_requests import (
     Adapt,
     BeginSteps,
     ContinueSteps,
     Evaluate,
     ExchangeChange,
-    Executor,
     FinishSteps,
     Handover,
-    SnapshotWritten,
     StepsFinished,
-    TrainerAck,
-    TrainerOpened,
-    TrainerRequest,
 )
+from peer.train.client.requests import A, Executor, SnapshotWritten, TrainerAck, TrainerOpened, TrainerRequest
 from topology.registry import ComponentSpec
 
 MIN_EXCHANGES = 160  # after which a neighbour's share of them is judged; fewer would differ too much by chance

@@ -37,7 +37,7 @@ from peer.node.device_parts import DeviceParts
 from peer.quoting import listed, short_id
 from peer.status.waiting import Wait
 from peer.store.app_reports import SavedReports
-from peer.train.client.requests import AdvanceApp
+from peer.train.client.app_requests import AdvanceApp
 
 APP_PROTOCOL: Final = "/murmuration/flower/1"
 ANSWER_S = 10.0

@@ -51,16 +51,15 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.status.waiting import Wait
 from peer.system.atomic import sync_file
-from peer.train.client.requests import (
+from peer.train.client.event_requests import (
     ApplyChanges,
     ComputeChange,
     ExchangeChange,
-    Executor,
     FreezeState,
     KeepExchanges,
     NoteChurn,
-    TrainerOpened,
 )
+from peer.train.client.requests import Executor, TrainerOpened
 from topology.errors import TopologyError
 from topology.graph import Graph
 

@@ -45,7 +45,8 @@ from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.shell import CoreShell
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
-from peer.train.client.requests import ApplyHandovers, Executor, Handover, SplitShares, StepsFinished, TrainerOpened
+from peer.train.client.event_requests import ApplyHandovers, Handover, SplitShares, StepsFinished
+from peer.train.client.requests import Executor, TrainerOpened
 
 log = structlog.get_logger()
 

@@ -62,7 +62,7 @@ from peer.node.node import Node
 from peer.status.waiting import Wait
 from peer.store.content import Describe
 from peer.store.pause import clock_time
-from peer.train.client import requests
+from peer.train.client import data_requests, event_requests, requests
 from peer.train.client.requests import Executor, Mixed, Slot, SnapshotWritten, TrainerOpened, TrainerRequest
 
 MAX_SEEN = 10_000  # members that `RoundPause` remembers
@@ -316,7 +316,7 @@ class RoundLearning:
     async def _publish_profile(self) -> None:
         """Publish the main classes of new local data, if the sampler needs them."""
         if self._partners is not None and self._partners.needs_labels:
-            answer = await self.supervisor.attempt(requests.CountLabels())
+            answer = await self.supervisor.attempt(data_requests.CountLabels())
             self._partners.publish_profile({} if answer is None else answer.counts)
 
     def _weighting(self, core: ExchangeCore) -> Weighting:
@@ -364,7 +364,9 @@ class RoundLearning:
             return HopExchange(self._node, core, self.sites, self._hooks.plan_hops, self._hooks.pacer)
         if not opened.initial:
             return RoundExchange(self._node, core, self.sites, self._partners)
-        await self.supervisor.retry_until_done(requests.KeepExchanges(()))  # removes the copies from before a restart
+        await self.supervisor.retry_until_done(
+            event_requests.KeepExchanges(())
+        )  # removes the copies from before a restart
         return StreamExchange(self._node, core, self.sites, opened.initial)
 
     async def _round(self, exchange: RoundExchange, isolation: IsolationDetector) -> None:
@@ -482,9 +484,9 @@ class RoundLearning:
     async def _begin_steps(self, round: int, gathered: trio.Event) -> None:
         """Run local steps of `round` until `gathered` is set. The remaining steps run after mixing."""
         with contextlib.suppress(TrainerError):  # already logged; the next trainer repeats the steps
-            await self.supervisor.call(requests.BeginSteps(round, 0.0, self.sites.newest))
+            await self.supervisor.call(event_requests.BeginSteps(round, 0.0, self.sites.newest))
             while not gathered.is_set():
-                answer = await self.supervisor.call(requests.ContinueSteps(SLICE_S), makes_way=True)
+                answer = await self.supervisor.call(event_requests.ContinueSteps(SLICE_S), makes_way=True)
                 if answer.is_done:
                     return
 

@@ -53,7 +53,8 @@ from peer.status.waiting import Wait
 from peer.store.content_objects import StoredObject
 from peer.store.dag import Root
 from peer.store.record import read_record, write_record
-from peer.train.client.requests import CheckSnapshot, Executor, Mask, Unmask
+from peer.train.client.merge_requests import Mask, Unmask
+from peer.train.client.requests import CheckSnapshot, Executor
 
 SEED_BYTES = 32
 ENTRY_BYTES = 8  # of a masked model

@@ -29,7 +29,8 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.content.download import FetchSpec
 from peer.node.node import Node
 from peer.node.snapshot_cache import HeldSnapshot
-from peer.train.client.requests import DifferenceFile, UpdateCopy
+from peer.train.client.event_requests import UpdateCopy
+from peer.train.client.requests import DifferenceFile
 
 log = structlog.get_logger()
 

@@ -2,8 +2,9 @@
 
     frame = 4 bytes length (big-endian) + MessagePack;   at most MAX_FRAME_BYTES
 
-    daemon:  Open | Do | Close                           one at a time, numbered by `id`; Hurry, Over at any time
-    worker:  Progress* Notice*  then  Done | Failed      with the `id` of the command; a script may also send LoopEnded
+    daemon:  OpenTrainer | RunRequest | Close        one at a time, numbered by `id`; Hurry, EndTraining at any time
+    worker:  CommandProgress* WorkerNotice*          a script may also send LoopEnded
+             then CommandDone | CommandFailed        with the `id` of the command
 
 Messages name model files and never contain models. The worker runs a team's code, so the daemon treats its frames like
 those from the network: it limits their size and checks their types.
@@ -15,17 +16,23 @@ import os
 import struct
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Union
 
 import msgspec
 
 from peer.errors import TrainerError
-from peer.train.client.requests import AnyRequest
+from peer.train.client import app_requests, data_requests, event_requests, merge_requests, version_requests  # noqa: F401  they define requests
+from peer.train.client.requests import TrainerRequest
 from peer.train.client.settings import TrainConfig
 
 MAX_FRAME_BYTES = 1 << 21  # the longest answer has the hashes of 32,768 chunks
 MAX_TEXT = 4000
 _LENGTH = struct.Struct(">I")
+
+if TYPE_CHECKING:
+    KnownRequest = TrainerRequest[Any]
+else:
+    KnownRequest = Union[tuple(TrainerRequest.__subclasses__())]  # noqa: UP007  the decoder needs all request types
 
 
 class Command(msgspec.Struct, frozen=True, tag=True):
@@ -35,7 +42,7 @@ class Command(msgspec.Struct, frozen=True, tag=True):
 
 
 class OpenTrainer(Command, frozen=True, tag=True):
-    """Open the trainer, or switch an open one to other settings. The answer is `Opened`."""
+    """Open the trainer, or switch an open one to other settings. The answer is `TrainerOpened`."""
 
     config: TrainConfig
 
@@ -43,7 +50,7 @@ class OpenTrainer(Command, frozen=True, tag=True):
 class RunRequest(Command, frozen=True, tag=True):
     """Run `request`."""
 
-    request: AnyRequest
+    request: KnownRequest
 
 
 class Hurry(Command, frozen=True, tag=True):

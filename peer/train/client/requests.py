@@ -1,53 +1,33 @@
-"""The interface between daemon and trainer: the requests, their answers, and the `Executor` that runs them.
+"""The interface between daemon and trainer: the requests of a round, their answers, and the `Executor`.
 
-    rounds           Train ─▶ Mix ─▶ Train ─▶ ...                 Admit checks each received model
-    local steps      Begin ─▶ GoOn ─▶ GoOn ─▶ ... ─▶ Finish       in time slices, with exchanges in between
-    pairs            Freeze ─▶ Compare ─▶ (both devices commit) ─▶ Apply
-    push-sum         Split ─▶ (the daemon records the transfer) ─▶ HandOver
-    public copies    Follow                                       in rounds that send differences
-    gain             Measure                                      a model that a member trained alone
-                     CompareWithAlone                             for tables
-    Flower apps      AdvanceApp                                   between two rounds
-    new data         Reload                                       between any two requests
-    versions         WriteModel ─▶ AdmitModel ─▶ MergeModels ─▶ EvaluateModel ─▶ RestoreModel
-    secret merge     Mask ─▶ (all members get all masked models) ─▶ Unmask
+    Train ─▶ CheckSnapshot, for each received model ─▶ Mix ─▶ Train ─▶ ...
 
-To add a request, define a struct here and add a handler to `Trainer.handlers`. The handler gets the fields as
-arguments. Models are passed as files, never as bytes. Any request may raise `peer.errors.StoreError` if a write fails,
-and the trainer remains usable after that. The daemon imports this module, so it must not import torch.
+The files `*_requests.py` beside this one have the requests of other protocols and features. To add a request, define a
+struct, and return its handler from the `handlers` of a trainer's part. The handler gets the fields as arguments.
+
+Models are passed as files, never as bytes. Any request may raise `peer.errors.StoreError` if a write fails, and the
+trainer remains usable after that. The daemon imports this module, so it must not import torch.
 
 `site` is how this site counts beside the others (`aggregation.sites`).
-
-`at` is the time of continuous-time algorithms, in units of one round of local steps. It never decreases while a trainer
-runs. A `Name` identifies an exchange.
-
-A *change* is the effect of one exchange on the trainer's state. It is written to disk before the neighbour gets a
-confirmation. Changes are numbered, and each checkpoint records the last one that it contains. So each change is applied
-exactly once, even if the daemon or the trainer crashes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, TypeVar, Union, get_args
+from typing import Any, Generic, Protocol, TypeVar, get_args
 
 import msgspec
 
 from aggregation.sites import Weighting
-from peer.core.app_turns import Report, Turn
 from peer.core.layouts import ModelLayout
-from peer.core.merge.secret_member import Masks
 from peer.core.messages import Digest, Manifest, PeerId
 from peer.core.rounds.influence import ModelWeight
 from peer.core.rounds.snapshots import Summand
-from peer.evaluation.metrics import EvaluationResult, Sums
-from peer.status.device import DataStatus, GainStatus, PrivacyStatus
-from peer.status.site_figures import SiteFigures
-from topology.registry import ComponentSpec
+from peer.evaluation.metrics import EvaluationResult
+from peer.status.device import DataStatus, PrivacyStatus
 
 A = TypeVar("A")
-Name = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z-]{1,160}$")]
 
 
 class TrainerRequest(msgspec.Struct, Generic[A], frozen=True, tag=True):
@@ -58,10 +38,8 @@ class TrainerRequest(msgspec.Struct, Generic[A], frozen=True, tag=True):
         return get_args(cls.__orig_bases__[0])[0]  # type: ignore[attr-defined]  # every generic class has them
 
 
-Handlers = dict[type[TrainerRequest[Any]], Callable[..., Any]]  # the handler for each type of request
-
-
-# Rounds -------------------------------------------------------------------------------------------------------------
+AnyRequest = TrainerRequest[Any]
+Handlers = dict[type[AnyRequest], Callable[..., Any]]  # the handler for each type of request
 
 
 class SavedCheckpoint(msgspec.Struct, frozen=True):
@@ -218,68 +196,6 @@ class WriteSnapshot(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
     """Write a snapshot of the current model without training. `loss` is that of the last local steps."""
 
 
-class AppState(msgspec.Struct, frozen=True):
-    """The result of `AdvanceApp`. The ServerApp waits for the sites' reports of `turn`, or else for the next round."""
-
-    turn: Turn | None = None
-    report: Report = ""  # of this site
-    min_nodes: int = 0  # for the next round
-    has_ended: bool = False
-
-
-class AdvanceApp(TrainerRequest[AppState], frozen=True, tag=True):
-    """Give a Flower app's ServerApp the results of all finished rounds."""
-
-
-class SnapshotScore(msgspec.Struct, frozen=True):
-    """The result of `Measure`. `sums` is None if the file is invalid, or if this trainer cannot measure it."""
-
-    sums: Sums | None = None
-
-
-class Measure(TrainerRequest[SnapshotScore], frozen=True, tag=True):
-    """Check a snapshot, and evaluate it on the local held-out data. The local model is unchanged."""
-
-    path: Path
-
-
-class Gain(msgspec.Struct, frozen=True):
-    """The result of `CompareWithAlone`. `found` is None if there are no rows to test on."""
-
-    found: GainStatus | None = None
-
-
-class CompareWithAlone(TrainerRequest[Gain], frozen=True, tag=True):
-    """Compare the mixed model of a table with scikit-learn's. The first request for a data set trains those."""
-
-
-class LabelCounts(msgspec.Struct, frozen=True):
-    """The result of `CountLabels`: the training samples of each class. It is empty if samples have no labels."""
-
-    counts: dict[int, int] = {}
-
-
-class CountLabels(TrainerRequest[LabelCounts], frozen=True, tag=True):
-    """Count the labels of the local training samples, for the sampler `affinity`."""
-
-
-class Reloaded(msgspec.Struct, frozen=True):
-    """The result of `Reload`. If `data` is None, the trainer keeps its earlier samples."""
-
-    data: DataStatus | None = None
-    error: str = ""  # why the files are unusable; "" if they have only changed again
-    changes: tuple[str, ...] = ()  # sharp differences from the earlier samples
-
-
-class Reload(TrainerRequest[Reloaded], frozen=True, tag=True):
-    """Read the data again, if its files have `version` before and after that. Sliced local steps are dropped."""
-
-    version: str
-
-
-# Asynchronous exchanges ---------------------------------------------------------------------------------------------
-
-
 class TrainerAck(msgspec.Struct, frozen=True, tag=True):
     """The trainer's status after a request that has no other result."""
 
@@ -296,248 +212,8 @@ class OutgoingFile(msgspec.Struct, frozen=True, tag=True):
     chunks: bytes = b""
 
 
-class ComputedChange(msgspec.Struct, frozen=True, tag=True):
-    """The file with the change. `path` is None if the trainer has restarted and lost the frozen copy."""
-
-    path: Path | None
-
-
-class StepsFinished(msgspec.Struct, frozen=True, tag=True):
-    """The result of `FinishSteps`.
-
-    `round` is the next round. The other fields are as in `SnapshotWritten` and `TrainerAck`.
-    """
-
-    round: int
-    steps: int
-    loss: float
-    accuracy: float
-    saved: SavedCheckpoint | None = None
-    num_safe: int = 0
-    own_accuracy: EvaluationResult | None = None
-    learning_rate: float | None = None
-    gradients: GradientHealth = GradientHealth()
-
-
-class Evaluated(msgspec.Struct, frozen=True, tag=True):
-    """The accuracy of the current model."""
-
-    accuracy: float
-
-
-class CopyUpdated(msgspec.Struct, frozen=True, tag=True):
-    """A neighbour's updated public copy.
-
-    The caller removes the file. It is invalid if `reason` is set (`SnapshotVerdict`).
-    """
-
-    path: Path
-    sha256: bytes
-    reason: str = ""
-
-
-class ExchangeChange(msgspec.Struct, frozen=True, array_like=True):
-    """The change of the exchange `name`, committed at time `at`. A device numbers its changes from 1."""
-
-    number: int
-    name: Name
-    at: float = 0.0
-
-
-class Handover(msgspec.Struct, frozen=True, array_like=True):
-    """A change under push-sum. Shares are identified by their digests.
-
-    The trainer first takes back the `returned` shares, then mixes all `taken` ones, then gives `num_given` away.
-    """
-
-    number: int
-    at: float = 0.0
-    returned: tuple[Digest, ...] = ()
-    taken: tuple[Digest, ...] = ()
-    num_given: int = 0
-
-
 class Save(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Write a checkpoint now, unless the newest one is up to date. Unfinished sliced local steps are dropped."""
-
-
-class BeginSteps(TrainerRequest[TrainerAck], frozen=True, tag=True):
-    """Begin the local steps of `round` on a copy of the state at time `at`."""
-
-    round: int
-    at: float
-    site: Weighting = Weighting()
-
-
-class ContinueSteps(TrainerRequest[TrainerAck], frozen=True, tag=True):
-    """Continue the local steps for `budget_s` seconds, and run at least one step."""
-
-    budget_s: float
-
-
-class FinishSteps(TrainerRequest[StepsFinished | TrainerAck], frozen=True, tag=True):
-    """Add the result of the local steps to the state at time `at`. Write a checkpoint if one is due."""
-
-    at: float
-
-
-class FreezeState(TrainerRequest[OutgoingFile], frozen=True, tag=True):
-    """Keep a copy of the state at time `at` under `name`, and write the message for the neighbour."""
-
-    name: Name
-    at: float
-
-
-class ComputeChange(TrainerRequest[ComputedChange], frozen=True, tag=True):
-    """Mix the neighbour's message into the frozen copy `name`, and write the resulting change.
-
-    The caller syncs the file to disk, so that the trainer does not have to wait.
-    """
-
-    name: Name
-    theirs: Path
-
-
-class ApplyChanges(TrainerRequest[TrainerAck], frozen=True, tag=True):
-    """Apply, in order, the changes that are not in the state yet."""
-
-    changes: tuple[ExchangeChange, ...]
-
-
-class SplitShares(TrainerRequest[OutgoingFile], frozen=True, tag=True):
-    """Write the share that each of `count` receivers would get at time `at`.
-
-    Only `ApplyHandovers` changes the state.
-    """
-
-    count: Annotated[int, msgspec.Meta(ge=1)]
-    at: float
-
-
-class ApplyHandovers(TrainerRequest[TrainerAck], frozen=True, tag=True):
-    """Apply, in order, the handovers that are not in the state yet. `files` contains their shares."""
-
-    changes: tuple[Handover, ...]
-    files: dict[Digest, Path]
-
-
-class Evaluate(TrainerRequest[Evaluated], frozen=True, tag=True):
-    """Evaluate the current model."""
-
-
-class NoteChurn(TrainerRequest[TrainerAck], frozen=True, tag=True):
-    """Call the algorithm's `on_churn`, unless training has not begun."""
-
-
-class Adapt(TrainerRequest[TrainerAck], frozen=True, tag=True):
-    """Change the parameters of the algorithm, and keep its state."""
-
-    algorithm: ComponentSpec
-
-
-class KeepExchanges(TrainerRequest[TrainerAck], frozen=True, tag=True):
-    """Delete the frozen copies and the changes of all exchanges except `names`."""
-
-    names: tuple[Name, ...]
-
-
-class UpdateCopy(TrainerRequest[CopyUpdated], frozen=True, tag=True):
-    """Add the differences in `steps` to a neighbour's public copy `base`, and write the result under `name`.
-
-    If `base` is None, the copy starts from the initial model. A copy that was received whole has no `steps`.
-    """
-
-    name: Name
-    base: Path | None
-    steps: tuple[Path, ...] = ()
-
-
-class Masked(msgspec.Struct, frozen=True):
-    """The masked model. The caller removes the file. `path` is None if an entry is too large to be summed."""
-
-    path: Path | None
-    chunks: bytes = b""  # as in `SnapshotWritten`
-
-
-class Mask(TrainerRequest[Masked], frozen=True, tag=True):
-    """Write the current model with `masks` added."""
-
-    masks: Masks
-
-
-class Unmask(TrainerRequest[OutgoingFile], frozen=True, tag=True):
-    """Sum masked models, apply `masks` to the sum, and write the mean as a snapshot. The local model is unchanged."""
-
-    paths: tuple[Path, ...]
-    masks: Masks
-
-
-# Versions -----------------------------------------------------------------------------------------------------------
-# Their files have the plain model, whatever snapshots have.
-
-
-class DataDigest(msgspec.Struct, frozen=True):
-    """The result of `DigestData`."""
-
-    digest: str
-    earlier: str = ""  # the digest that release 0.5.0 gave the same data, if that is another
-
-
-class DigestData(TrainerRequest[DataDigest], frozen=True, tag=True):
-    """Hash the content of the local data."""
-
-
-class WriteModel(TrainerRequest[OutgoingFile], frozen=True, tag=True):
-    """Write the model of the last mix, or else the one in the admitted `snapshot`."""
-
-    snapshot: Path | None = None
-
-
-class AdmitModel(TrainerRequest[SnapshotVerdict], frozen=True, tag=True):
-    """Check a member's model, as `CheckSnapshot` checks a snapshot."""
-
-    path: Path
-
-
-class MergeModels(TrainerRequest[OutgoingFile], frozen=True, tag=True):
-    """Write the mean of admitted models, whose `weights` have the sum 1. With `is_robust`, write their median."""
-
-    paths: tuple[Path, ...]
-    weights: tuple[float, ...]
-    is_robust: bool = False
-
-
-class ModelFigures(msgspec.Struct, frozen=True):
-    """The result of `EvaluateModel`. `figures` is None if the file is invalid."""
-
-    figures: SiteFigures | None = None
-
-
-class EvaluateModel(TrainerRequest[ModelFigures], frozen=True, tag=True):
-    """Compute the figures that this site may publish. Sliced local steps are dropped.
-
-    `is_brief` leaves out intervals, curves and the gain. `alone` is the snapshot that this device trained alone.
-    """
-
-    path: Path
-    is_brief: bool = False
-    alone: Path | None = None
-
-
-class RestoreModel(TrainerRequest[Mixed], frozen=True, tag=True):
-    """Replace the model, forget the method's state, and write a checkpoint. The round becomes at least `round`."""
-
-    path: Path
-    round: int
-
-
-if TYPE_CHECKING:
-    AnyRequest = TrainerRequest[Any]
-else:
-    AnyRequest = Union[tuple(TrainerRequest.__subclasses__())]  # noqa: UP007  the decoder needs all request types
-
-
-# The executor -------------------------------------------------------------------------------------------------------
 
 
 class TrainerOpened(msgspec.Struct, frozen=True):

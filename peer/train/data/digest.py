@@ -13,7 +13,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
-from peer.train.client.requests import DataDigest
+from peer.train.client.data_requests import DataDigest
 from peer.train.data.fingerprints import sample_hashes
 from peer.train.data.splits import LocalSets
 from peer.train.readers.changes import Stamps, split_part, version_of

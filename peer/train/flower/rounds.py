@@ -27,7 +27,7 @@ from peer.errors import ConfigError, StoreError, TrainerError
 from peer.evaluation.metrics import EvaluationResult
 from peer.identity import public_key_in
 from peer.store.app_reports import SavedReports
-from peer.train.client.requests import AppState
+from peer.train.client.app_requests import AppState
 from peer.train.flower.process import AppProcess
 from peer.train.flower.project import run_config_of
 from peer.train.flower.state import PastModels, SiteState, SiteStates, server_step

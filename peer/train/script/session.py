@@ -37,8 +37,9 @@ from peer.config.protocols import traits_of
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.evaluation.metrics import name_of
 from peer.train.client import protocol
+from peer.train.client.app_requests import AppState
 from peer.train.client.process import SOCKET_VARIABLE
-from peer.train.client.requests import AppState, TrainerOpened
+from peer.train.client.requests import TrainerOpened
 from peer.train.client.settings import MISSED, TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights

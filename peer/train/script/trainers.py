@@ -40,11 +40,10 @@ from peer.core.rounds.influence import ModelWeight
 from peer.errors import ConfigError, TrainerError
 from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult
 from peer.identity import peer_id_of
+from peer.train.client.app_requests import AdvanceApp, AppState
+from peer.train.client.event_requests import ContinueSteps
 from peer.train.client.requests import (
-    AdvanceApp,
     AnyRequest,
-    AppState,
-    ContinueSteps,
     Handlers,
     Mix,
     Mixed,

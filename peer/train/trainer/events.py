@@ -34,15 +34,13 @@ from peer.errors import StoreError, TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
 from peer.system.atomic import FileDigest, atomic_write
-from peer.train.client import requests
+from peer.train.client import event_requests
+from peer.train.client.event_requests import ComputedChange, Evaluated, StepsFinished
 from peer.train.client.requests import (
-    ComputedChange,
-    Evaluated,
     Handlers,
     OutgoingFile,
     SavedCheckpoint,
     SnapshotVerdict,
-    StepsFinished,
     TrainerAck,
     TrainerOpened,
 )
@@ -79,12 +77,12 @@ class EventTrainer(SlicedTrainer):
 
     def handlers(self) -> Handlers:
         return super().handlers() | {
-            requests.BeginSteps: self._begin_steps,
-            requests.ContinueSteps: self._do_steps,
-            requests.FinishSteps: self._finish,
-            requests.Evaluate: lambda: Evaluated(self._accuracy()),
-            requests.NoteChurn: self._note_churn,
-            requests.Adapt: self._adapt,
+            event_requests.BeginSteps: self._begin_steps,
+            event_requests.ContinueSteps: self._do_steps,
+            event_requests.FinishSteps: self._finish,
+            event_requests.Evaluate: lambda: Evaluated(self._accuracy()),
+            event_requests.NoteChurn: self._note_churn,
+            event_requests.Adapt: self._adapt,
         }
 
     def close(self) -> None:
@@ -228,10 +226,10 @@ class PairTrainer(EventTrainer):
 
     def handlers(self) -> Handlers:
         return super().handlers() | {
-            requests.FreezeState: self._freeze,
-            requests.ComputeChange: self._compare,
-            requests.ApplyChanges: self._apply,
-            requests.KeepExchanges: self._keep,
+            event_requests.FreezeState: self._freeze,
+            event_requests.ComputeChange: self._compare,
+            event_requests.ApplyChanges: self._apply,
+            event_requests.KeepExchanges: self._keep,
         }
 
     def _check_message(self, message: Mapping[str, Tensor]) -> SnapshotVerdict:
@@ -267,7 +265,7 @@ class PairTrainer(EventTrainer):
         del self._frozen[name]
         return ComputedChange(path)
 
-    def _apply(self, changes: Sequence[requests.ExchangeChange]) -> TrainerAck:
+    def _apply(self, changes: Sequence[event_requests.ExchangeChange]) -> TrainerAck:
         for change in changes:
             if change.number > self._num_changes:
                 self._advance_to(change.at)
@@ -313,7 +311,10 @@ class PushTrainer(EventTrainer):
     """
 
     def handlers(self) -> Handlers:
-        return super().handlers() | {requests.SplitShares: self._split, requests.ApplyHandovers: self._hand_over}
+        return super().handlers() | {
+            event_requests.SplitShares: self._split,
+            event_requests.ApplyHandovers: self._hand_over,
+        }
 
     def _check_message(self, message: Mapping[str, Tensor]) -> SnapshotVerdict:
         """Check a received share: its weight, and the norm of the model that it represents."""
@@ -331,7 +332,7 @@ class PushTrainer(EventTrainer):
             share["z"] = share["pw"] * self._attacker.sent("x", share["z"] / share["pw"], ctx)
         return self._write_message(share, ctx)
 
-    def _hand_over(self, changes: Sequence[requests.Handover], files: Mapping[Digest, Path]) -> TrainerAck:
+    def _hand_over(self, changes: Sequence[event_requests.Handover], files: Mapping[Digest, Path]) -> TrainerAck:
         for change in changes:
             if change.number > self._num_changes:
                 self._do_change(change, files)
@@ -339,7 +340,7 @@ class PushTrainer(EventTrainer):
         self._save_if_many()
         return self._ack()
 
-    def _do_change(self, change: requests.Handover, files: Mapping[Digest, Path]) -> None:
+    def _do_change(self, change: event_requests.Handover, files: Mapping[Digest, Path]) -> None:
         store, algorithm, ctx = self._state.store, self._method.algorithm, self._advance_to(change.at)
         for share in self._shares(change.returned, files):
             for channel in algorithm.channels:

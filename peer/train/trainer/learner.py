@@ -25,7 +25,7 @@ from aggregation.sites import Weighting
 from aggregation.store import MessageLayout, Store, fits_one_row
 from peer.errors import StoreError, TrainerError
 from peer.status.device import DataStatus
-from peer.train.client.requests import DataDigest, Reloaded
+from peer.train.client.data_requests import DataDigest, Reloaded
 from peer.train.client.settings import TrainConfig
 from peer.train.data.digest import digest_of_files, digest_of_rows, digest_of_sets
 from peer.train.data.saved_split import SavedSplit

@@ -8,7 +8,7 @@ import torch
 
 from aggregation.sites import Weighting
 from aggregation.store import Store
-from peer.train.client import requests
+from peer.train.client import event_requests
 from peer.train.client.requests import Handlers, TrainerAck
 from peer.train.trainer.checkpoint import TrainerState
 from peer.train.trainer.slices import SlicedTrainer
@@ -27,7 +27,10 @@ class OverlapTrainer(SlicedTrainer):
     _round = -1  # of the local steps that have begun
 
     def handlers(self) -> Handlers:
-        return super().handlers() | {requests.BeginSteps: self._begin_steps, requests.ContinueSteps: self._do_steps}
+        return super().handlers() | {
+            event_requests.BeginSteps: self._begin_steps,
+            event_requests.ContinueSteps: self._do_steps,
+        }
 
     def close(self) -> None:
         self._drop_slices()

@@ -49,7 +49,7 @@ from peer.errors import StoreError, TrainerError
 from peer.evaluation.metrics import ACCURACY
 from peer.identity import peer_id_of
 from peer.status.device import PrivacyStatus
-from peer.train.client import requests
+from peer.train.client import data_requests, requests, version_requests
 from peer.train.client.requests import (
     A,
     Handlers,
@@ -143,7 +143,7 @@ class Trainer(Learner):
         """Evaluate the model, and describe it and the data. This is the answer to the daemon's first command."""
         return self._opened(resumed=self._has_resumed)
 
-    def reload(self, version: str) -> requests.Reloaded:
+    def reload(self, version: str) -> data_requests.Reloaded:
         """Train on the data files of `version` from now on. The model and the optimizer are kept."""
         before = self._data
         answer = self._reload(version)
@@ -241,12 +241,12 @@ class Trainer(Learner):
             gradients=self._gradients.health,
         )
 
-    def measure(self, path: Path) -> requests.SnapshotScore:
+    def measure(self, path: Path) -> version_requests.SnapshotScore:
         """Check the snapshot in `path`, and evaluate it on the held-out data."""
         if not self._can_measure_others or self.admit(path).reason:
-            return requests.SnapshotScore()
+            return version_requests.SnapshotScore()
         own = self._oracle.accuracy(self._mean([path])).own
-        return requests.SnapshotScore(None if own is None else own.sums)
+        return version_requests.SnapshotScore(None if own is None else own.sums)
 
     def restore_model(self, path: Path, round: int) -> Mixed:
         """Continue from a version, as if it were the initial model. Rounds never go back."""
@@ -419,12 +419,12 @@ class Trainer(Learner):
             requests.TrainFrom: self.train_from,
             requests.AverageModels: self.average,
             requests.WriteSnapshot: self.snapshot,
-            requests.Measure: self.measure,
-            requests.CountLabels: lambda: requests.LabelCounts(self._oracle.label_counts()),
-            requests.DigestData: self.digest_data,
-            requests.RestoreModel: self.restore_model,
+            version_requests.Measure: self.measure,
+            data_requests.CountLabels: lambda: data_requests.LabelCounts(self._oracle.label_counts()),
+            data_requests.DigestData: self.digest_data,
+            version_requests.RestoreModel: self.restore_model,
             requests.Save: self.save,
-            requests.Reload: self.reload,
+            data_requests.Reload: self.reload,
         }
 
     def _merge_handlers(self) -> Handlers:
@@ -458,7 +458,9 @@ class Trainer(Learner):
             outgoing=lambda: self._apply_attack(*self._outgoing())[0],
             write_snapshot=self._write_mean,
         )
-        gain: Handlers = {requests.CompareWithAlone: lambda: requests.Gain(self._site_alone.gain_of(mixed))}
+        gain: Handlers = {
+            version_requests.CompareWithAlone: lambda: version_requests.Gain(self._site_alone.gain_of(mixed))
+        }
         return files.handlers() | figures.handlers() | masked.handlers() | gain
 
     def save(self) -> TrainerAck:

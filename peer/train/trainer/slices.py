@@ -10,7 +10,7 @@ from typing import Unpack
 import torch
 
 from aggregation.store import Store
-from peer.train.client import requests
+from peer.train.client import data_requests, requests, version_requests
 from peer.train.client.requests import TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.oracles.base import ProgressHook
@@ -101,14 +101,14 @@ class SlicedTrainer(Trainer):
         self._drop_slices()
         return super().reconfigure(config)
 
-    def reload(self, version: str) -> requests.Reloaded:
+    def reload(self, version: str) -> data_requests.Reloaded:
         """Drop unfinished local steps, so that they are repeated with the new data."""
         self._drop_slices()
         return super().reload(version)
 
     def do(self, request: requests.TrainerRequest[requests.A]) -> requests.A:
         """Drop unfinished local steps before the evaluation of a version, because it needs their module."""
-        if type(request) is requests.EvaluateModel:
+        if type(request) is version_requests.EvaluateModel:
             self._drop_slices()
         return super().do(request)
 

@@ -21,8 +21,9 @@ from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.tensor_file import TensorFile
 from peer.system.atomic import Disk, HashingWriter, atomic_write
-from peer.train.client import requests
-from peer.train.client.requests import CopyUpdated, DifferenceFile, Handlers, SnapshotWritten, TrainerAck, TrainerOpened
+from peer.train.client import event_requests
+from peer.train.client.event_requests import CopyUpdated
+from peer.train.client.requests import DifferenceFile, Handlers, SnapshotWritten, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.learner import TrainerOptions
 from peer.train.trainer.rounds import Trainer
@@ -64,7 +65,7 @@ class StreamTrainer(Trainer):
         return msgspec.structs.replace(opened, initial=_content_hash(self._first_copy()))
 
     def handlers(self) -> Handlers:
-        return super().handlers() | {requests.UpdateCopy: self._follow, requests.KeepExchanges: self._keep}
+        return super().handlers() | {event_requests.UpdateCopy: self._follow, event_requests.KeepExchanges: self._keep}
 
     def _follow(self, name: str, base: Path | None, steps: Sequence[Path]) -> CopyUpdated:
         """Bring a neighbour's public copy up to date."""

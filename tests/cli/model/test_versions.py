@@ -34,7 +34,7 @@ from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, favours_
 from peer.status.versions import VersionRow, VersionStatus
 from peer.store.content import ContentStore
 from peer.store.record import write_record
-from peer.train.client.requests import EvaluateModel, WriteModel
+from peer.train.client.version_requests import EvaluateModel, WriteModel
 from peer.train.local_task import Answers
 from peer.train.oracles.site_evaluation import answer_groups
 from peer.train.trainer.rounds import Trainer

@@ -49,10 +49,9 @@ from peer.node.node import Node, new_membership
 from peer.planning.checks import overlap_of
 from peer.store.content import ContentStore
 from peer.store.dag import sign_root
+from peer.train.client.event_requests import BeginSteps, ContinueSteps
 from peer.train.client.requests import (
     AnyRequest,
-    BeginSteps,
-    ContinueSteps,
     Mix,
     Slot,
     SnapshotWritten,

@@ -10,7 +10,7 @@ from benchmarks.gpu import config_in, our_cost, plain_cost
 from peer.cli.device.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
-from peer.train.client.requests import BeginSteps, ContinueSteps, FinishSteps
+from peer.train.client.event_requests import BeginSteps, ContinueSteps, FinishSteps
 from peer.train.failures import describe_error
 from peer.train.hardware.devices import choose_device
 from peer.train.trainer.kinds import new_trainer

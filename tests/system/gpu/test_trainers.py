@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from aggregation.steps import registry as steps_registry
-from peer.train.client.requests import (
+from peer.train.client.event_requests import (
     ApplyChanges,
     ApplyHandovers,
     BeginSteps,
@@ -19,9 +19,9 @@ from peer.train.client.requests import (
     FinishSteps,
     FreezeState,
     Handover,
-    OutgoingFile,
     SplitShares,
 )
+from peer.train.client.requests import OutgoingFile
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.data.test_local_data import NOISY, PAIRS, SCORER, rounds

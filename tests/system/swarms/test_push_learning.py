@@ -26,18 +26,20 @@ from peer.learning.protocols.pushes import PushLearning
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import LearningLoop
 from peer.node.node import Node
-from peer.train.client.requests import (
-    AnyRequest,
+from peer.train.client.event_requests import (
     ApplyHandovers,
-    CheckSnapshot,
     Evaluate,
     Evaluated,
     FinishSteps,
     Handover,
-    OutgoingFile,
-    SnapshotVerdict,
     SplitShares,
     StepsFinished,
+)
+from peer.train.client.requests import (
+    AnyRequest,
+    CheckSnapshot,
+    OutgoingFile,
+    SnapshotVerdict,
     TrainerAck,
     TrainerOpened,
 )

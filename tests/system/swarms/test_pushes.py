@@ -11,7 +11,8 @@ import trio
 from trio.testing import MockClock
 
 from peer.system.atomic import atomic_write
-from peer.train.client.requests import AnyRequest, SplitShares
+from peer.train.client.event_requests import SplitShares
+from peer.train.client.requests import AnyRequest
 from peer.train.client.settings import TrainConfig
 from peer.train.tensors import tensor_file
 from tests.doubles.inline_executor import InlineExecutor

@@ -37,7 +37,8 @@ from peer.net.probes import QUESTION_PROTOCOL
 from peer.node.content import StartingSnapshot
 from peer.node.node import Node
 from peer.store.record import write_record
-from peer.train.client.requests import Masked, Mixed, OutgoingFile, TrainerOpened
+from peer.train.client.merge_requests import Masked
+from peer.train.client.requests import Mixed, OutgoingFile, TrainerOpened
 from peer.train.tensors import PIECE_ENTRIES
 from peer.train.trainer.merges.masking import mean_without, write_masked
 from tests.node.harness import SWARM, InProcessPeer, MemorySwarm, ScriptedExecutor, _signer, describer

@@ -12,7 +12,7 @@ from aggregation.sites import SiteRule
 from peer.config.peer_file import DataSettings
 from peer.planning.fitting import draft_settings
 from peer.planning.recipe_fits import needed_of_task
-from peer.train.client.requests import CompareWithAlone
+from peer.train.client.version_requests import CompareWithAlone
 from peer.train.readers.changes import stamps_of, version_of
 from peer.train.stored.audit import _NetworkParts
 from peer.train.tasks.table.model import ColumnEncoder

@@ -12,7 +12,8 @@ import trio
 from aggregation.sites import Weighting
 from peer.cli.main import exit_code_of
 from peer.store.app_reports import SavedReports
-from peer.train.client.requests import Adopt, AdvanceApp, Mix, Train, WriteSnapshot
+from peer.train.client.app_requests import AdvanceApp
+from peer.train.client.requests import Adopt, Mix, Train, WriteSnapshot
 from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture
 from tests.train.flower.central import APP, ROUNDS, assert_same_files, central_files, central_result
 from tests.train.samples import slot_of, values

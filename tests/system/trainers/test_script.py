@@ -14,20 +14,9 @@ import murmuration
 from peer.config.peer_file import PeerFile, StoreSettings, TrainSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.errors import TrainerError
+from peer.train.client.event_requests import BeginSteps, ContinueSteps, Evaluate, Evaluated, FinishSteps
 from peer.train.client.process import ProcessExecutor
-from peer.train.client.requests import (
-    AverageModels,
-    BeginSteps,
-    ContinueSteps,
-    Evaluate,
-    Evaluated,
-    FinishSteps,
-    Mix,
-    SnapshotWritten,
-    Train,
-    TrainFrom,
-    WriteSnapshot,
-)
+from peer.train.client.requests import AverageModels, Mix, SnapshotWritten, Train, TrainFrom, WriteSnapshot
 from peer.train.client.settings import TrainConfig
 from peer.train.stored.model import load_model
 from tests.train.forked import fork_trainers

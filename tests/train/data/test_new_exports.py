@@ -11,7 +11,7 @@ import torch
 from peer.config.peer_file import DataSettings
 from peer.store.record import write_record
 from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
-from peer.train.client.requests import EvaluateModel
+from peer.train.client.version_requests import EvaluateModel
 from peer.train.data.splits import split_data
 from peer.train.readers.changes import stamps_of, version_of
 from peer.train.readers.media import ImageFile

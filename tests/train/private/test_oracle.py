@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from peer.errors import StoreError, TrainerError
 from peer.store.privacy_ledger import LEDGER_FILE, NoisePlan, PrivacyLedger, open_ledger
-from peer.train.client.requests import EvaluateModel, WriteModel
 from peer.train.client.settings import TrainConfig
+from peer.train.client.version_requests import EvaluateModel, WriteModel
 from peer.train.private.budget import plan_noise
 from peer.train.readers.changes import stamps_of, version_of
 from peer.train.trainer.rounds import Trainer

@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from peer.train.client.requests import AdmitModel, Slot, Train
+from peer.train.client.requests import Slot, Train
 from peer.train.client.settings import TrainConfig
+from peer.train.client.version_requests import AdmitModel
 from peer.train.oracles.base import ignore
 from peer.train.script.flower import ClientModel
 from peer.train.script.trainers import FlowerClient, Script, ScriptTrainer, new_script_trainer

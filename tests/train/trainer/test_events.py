@@ -15,7 +15,7 @@ from aggregation.method import Composition
 from netsim.virtual.models.events import PlannedPairs
 from peer.errors import TrainerError
 from peer.system.atomic import atomic_write
-from peer.train.client.requests import (
+from peer.train.client.event_requests import (
     ApplyChanges,
     ApplyHandovers,
     BeginSteps,
@@ -26,11 +26,10 @@ from peer.train.client.requests import (
     FreezeState,
     Handover,
     KeepExchanges,
-    OutgoingFile,
     SplitShares,
     StepsFinished,
-    TrainerAck,
 )
+from peer.train.client.requests import OutgoingFile, TrainerAck
 from peer.train.tensors import tensor_file
 from peer.train.trainer.events import MAX_UNSAVED, PairTrainer, PushTrainer
 from peer.train.trainer.kinds import new_trainer

@@ -14,14 +14,8 @@ import safetensors.numpy
 import torch
 
 from peer.errors import TrainerError
-from peer.train.client.requests import (
-    BeginSteps,
-    ContinueSteps,
-    CopyUpdated,
-    KeepExchanges,
-    SnapshotWritten,
-    UpdateCopy,
-)
+from peer.train.client.event_requests import BeginSteps, ContinueSteps, CopyUpdated, KeepExchanges, UpdateCopy
+from peer.train.client.requests import SnapshotWritten
 from peer.train.trainer import slices
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import STEP_S, Trainer

@@ -23,7 +23,8 @@ from peer.errors import StoreError, TrainerError
 from peer.identity import Identity, peer_id_of
 from peer.learning.trainer_setup import train_config
 from peer.train.client import protocol
-from peer.train.client.requests import ComputeChange, FreezeState, OutgoingFile, Slot, SnapshotWritten
+from peer.train.client.event_requests import ComputeChange, FreezeState
+from peer.train.client.requests import OutgoingFile, Slot, SnapshotWritten
 from peer.train.trainer.events import PairTrainer
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.pace import StepPacer

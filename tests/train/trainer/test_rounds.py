@@ -22,7 +22,8 @@ from peer.core.merge.secret_member import Masks
 from peer.errors import TrainerError
 from peer.store.snapshots import SnapshotStore
 from peer.system import atomic
-from peer.train.client.requests import Mask, SavedCheckpoint, Slot, Unmask
+from peer.train.client.merge_requests import Mask, Unmask
+from peer.train.client.requests import SavedCheckpoint, Slot
 from peer.train.client.settings import TrainConfig
 from peer.train.failures import describe_error
 from peer.train.oracles.base import Batches

@@ -14,7 +14,8 @@ from aggregation.param_space import ParamSpace
 from peer.config.disclosure import Disclosure
 from peer.core.sources import Source
 from peer.status.device import GainStatus, PrivacyStatus
-from peer.train.client.requests import EvaluateModel, Handlers, ModelFigures, SnapshotScore
+from peer.train.client.requests import Handlers
+from peer.train.client.version_requests import EvaluateModel, ModelFigures, SnapshotScore
 from peer.train.oracles.base import GradientOracle, ProgressHook
 from peer.train.oracles.local import LocalOracle
 from peer.train.oracles.site_evaluation import gain_over_alone, site_figures

@@ -21,7 +21,8 @@ from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
 from peer.system.atomic import FileDigest, HashingWriter, atomic_write
-from peer.train.client.requests import Handlers, Mask, Masked, OutgoingFile, Unmask
+from peer.train.client.merge_requests import Mask, Masked, Unmask
+from peer.train.client.requests import Handlers, OutgoingFile
 from peer.train.oracles.base import ProgressHook
 from peer.train.tensors import PIECE_ENTRIES
 from peer.train.trainer.checkpoint import heartbeats

@@ -9,7 +9,7 @@ from pathlib import Path
 from torch import Tensor
 
 from aggregation.param_space import ParamSpace
-from peer.train.client import requests
+from peer.train.client import version_requests
 from peer.train.client.requests import Handlers, OutgoingFile, SnapshotVerdict
 from peer.train.oracles.base import ProgressHook
 from peer.train.trainer.checkpoint import heartbeats
@@ -29,7 +29,11 @@ class VersionFiles:
     forge: Callable[[Tensor], Tensor] | None = None  # of a simulated attacker
 
     def handlers(self) -> Handlers:
-        return {requests.WriteModel: self.write, requests.AdmitModel: self.admit, requests.MergeModels: self.merge}
+        return {
+            version_requests.WriteModel: self.write,
+            version_requests.AdmitModel: self.admit,
+            version_requests.MergeModels: self.merge,
+        }
 
     def write(self, snapshot: Path | None) -> OutgoingFile:
         """Write this site's offer: the model in `snapshot`, or else the local one."""

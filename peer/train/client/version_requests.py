@@ -1,0 +1,88 @@
+"""The requests that make and judge a version. Imports no torch.
+
+    WriteModel ─▶ AdmitModel ─▶ MergeModels ─▶ EvaluateModel ─▶ RestoreModel
+
+Their files have the plain model, whatever snapshots have. `Measure` and `CompareWithAlone` find a site's gain.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from peer.evaluation.metrics import Sums
+from peer.status.device import GainStatus
+from peer.status.site_figures import SiteFigures
+from peer.train.client.requests import (
+    Mixed,
+    OutgoingFile,
+    SnapshotVerdict,
+    TrainerRequest,
+)
+
+
+class SnapshotScore(msgspec.Struct, frozen=True):
+    """The result of `Measure`. `sums` is None if the file is invalid, or if this trainer cannot measure it."""
+
+    sums: Sums | None = None
+
+
+class Measure(TrainerRequest[SnapshotScore], frozen=True, tag=True):
+    """Check a snapshot, and evaluate it on the local held-out data. The local model is unchanged."""
+
+    path: Path
+
+
+class Gain(msgspec.Struct, frozen=True):
+    """The result of `CompareWithAlone`. `found` is None if there are no rows to test on."""
+
+    found: GainStatus | None = None
+
+
+class CompareWithAlone(TrainerRequest[Gain], frozen=True, tag=True):
+    """Compare the mixed model of a table with scikit-learn's. The first request for a data set trains those."""
+
+
+class WriteModel(TrainerRequest[OutgoingFile], frozen=True, tag=True):
+    """Write the model of the last mix, or else the one in the admitted `snapshot`."""
+
+    snapshot: Path | None = None
+
+
+class AdmitModel(TrainerRequest[SnapshotVerdict], frozen=True, tag=True):
+    """Check a member's model, as `CheckSnapshot` checks a snapshot."""
+
+    path: Path
+
+
+class MergeModels(TrainerRequest[OutgoingFile], frozen=True, tag=True):
+    """Write the mean of admitted models, whose `weights` have the sum 1. With `is_robust`, write their median."""
+
+    paths: tuple[Path, ...]
+    weights: tuple[float, ...]
+    is_robust: bool = False
+
+
+class ModelFigures(msgspec.Struct, frozen=True):
+    """The result of `EvaluateModel`. `figures` is None if the file is invalid."""
+
+    figures: SiteFigures | None = None
+
+
+class EvaluateModel(TrainerRequest[ModelFigures], frozen=True, tag=True):
+    """Compute the figures that this site may publish. Sliced local steps are dropped.
+
+    `is_brief` leaves out intervals, curves and the gain. `alone` is the snapshot that this device trained alone.
+    """
+
+    path: Path
+    is_brief: bool = False
+    alone: Path | None = None
+
+
+class RestoreModel(TrainerRequest[Mixed], frozen=True, tag=True):
+    """Replace the model, forget the method's state, and write a checkpoint. The round becomes at least `round`."""
+
+    path: Path
+    round: int
