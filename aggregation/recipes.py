@@ -104,6 +104,7 @@ RECIPES: Mapping[str, Recipe] = {
             "method.site_weights": "rows",
             "method.round_momentum": 0.8,
             "method.mean_rounds": 8,
+            "rounds.quorum": 1.0,
         },
     ),
     "gossip-learning": Recipe(

@@ -2,8 +2,9 @@
 
 `hops.HopCore` starts a `Gathering` in each round. It passes in the answers, and mixes when `closes_at` allows it.
 
-With a quorum below 1, no hop waits for one slow member. A group mixes as soon as it has a quorum of its models. A later
-hop asks both sources of the other half, and fetches the first sum on offer. Members can then get different means.
+With a quorum of 2/3 or less, no hop waits for one slow member. A group mixes as soon as it has a quorum of its models.
+A later hop asks both sources of the other half, and fetches the first sum on offer. Members can then get different
+means. A higher quorum needs all models of a group, so the mean is exact.
 """
 
 from __future__ import annotations
@@ -18,9 +19,15 @@ from peer.core.messages import PeerId, SumOffer, SumRequest
 from peer.core.rounds.feeds import FeedState, SnapshotFeeds
 from peer.core.rounds.snapshots import MAX_CATCH_UP_ROUND, ExchangeConfig, MixSlot, SnapshotInbox, Summand
 from peer.core.timers import UniformSource
-from topology.families.hops import HopPlan, Part
+from topology.families.hops import MAX_GROUP, HopPlan, Part
 
 DIAL_S = 3.0  # a hop waits this long for the link to a new neighbour
+
+
+def is_exact(quorum: float) -> bool:
+    """Return whether even the largest group needs all its models for this quorum."""
+    num_mates = MAX_GROUP - 1
+    return math.ceil(quorum * num_mates) == num_mates
 
 
 class _Report(msgspec.Struct, frozen=True):
@@ -196,7 +203,7 @@ class Gathering:
     def _has_quorum(self, hop: int) -> bool:
         """Return whether a hop may end without some sums that are coming. An unknown site may be the largest one."""
         quorum = self._config.quorum
-        if quorum == 1 or self._catches_up:
+        if is_exact(quorum) or self._catches_up:
             return False
         expected = [self._asked[part] for part in self._plan.hops[hop] if part in self._asked]
         late = [peer for peer in expected if not self._has_arrived(peer)]
@@ -243,7 +250,7 @@ class Gathering:
             return max(self._sources.dialed_until.get(peer, now) for peer in part.sources)
         self._asked[part] = source
         asked = [source]
-        if self._config.quorum < 1 and len(part.sources) > 1:
+        if not is_exact(self._config.quorum) and len(part.sources) > 1:
             asked += [peer for peer in part.sources if peer != source and self._coming_until(peer) > now]
             self._rivals |= dict.fromkeys(asked, part)
         for peer in asked:

@@ -87,6 +87,7 @@ class HopCore(ExchangeCore):
         self._site = site
         self._meter = meter
         self._passed_over: PeerId | None = None
+        self._served_in = -1  # the last round whose local sum was offered to another member
         self._informed: set[PeerId] = set()  # the linked peers that get reports of work
         self._sums = LocalSums()
         self._sources = Sources(config, self._feeds, self._inbox, self._linked, self._request, rows, rng)
@@ -248,7 +249,9 @@ class HopCore(ExchangeCore):
             self._informed.add(sender)
         if (answer := self._answer(request, sender)) is not None:
             self._queue.append((sender, answer))
-            self._counts.offers_sent += isinstance(answer, SumOffer)
+            if isinstance(answer, SumOffer):
+                self._counts.offers_sent += 1
+                self._served_in = max(self._served_in, answer.manifest.round)
         elif sender in self._linked:
             self._sums.waiting[sender] = request
 
@@ -281,7 +284,8 @@ class HopCore(ExchangeCore):
     def round_to_catch_up(self, now: float) -> int | None:
         """Return the round of the other peers, if they are so far ahead that this device must catch up."""
         current = max(self.round, self._gathering.round)
-        may_be_next = self.hop > 0 or self._is_catching_up  # others may end this round first
+        has_served = self.hop > 0 or self._served_in == self.round
+        may_be_next = has_served or self._is_catching_up  # others may end this round first
         if self._sources.latest <= current + may_be_next:
             return None
         rounds = self._sources.rounds(now) or [self.round]

@@ -9,7 +9,7 @@ import pytest
 
 from aggregation.sites import Weighting
 from peer.core.interface import Misbehaved
-from peer.core.messages import FileHeader, Manifest, Offer, SumOffer, SumRequest
+from peer.core.messages import FileHeader, Manifest, Offer, OfferAck, SumOffer, SumRequest, Working
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.snapshots import CheckModel, ExchangeConfig, RoundReady
@@ -170,6 +170,40 @@ def test_only_a_quorum_below_1_ends_a_round_without_a_slow_member(count, slow):
     assert all(1 <= len(swarm.cores[name].missing) <= count / 2 for name in swarm.names if name != slow)
     whole.play_round(whole.names)
     assert swarm.num_transfers <= whole.num_transfers
+
+
+@pytest.mark.parametrize("count", [9, 12, 16])
+def test_the_default_quorum_gives_the_exact_mean_with_the_same_requests(count):
+    swarm, whole = Swarm(count, config=dataclasses.replace(CONFIG, quorum=0.75)), Swarm(count)
+    assert swarm.play_round(swarm.names) == whole.play_round(whole.names)
+    assert [core.counters for core in swarm.cores.values()] == [core.counters for core in whole.cores.values()]
+
+
+def test_a_member_whose_model_is_in_the_mean_skips_no_round_if_the_others_end_it_first():
+    swarm = Swarm(12)
+    slow = swarm.cores["m005"]
+    delayed = []
+
+    def delay_files(sender, message):
+        is_for_slow = isinstance(message, FileHeader) and slow.wanted_size(sender, message) is not None
+        if not is_for_slow:
+            return message
+        delayed.append((message, sender))
+        return OfferAck(0)
+
+    swarm.change = delay_files
+    mean = swarm.mean(swarm.names)
+    for name in swarm.names:
+        swarm.publish(name)
+    swarm.deliver(swarm.names)
+    for name in slow.neighbours:
+        slow.receive_message(Working(21), name, swarm.now)
+    swarm.change = lambda sender, message: message
+    for header, sender in delayed:
+        slow.receive_message(header, sender, swarm.now)
+    swarm.deliver(swarm.names)
+    assert slow.round == 21
+    assert swarm.models["m005"] == pytest.approx(mean)
 
 
 @pytest.mark.parametrize(("rows", "is_awaited"), [(1, False), (100, True)])
