@@ -103,13 +103,12 @@ def measure(nodes: int, rounds: int, backend: str, is_calm: bool, recipe: str = 
     wall_s, cpu_s = time.perf_counter() - began, time.process_time() - cpu
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     node_rounds, kept_bytes = world.counters["node_rounds"], getattr(world.learning, "state_bytes", math.nan)
-    in_python = "calm" if getattr(world.protocol, "num_calm_sums", 0) else "cores"
     return {
         "recipe": recipe,
         "nodes": nodes,
         "rounds": rounds,
         "models": "native" if isinstance(cast("object", world.learning), NativeModels) else "torch",
-        "exchange": in_python if why_slow(world.scenario.protocol, world) else "native",
+        "exchange": "cores" if why_slow(world.scenario.protocol, world) else "native",
         "is_calm": is_calm,
         "node_rounds_per_s": node_rounds / wall_s,
         "node_rounds_per_cpu_s": node_rounds / cpu_s,

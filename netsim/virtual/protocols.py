@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import cast
 
-from netsim.virtual.exchanges.calm_hops import CalmProtocol, may_be_calm
 from netsim.virtual.exchanges.hops import HopProtocol
 from netsim.virtual.exchanges.pairs import PairProtocol
 from netsim.virtual.exchanges.pushes import PushProtocol
@@ -16,7 +15,6 @@ from netsim.virtual.native.rounds import NativeRounds, why_not
 from netsim.virtual.world_access import ExchangeProtocol, WorldAccess
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, protocols
 from peer.config.sites import hops_of
-from topology.families.hops import Hops
 from topology.registry import ComponentSpec
 
 
@@ -25,7 +23,8 @@ def build_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
     protocol = protocols.build(spec.name, spec.params)
     match protocol:
         case Rounds():
-            hops = _hops_in(world)
+            topology = world.scenario.topology
+            hops = hops_of(world.scenario, topology.method_graph, topology.sampler)
             return RoundProtocol(world, protocol) if hops is None else HopProtocol(world, protocol, hops)
         case Modest():
             from netsim.virtual.exchanges.modest import ModestProtocol  # late, because it loads the daemon's libraries
@@ -40,23 +39,13 @@ def build_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
 
 
 def build_fast_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
-    """Build the protocol as `build_protocol` does, but use the C implementation or calm rounds where possible.
-
-    The run may then raise `NotCalmError`.
-    """
+    """Build the protocol as `build_protocol` does, but use the C implementation where possible."""
     protocol = protocols.build(spec.name, spec.params)
-    if isinstance(protocol, Rounds) and (hops := _hops_in(world)) is not None and may_be_calm(world.scenario):
-        return CalmProtocol(world, protocol, hops)
     if why_slow(spec, world):
         return build_protocol(spec, world)
     return (
         NativePushes(world, protocol) if isinstance(protocol, Pushes) else NativeRounds(world, cast(Rounds, protocol))
     )
-
-
-def _hops_in(world: WorldAccess) -> Hops | None:
-    topology = world.scenario.topology
-    return hops_of(world.scenario, topology.method_graph, topology.sampler)
 
 
 def why_slow(spec: ComponentSpec, world: WorldAccess) -> str:

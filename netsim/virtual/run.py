@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import gc
 import math
 import platform
 import resource
@@ -51,7 +49,6 @@ from netsim.scenario.scenario_file import ALONE, Scenario, StopSettings
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.curve import Columns, CurveWriter, Instant, known
-from netsim.virtual.exchanges.calm_hops import NotCalmError
 from netsim.virtual.exchanges.pairs import fit_to_world
 from netsim.virtual.first_version import FirstVersion
 from netsim.virtual.model_interface import RoundModels
@@ -64,10 +61,10 @@ from netsim.virtual.native.adam import with_native_adam
 from netsim.virtual.native.models import NativeModels, why_not_native
 from netsim.virtual.native.shares import NativeShares
 from netsim.virtual.population import Population
-from netsim.virtual.protocols import build_fast_protocol, build_protocol, why_slow
+from netsim.virtual.protocols import build_fast_protocol, why_slow
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.workload import counts_work
-from netsim.virtual.world import MakeExchange, World
+from netsim.virtual.world import World
 from peer.config.protocols import Pairs, protocols, traits_of
 from peer.config.sites import counts_rows, hops_of, site_rule, squares_every
 from peer.config.traits import traits_in
@@ -328,20 +325,10 @@ def run_scenario(
 
     `replay` is the command that repeats this run, for the record and for errors. Raises `ConfigError` for a scenario
     that cannot run, and `SimulationError` if the simulated code raises or breaks an invariant.
-
-    A run starts again without calm rounds if one of them fails (`exchanges.calm_hops`). `on_row` then starts again too.
     """
     torch.set_num_threads(1)
     began = time.perf_counter()
-    build = partial(_build_world, scenario, seed, threads, replay)
-    with contextlib.suppress(NotCalmError):
-        return _play(build(build_fast_protocol), folder, began, replay, on_row)
-    gc.collect()  # frees the first world
-    return _play(build(build_protocol), folder, began, replay, on_row)
-
-
-def _play(world: World, folder: Path, began: float, replay: str, on_row: OnRow | None) -> RunRecord:
-    scenario, seed = world.scenario, world.seed
+    world = _build_world(scenario, seed, threads, replay)
     with RunWriter(folder) as writer:
         before = world.directory.whole
         measures = Recorder(world, writer)
@@ -351,8 +338,6 @@ def _play(world: World, folder: Path, began: float, replay: str, on_row: OnRow |
         try:
             world.play()
             measures.measure()
-        except NotCalmError:
-            raise
         except MurmurationError as error:
             raise SimulationError(f"{error}{_again(replay)}") from error
         except Exception as error:
@@ -374,9 +359,9 @@ def _play(world: World, folder: Path, began: float, replay: str, on_row: OnRow |
     return record
 
 
-def _build_world(scenario: Scenario, seed: int, threads: int, replay: str, make_exchange: MakeExchange) -> World:
+def _build_world(scenario: Scenario, seed: int, threads: int, replay: str) -> World:
     try:
-        return World(scenario, seed, lambda world: learning_of(world, threads), make_exchange=make_exchange)
+        return World(scenario, seed, lambda world: learning_of(world, threads), make_exchange=build_fast_protocol)
     except MurmurationError:
         raise
     except (TopologyError, AggregationError) as error:

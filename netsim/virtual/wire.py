@@ -421,15 +421,6 @@ class Wire:
         queue = self._queue
         queue.at(queue.now + delay_s, self._deliver, sender, receiver, message, size_bytes, owner=receiver)
 
-    def count(self, sender: int, receiver: int, *kinds: type[Message]) -> None:
-        """Count messages that arrive without being played. One of each kind must have been sent before."""
-        size_bytes = 0
-        for kind in kinds:
-            size_bytes += self._sizes[kind]
-        self.num_messages += len(kinds)
-        self.bytes_out[sender] += size_bytes
-        self._count_received(sender, receiver, size_bytes)
-
     def _size_of(self, message: Message) -> int:
         """Measure a message. For speed, all later messages of its kind count with the same size."""
         size = self._sizes[type(message)] = size_of(message)

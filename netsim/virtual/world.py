@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import math
-from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
@@ -178,7 +177,6 @@ class World:
         self._step_s = self._step_time.mean if self._step_time.least == self._step_time.mean else None
         self.progress = RoundTracker(len(self.names))
         self._at_round: list[tuple[int, Callable[[], None]]] = []
-        self._event_times = sorted(one.at_s or 0.0 for one in scenario.timeline if not one.at_round)
         self._on_round: list[Callable[[int], None]] = []
         in_step = mixes_in_step(scenario.method)
         self.watch = InvariantChecker(f"{scenario.name}, seed {seed}", self.queue, self.names, in_step=in_step)
@@ -486,7 +484,6 @@ class World:
         return self.population.parts(how, shares, number, seed=self.seed)
 
     def after(self, delay_s: float, verb: Callable[..., None], *args: object) -> None:
-        insort(self._event_times, self.queue.now + delay_s)
         self.queue.after(delay_s, verb, *args)
 
     def note(self, name: str, text: str, peers: Sequence[int] = ()) -> None:
@@ -545,12 +542,6 @@ class World:
     def when_round(self, round: int, action: Callable[[], None]) -> None:
         self._at_round.append((round, action))
         self._at_round.sort(key=lambda entry: entry[0])
-
-    def next_event_at(self, since_s: float, round: int) -> float:
-        if self._at_round and self._at_round[0][0] <= round:
-            return since_s
-        place = bisect_left(self._event_times, since_s)
-        return self._event_times[place] if place < len(self._event_times) else math.inf
 
     def on_round(self, action: Callable[[int], None]) -> None:
         """Call `action(round)` each time the median peer begins a round."""

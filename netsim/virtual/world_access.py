@@ -165,9 +165,6 @@ class WorldAccess(Protocol):
     def punish(self, peer: int, culprit: int, kind: str) -> None:
         """Report that `peer` has caught `culprit` breaking the protocol."""
 
-    def next_event_at(self, since_s: float, round: int) -> float:
-        """Return the earliest time from `since_s` on at which the timeline may act, up to the start of `round`."""
-
     def round_done(self, peer: int, round: int) -> None:
         """Report that a peer has finished a round and begins `round`."""
 

@@ -37,13 +37,13 @@ class _Paced(dict[Weighting, Weighting]):
 class HopPeer(RoundPeer):
     """The shell of one peer."""
 
-    __slots__ = ("_hosts", "_is_relayed", "meter")
+    __slots__ = ("_hosts", "_is_relayed", "_meter")
     protocol: HopProtocol
 
     def __init__(self, protocol: HopProtocol, index: int, config: ExchangeConfig, interval_s: float) -> None:
         super().__init__(protocol, index, config, interval_s)
         self._hosts: Mapping[PeerId, PeerId] = {}  # of the leaves in the newest plan
-        self.meter = SpeedMeter()  # outlasts a crash, as a daemon's published speeds do
+        self._meter = SpeedMeter()  # outlasts a crash, as a daemon's published speeds do
         population = self.world.population
         others = (other for other in range(len(population.names)) if other != index) if population.has_nats else ()
         self._is_relayed = is_mostly_relayed([population.needs_relay(index, other) for other in others])
@@ -57,7 +57,7 @@ class HopPeer(RoundPeer):
             rng=self.rng,
             site=partial(protocol.weighting, self.index),
             rows=protocol.rows,
-            meter=None if protocol.pace is None else self.meter,
+            meter=None if protocol.pace is None else self._meter,
         )
 
     def receive(self, sender: int, message: Message) -> None:
@@ -92,19 +92,19 @@ class HopPeer(RoundPeer):
         core, pace = self.core, self.protocol.pace
         if isinstance(core, HopCore) and pace is not None and core.phase is Phase.TRAINING and not core.hop:
             tempo = self._follow_speeds(core, pace)
-            paced = partial(pace.paced, tempo=tempo, step_s=self.meter.step_s, rows=self.protocol.rows)
+            paced = partial(pace.paced, tempo=tempo, step_s=self._meter.step_s, rows=self.protocol.rows)
             self.world.paces[self.index] = _Paced(paced).__getitem__
         super()._begin_round()
 
     def _trained(self) -> None:
         core, pace, world = self.core, self.protocol.pace, self.world
         if isinstance(core, HopCore) and pace is not None and not core.hop:
-            self.meter.note_steps(world.learning.num_steps(self.index, core.round), world.queue.now - self._began_at)
+            self._meter.note_steps(world.learning.num_steps(self.index, core.round), world.queue.now - self._began_at)
             self._follow_speeds(core, pace)
         super()._trained()
 
     def _exchange(self, core: ExchangeCore, now: float) -> None:
-        if core.hop == 0:  # the jitter of retries must not depend on whether earlier rounds were calm
+        if core.hop == 0:  # so that the retries of one round do not change the jitter of later ones
             self.rng.state = position(self.world.seed, self.name, self.life, core.round)
         super()._exchange(core, now)
 
@@ -114,7 +114,7 @@ class HopPeer(RoundPeer):
 
     def _publish_speeds(self) -> None:
         if self.protocol.pace is not None:
-            self.protocol.pace.note(self.name, self.meter.speeds(self.round, is_relayed=self._is_relayed))
+            self.protocol.pace.note(self.name, self._meter.speeds(self.round, is_relayed=self._is_relayed))
 
     def _count(self, core: ExchangeCore, ready: RoundReady) -> None:
         """Count which models of online neighbours are in the mean, at the end of a round."""

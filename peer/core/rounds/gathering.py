@@ -136,20 +136,20 @@ class Gathering:
         """Return the sources for which `hop` waits beyond the deadline."""
         if now < self._began_at + self._config.deadline_s:
             return []
-        asked = (self._asked.get(part) for _, part in self.due_parts(hop))
+        asked = (self._asked.get(part) for _, part in self._due_parts(hop))
         return [peer for peer in asked if peer is not None and not self._has_arrived(peer)]
 
-    def due_parts(self, hop: int) -> list[tuple[int, Part[PeerId]]]:
+    def _due_parts(self, hop: int) -> list[tuple[int, Part[PeerId]]]:
         """Return the parts of the next mix, each with its hop."""
         return self._open_parts(hop) if self._catches_up else [(hop, part) for part in self._plan.hops[hop]]
 
     def num_expected(self, hop: int) -> int:
         """Return the number of sums that the next mix should have."""
-        return sum(not part.is_optional or part in self._asked for _, part in self.due_parts(hop))
+        return sum(not part.is_optional or part in self._asked for _, part in self._due_parts(hop))
 
     def closes_at(self, hop: int, now: float) -> float:
         """Send the requests that are due. Return when to ask again, or `now` if `hop` is over."""
-        config, due = self._config, self.due_parts(hop)
+        config, due = self._config, self._due_parts(hop)
         if not due:
             return now
         if now >= self._repeats_at:
@@ -176,7 +176,7 @@ class Gathering:
         """
         self._restart_repeats(now)
         weights: dict[PeerId, float] = {}
-        for _, part in self.due_parts(hop):
+        for _, part in self._due_parts(hop):
             source = self._asked.get(part)
             if source is None or not self._has_arrived(source):
                 self.missing.update(() if part.is_optional else (*part.members, *part.leaves))

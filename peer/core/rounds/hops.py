@@ -229,10 +229,6 @@ class HopCore(ExchangeCore):
         report = self._sources.reports.get(peer) if self.has_hops else None  # a sum arrives only after a request
         return super().round_of(peer) if report is None else report.round
 
-    def hears_all_sources(self) -> bool:
-        """Return whether the first source of each part reports work. Otherwise a round may ask others."""
-        return all(self._sources.works(part.sources[0]) for hop in self.plan.hops for part in hop)
-
     def is_awaited(self) -> bool:
         return bool(self._sums.waiting) or super().is_awaited()
 
@@ -281,7 +277,7 @@ class HopCore(ExchangeCore):
     def _is_catching_up(self) -> bool:
         return self._gathering.round > self.round
 
-    def round_to_catch_up(self, now: float) -> int | None:
+    def _round_to_catch_up(self, now: float) -> int | None:
         """Return the round of the other peers, if they are so far ahead that this device must catch up."""
         current = max(self.round, self._gathering.round)
         has_served = self.hop > 0 or self._served_in == self.round
@@ -295,7 +291,7 @@ class HopCore(ExchangeCore):
         return ahead if ahead > current + may_be_next else None
 
     def _catch_up_if_behind(self, now: float) -> None:
-        if (ahead := self.round_to_catch_up(now)) is not None:
+        if (ahead := self._round_to_catch_up(now)) is not None:
             self._gathering = Gathering(self._sources, self.plan, ahead, 0.0, now, catches_up=True)
             self._answer_requests()
 
