@@ -80,7 +80,7 @@ class World:
 
     def num_rounds(self) -> int:
         """Return the rounds done, over all peers."""
-        return sum(peer.core.round for peer in self.peers.values())
+        return sum(peer.core.gossip_step for peer in self.peers.values())
 
 
 class Shell:
@@ -91,7 +91,7 @@ class Shell:
     def __init__(self, world: World, name: PeerId, config: ExchangeConfig, seed: int) -> None:
         self.world, self.name = world, name
         self._rng = random.Random(f"{seed}/{name}")
-        self.core = ExchangeCore(config, first_round=0, is_authentic=_always, rng=self._rng)
+        self.core = ExchangeCore(config, first_gossip_step=0, is_authentic=_always, rng=self._rng)
         self._author = name.encode().ljust(32, b".")
         self._seq = 0
         self._planned: list[float] = []
@@ -106,7 +106,7 @@ class Shell:
         core, now = self.core, self.world.now
         self._seq += 1
         sha256 = self._author[:24] + self._seq.to_bytes(8)
-        core.publish(Manifest(SWARM, SPACE, self._author, self._seq, core.round, 10, 80, 4, 9640, sha256), now)
+        core.publish(Manifest(SWARM, SPACE, self._author, self._seq, core.gossip_step, 10, 80, 4, 9640, sha256), now)
         self.flush(now)
 
     def receive(self, sender: PeerId, message: Message) -> None:

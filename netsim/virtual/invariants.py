@@ -59,12 +59,12 @@ class InvariantChecker:
         for slot in received:
             author = slot.author
             if author <= previous:
-                self._fail(peer, f"round {ready.round}: author {author} has two snapshots in one mix")
+                self._fail(peer, f"round {ready.gossip_step}: author {author} has two snapshots in one mix")
             previous = author
             if slot.version not in admitted.get(author, ()):
-                self._fail(peer, f"round {ready.round}: snapshot {slot.version} of {author} was never admitted")
+                self._fail(peer, f"round {ready.gossip_step}: snapshot {slot.version} of {author} was never admitted")
             if slot.seq < newest.get(author, -1) and slot.share is None:  # a restarted peer repeats its hops
-                self._fail(peer, f"round {ready.round}: {author}'s snapshot is older than one mixed before")
+                self._fail(peer, f"round {ready.gossip_step}: {author}'s snapshot is older than one mixed before")
             newest[author] = slot.seq
             if self.in_step:
                 del admitted[author][: admitted[author].index(slot.version)]

@@ -374,7 +374,7 @@ class LearningFactory:
                 fetch_retry=Backoff(timing.dial_backoff_s, timing.dial_backoff_max_s),
                 kept_snapshots=kept_snapshots(self._swarm.sampler),
             ),
-            first_round=opened.round,
+            first_gossip_step=opened.round,
             is_authentic=lambda manifest, sender: peer_id_of(manifest.author) == sender and is_authentic(manifest),
             rng=self._rng,
         )

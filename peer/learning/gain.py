@@ -103,7 +103,7 @@ class SoloBaselines:
         if trained is None or mixed is None or ready is None or self._nursery is None:
             return
         is_usable = trained.own_accuracy is not None and trained.size_bytes <= MAX_ALONE_BYTES
-        if trained.is_alone and mixed.num_mixed and ready.round > 0 and is_usable:
+        if trained.is_alone and mixed.num_mixed and ready.gossip_step > 0 and is_usable:
             self._nursery.start_soon(self._keep, partial(self._content.keep_solo_model, trained))
 
     async def run(self) -> None:

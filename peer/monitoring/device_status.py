@@ -197,7 +197,7 @@ class StatusReporter:
         self._num_mixed += progress.mixed.num_mixed
         self._num_held_back += not progress.mixed.heard_enough
         self._num_by_deadline += not progress.ready.met_quorum
-        if progress.ready.next_round % self._gossip_steps == 0:
+        if progress.ready.next_gossip_step % self._gossip_steps == 0:
             self.metrics.round_seconds.observe(progress.round_s)
         note_labels(self._notices, progress.mixed.label_doubts, self._name)
         for slot in progress.ready.slots:
@@ -380,7 +380,7 @@ class StatusReporter:
                     linked=peer in linked,
                     path=self._transport.path(peer) or "",
                     round=round,
-                    lag_rounds=exchange.round // self._gossip_steps - round if round is not None else None,
+                    lag_rounds=exchange.round - round if round is not None else None,
                     age_s=now - entry.offered_at if entry is not None else None,
                     mixed_last=peer in slots,
                     awaited=peer in awaited,

@@ -42,10 +42,10 @@ def config(**knobs: object) -> ExchangeConfig:
     return ExchangeConfig(**{"swarm": SWARM, "space": SPACE, "max_model_bytes": 1000, **knobs})  # type: ignore[arg-type]
 
 
-def core(*, first_round: int = 0, seed: int = 0, **knobs: object) -> ExchangeCore:
+def core(*, first_gossip_step: int = 0, seed: int = 0, **knobs: object) -> ExchangeCore:
     return ExchangeCore(
         config(**knobs),
-        first_round=first_round,
+        first_gossip_step=first_gossip_step,
         is_authentic=lambda m, sender: m.author == author(sender),
         rng=random.Random(seed),
     )
@@ -78,7 +78,7 @@ class Peer:
         """Publish the result of the current round, if the core is ready for one."""
         if self.core.phase is Phase.TRAINING:
             self.seq += 1
-            self.core.publish(manifest(self.name, seq=self.seq, round=self.core.round), now)
+            self.core.publish(manifest(self.name, seq=self.seq, round=self.core.gossip_step), now)
 
     def act(self, now: float) -> None:
         """Do what the events ask for."""

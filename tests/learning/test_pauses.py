@@ -50,11 +50,11 @@ async def test_a_pause_costs_the_others_nothing(tmp_path: Path, autojump_clock: 
             await trio.sleep(5)
             assert resting.executor.calls[-1] == "aclose"
             assert all(resting.identity.peer_id not in peer.exchange.neighbours for peer in others)
-            before = min(peer.exchange.round for peer in others)
-            stood_at = resting.exchange.round
+            before = min(peer.exchange.gossip_step for peer in others)
+            stood_at = resting.exchange.gossip_step
             await trio.sleep(50)
-            assert min(peer.exchange.round for peer in others) >= before + 4, "a round takes 10 s, as ever"
-            assert resting.exchange.round == stood_at
+            assert min(peer.exchange.gossip_step for peer in others) >= before + 4, "a round takes 10 s, as ever"
+            assert resting.exchange.gossip_step == stood_at
             assert PauseFile(tmp_path).read() is not None
             await trio.sleep(50)
             assert not pauses.reason

@@ -257,7 +257,7 @@ class MemorySwarm:
             RoundHooks(
                 make_exchange=lambda opened: new_core(
                     ExchangeConfig(SWARM, opened.space, **self._exchange),  # type: ignore[arg-type]
-                    first_round=opened.round,
+                    first_gossip_step=opened.round,
                     is_authentic=lambda manifest, sender: (
                         peer_id_of(manifest.author) == sender and is_authentic(manifest)
                     ),
@@ -291,7 +291,9 @@ class MemorySwarm:
 
     async def until_round(self, round: int, *peers: InProcessPeer) -> None:
         waited_for = peers or tuple(self.peers.values())
-        await self.until(lambda: all(p.learning.exchange is not None and p.exchange.round >= round for p in waited_for))
+        await self.until(
+            lambda: all(p.learning.exchange is not None and p.exchange.gossip_step >= round for p in waited_for)
+        )
 
 
 def describer(identity: Identity) -> Callable[[SnapshotWritten, int], Describe]:

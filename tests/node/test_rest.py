@@ -30,16 +30,16 @@ async def test_a_swarm_rests_in_step_and_a_newcomer_wakes_it(tmp_path: Path, aut
             may_rest(peer, max_s=max_s)
             await swarm.start(peer)
         await swarm.until_round(14)
-        round = peers[0].exchange.round
+        round = peers[0].exchange.gossip_step
         await trio.sleep(90)
-        assert 2 <= peers[0].exchange.round - round <= 4, "one in half a minute"
-        assert max(peer.exchange.round for peer in peers) - min(peer.exchange.round for peer in peers) <= 1
+        assert 2 <= peers[0].exchange.gossip_step - round <= 4, "one in half a minute"
+        assert max(peer.exchange.gossip_step for peer in peers) - min(peer.exchange.gossip_step for peer in peers) <= 1
         assert all(peer.learning.progress.ready.met_quorum for peer in peers)
-        round = max(peer.exchange.round for peer in peers)
+        round = max(peer.exchange.gossip_step for peer in peers)
         newcomer = swarm.make("d")
         may_rest(newcomer)
         await swarm.start(newcomer)
-        await swarm.until(lambda: all(peer.exchange.round >= round + 2 for peer in peers), within_s=15)
+        await swarm.until(lambda: all(peer.exchange.gossip_step >= round + 2 for peer in peers), within_s=15)
 
 
 async def test_new_data_on_one_device_returns_all_to_the_normal_rate(
@@ -53,7 +53,7 @@ async def test_new_data_on_one_device_returns_all_to_the_normal_rate(
         await swarm.until_round(16)
         assert all(peer.learning.progress.rest_s > 30 for peer in peers)
         peers[0].learning.note_new_data()
-        await swarm.until(lambda: all(peer.exchange.round >= 21 for peer in peers), within_s=15)
+        await swarm.until(lambda: all(peer.exchange.gossip_step >= 21 for peer in peers), within_s=15)
 
 
 def test_devices_that_pause_and_return_do_not_wake_the_others(tmp_path: Path) -> None:
@@ -107,4 +107,4 @@ async def test_patience_counts_rounds_and_not_the_exchanges_in_them(
         peer.learning._pause = RoundPause(peer.node, peer.learning.supervisor, 1.0, ProgressMonitor(backoff=resting))
         await swarm.start(peer)
         await swarm.until_round(12)
-        assert len(resting.told) == peer.exchange.round // 4
+        assert len(resting.told) == peer.exchange.gossip_step // 4

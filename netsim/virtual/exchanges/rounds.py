@@ -111,7 +111,7 @@ class RoundPeer(Peer[ExchangeCore]):
     # Start and stop -------------------------------------------------------------------------------------------------
 
     def make_core(self) -> ExchangeCore:
-        return ExchangeCore(self._config, first_round=self.round, is_authentic=self._is_authentic, rng=self.rng)
+        return ExchangeCore(self._config, first_gossip_step=self.round, is_authentic=self._is_authentic, rng=self.rng)
 
     def _is_authentic(self, manifest: Manifest, sender: PeerId) -> bool:
         return self.world.authors[sender] == manifest.author
@@ -233,7 +233,7 @@ class RoundPeer(Peer[ExchangeCore]):
             return
         self._began_at = now
         if self._ahead_at is None:
-            self._trained_at = now + self.world.training_time(self.index, core.round)
+            self._trained_at = now + self.world.training_time(self.index, core.gossip_step)
         else:
             self._trained_at, self._ahead_at = max(now, self._ahead_at), None
         self.later(self._trained_at, self._trained)
@@ -242,7 +242,7 @@ class RoundPeer(Peer[ExchangeCore]):
         """End the local steps, and begin the exchange."""
         core, learning, now = self.core, self.world.learning, self.world.queue.now
         assert core is not None
-        round = core.round // self._config.gossip_steps
+        round = core.gossip_step // self._config.gossip_steps
         if core.has_local_steps and (steps := learning.num_steps(self.index, round)):
             learning.train(self.index, round)
             self.steps_done += steps
@@ -266,10 +266,10 @@ class RoundPeer(Peer[ExchangeCore]):
 
     def _begin_steps(self, core: ExchangeCore, now: float) -> None:
         """With `overlaps`, start the next local steps while models are being transferred."""
-        next_round = (core.round + 1) // self._config.gossip_steps
+        next_round = (core.gossip_step + 1) // self._config.gossip_steps
         if self._overlaps and core.has_local_steps_next and self.world.learning.num_steps(self.index, next_round):
             self.world.learning.begin_training(self.index)
-            self._ahead_at = now + self.world.training_time(self.index, core.round + 1)
+            self._ahead_at = now + self.world.training_time(self.index, core.gossip_step + 1)
 
     def _drop_steps(self) -> None:
         """Discard local steps that started before mixing."""
@@ -280,7 +280,7 @@ class RoundPeer(Peer[ExchangeCore]):
     def _take_snapshot(self, core: ExchangeCore) -> Version:
         """Return a snapshot of the current model, and drop the oldest one."""
         learning = self.world.learning
-        version = learning.publish(self.index, core.round)
+        version = learning.publish(self.index, core.gossip_step)
         self._own.append(version)
         if len(self._own) > core.num_kept:
             learning.release(self._own.popleft())
@@ -296,7 +296,7 @@ class RoundPeer(Peer[ExchangeCore]):
             learning.space_hash,
             world.authors[self.name],
             self._seq,
-            core.round,
+            core.gossip_step,
             self.steps_done,
             learning.samples(self.index),
             self._degree,
@@ -306,7 +306,7 @@ class RoundPeer(Peer[ExchangeCore]):
             signature=SIGNATURE,
         )
         if self._stream is not None:  # a copy that is made again after a crash gets the same digest
-            self._sent = hashlib.sha256(self._public + core.round.to_bytes(8)).digest()
+            self._sent = hashlib.sha256(self._public + core.gossip_step.to_bytes(8)).digest()
             self._stream.move(manifest, self._sent, StreamDelta(self._public, self._sent, learning.difference_bytes))
         return manifest
 
@@ -328,11 +328,11 @@ class RoundPeer(Peer[ExchangeCore]):
         world.watch.mixed(self.index, ready, received)
         if not core.skips_exchange:
             self._count(core, ready)
-        is_catching_up = ready.next_round > ready.round + 1
+        is_catching_up = ready.next_gossip_step > ready.gossip_step + 1
         if is_catching_up:
             self._drop_steps()
         self._public = hashlib.sha256(self._sent).digest() if is_catching_up else self._sent
-        round, step = divmod(ready.round, self._config.gossip_steps)
+        round, step = divmod(ready.gossip_step, self._config.gossip_steps)
         is_last = step == self._config.gossip_steps - 1 and not core.is_merging and not ready.has_more_hops
         world.learning.mix(self.index, round, self._degree, received, last=is_last, catching_up=is_catching_up)
         self._mixed(core, ready, now)
@@ -341,7 +341,7 @@ class RoundPeer(Peer[ExchangeCore]):
         """Go on with the next hop or round, or publish the final model."""
         world = self.world
         core.mixed()
-        self.round = core.round
+        self.round = core.gossip_step
         self._trained_at = now  # for `late_by`, if the run stops before the next exchange begins
         if not ready.has_more_hops:
             world.round_done(self.index, self.protocol.rounds_of(self.index))

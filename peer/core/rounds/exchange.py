@@ -119,14 +119,14 @@ class OwedOffers:
         self._since: dict[PeerId, int] = {}
         self._lost: dict[PeerId, None] = {}  # oldest first
 
-    def add(self, receiver: OfferState, round: int) -> OfferState:
+    def add(self, receiver: OfferState, gossip_step: int) -> OfferState:
         self._forget(receiver.peer)
         self.of[receiver.peer] = receiver
-        self._since[receiver.peer] = round
+        self._since[receiver.peer] = gossip_step
         return receiver
 
-    def expire(self, round: int) -> None:
-        for peer in [peer for peer, since in self._since.items() if round - since >= DRIFT_ROUNDS]:
+    def expire(self, gossip_step: int) -> None:
+        for peer in [peer for peer, since in self._since.items() if gossip_step - since >= DRIFT_ROUNDS]:
             self._forget(peer)
 
     def acknowledged(self, peer: PeerId, seq: int, *, by_want: bool = False) -> None:
@@ -170,7 +170,7 @@ class ExchangeCore:
         "_inbox",
         "_is_left_out",
         "_linked",
-        "_next_round",
+        "_next_gossip_step",
         "_num_fresh",
         "_num_linked",
         "_num_needed",
@@ -184,25 +184,25 @@ class ExchangeCore:
         "closes_at",
         "config",
         "events",
+        "gossip_step",
         "hop",
         "neighbours",
         "phase",
-        "round",
     )
 
     def __init__(
         self,
         config: ExchangeConfig,
         *,
-        first_round: int,
+        first_gossip_step: int,
         is_authentic: Callable[[Manifest, PeerId], bool],
         rng: UniformSource,
     ) -> None:
         self.config = config
-        self.round = first_round
+        self.gossip_step = first_gossip_step
         self.hop = 0  # only `hops.HopCore` has more than one in an exchange
         self._schedule = ExchangeSchedule(config)
-        self.phase = Phase.DONE if self._schedule.is_over(first_round) else Phase.TRAINING
+        self.phase = Phase.DONE if self._schedule.is_over(first_gossip_step) else Phase.TRAINING
         self.neighbours: tuple[PeerId, ...] = ()
         self._counts = ExchangeCounts()
         self._linked: set[PeerId] = set()
@@ -228,7 +228,7 @@ class ExchangeCore:
         self._seq: int | None = None  # of the last round's snapshot
         self._deadline = math.inf
         self.closes_at: float | None = None  # while GATHERING: the deadline, or later if there is nothing to mix
-        self._next_round = first_round
+        self._next_gossip_step = first_gossip_step
         self._queue = self._feeds.queue  # shared with the feeds, like `events`
         self.events = self._feeds.events  # public, so that a fast caller can test it without `next_event`
 
@@ -256,28 +256,28 @@ class ExchangeCore:
 
     @property
     def is_merging(self) -> bool:
-        return self._schedule.is_merging(self.round)
+        return self._schedule.is_merging(self.gossip_step)
 
     @property
-    def method_round(self) -> int:
-        return self._schedule.method_round(self.round)
+    def round(self) -> int:
+        return self._schedule.round_of(self.gossip_step)
 
     @property
     def has_local_steps(self) -> bool:
-        return not self.hop and self._schedule.has_local_steps(self.round)
+        return not self.hop and self._schedule.has_local_steps(self.gossip_step)
 
     @property
     def has_local_steps_next(self) -> bool:
         """Whether local steps follow this exchange."""
-        return self._schedule.has_local_steps(self.round + 1)
+        return self._schedule.has_local_steps(self.gossip_step + 1)
 
     @property
     def skips_exchange(self) -> bool:
-        return self._schedule.skips_exchange(self.round)
+        return self._schedule.skips_exchange(self.gossip_step)
 
-    def skips_exchange_in(self, round: int) -> bool:
+    def skips_exchange_in(self, gossip_step: int) -> bool:
         """Return whether the schedule has no exchange in `round`."""
-        return self._schedule.skips_exchange(round)
+        return self._schedule.skips_exchange(gossip_step)
 
     # Calls from the daemon or simulator ------------------------------------------------------------------------------
 
@@ -297,7 +297,7 @@ class ExchangeCore:
         wanted = tuple(sorted(set(neighbours)))
         if wanted != self.neighbours:
             steps = self.config.gossip_steps
-            oldest_to_mix = (self.round // steps - self.config.max_age_rounds) * steps
+            oldest_to_mix = (self.gossip_step // steps - self.config.max_age_rounds) * steps
             self._replace_neighbours(wanted, now, 0 if receivers is None else oldest_to_mix)
         self._is_left_out = receivers is not None and not wanted
         if not wanted:
@@ -313,22 +313,22 @@ class ExchangeCore:
     def _owe_offers(self, targets: tuple[PeerId, ...], now: float) -> None:
         """Keep offering to the receivers that `targets` replace before they have acknowledged."""
         owed = self._owed = self._owed or OwedOffers()
-        owed.expire(self.round)
+        owed.expire(self.gossip_step)
         if self._seq is None:
             return
         for peer in self._offers.receivers():
             if peer not in targets and not self._offers.has_seen_offer(peer):
                 is_linked = peer in self._linked
                 receiver = OfferState(peer, self._seq - 1, is_linked, want_counts=is_linked, attempts=1)
-                owed.add(receiver, self.round)
+                owed.add(receiver, self.gossip_step)
                 if is_linked:
                     self._timers.set(receiver, now + self.config.offer_retry.base_s)
 
-    def _replace_neighbours(self, wanted: tuple[PeerId, ...], now: float, oldest_round: int) -> None:
+    def _replace_neighbours(self, wanted: tuple[PeerId, ...], now: float, oldest_gossip_step: int) -> None:
         feeds = self._feeds
         for peer in sorted(feeds.of.keys() - set(wanted)):
             entry = self._inbox.get(peer)
-            feeds.close(peer, entry.manifest if entry is not None else None, self.round)
+            feeds.close(peer, entry.manifest if entry is not None else None, self.gossip_step)
             if entry is not None:
                 self._inbox.remove(peer)
                 self._drop(peer, entry.manifest)
@@ -337,7 +337,7 @@ class ExchangeCore:
         self.neighbours = wanted
         for peer in wanted:
             if peer not in feeds.of:
-                feeds.open(peer, now, oldest_round)
+                feeds.open(peer, now, oldest_gossip_step)
         feeds.grant_requests(now)
         self._count_links()
 
@@ -355,7 +355,7 @@ class ExchangeCore:
         if self._owed is not None:
             is_owed = self._owed.link_up(peer) or was_linked
             if is_owed and self._seq is not None and peer not in self.receivers:
-                receiver = self._owed.add(OfferState(peer, self._seq - 1, is_linked=True), self.round)
+                receiver = self._owed.add(OfferState(peer, self._seq - 1, is_linked=True), self.gossip_step)
                 self._send_offers([self._offers.send_offer(receiver, now)])
 
     def link_down(self, peer: PeerId, now: float) -> None:
@@ -377,7 +377,7 @@ class ExchangeCore:
     def report_work(self) -> None:
         """Ask the linked peers to wait for this device. Call it when a round begins, then every `report_every_s`."""
         if self.reports_work and self.phase is not _DONE:
-            report = Working(self.round)
+            report = Working(self.gossip_step)
             self._queue += [(peer, report) for peer in sorted(self._reported_to())]
 
     def _reported_to(self) -> set[PeerId]:
@@ -396,7 +396,7 @@ class ExchangeCore:
         self._deadline = self.closes_at = now + self.config.deadline_s / self.config.gossip_steps
         if self._stragglers is not None:
             self._stragglers.begin(manifest.samples, now)
-        if is_alone and not self.neighbours and self._schedule.may_skip_deadline(self.round):
+        if is_alone and not self.neighbours and self._schedule.may_skip_deadline(self.gossip_step):
             self._close_round((), met_quorum=True)
         else:
             self._close_round_if_ready(now)
@@ -405,7 +405,7 @@ class ExchangeCore:
         """Close a round that has no exchange, with nothing to mix. The phase must be TRAINING."""
         if self.phase is not _TRAINING:
             raise ValueError(f"rest in phase {self.phase.value}")
-        self._begin_mixing(RoundReady(self.round, self.round + 1, (), 0, met_quorum=True))
+        self._begin_mixing(RoundReady(self.gossip_step, self.gossip_step + 1, (), 0, met_quorum=True))
 
     def publish_final(self, manifest: Manifest, now: float) -> None:
         """Offer the final model, so that late devices can catch up. The phase must be DONE."""
@@ -446,9 +446,9 @@ class ExchangeCore:
         before = self._inbox.get(peer)
         old = self._inbox.put(peer, InboxEntry(manifest, feed.current_at))
         if peer in self._linked:
-            self._num_fresh += manifest.round >= self.round
+            self._num_fresh += manifest.round >= self.gossip_step
             if old is not None:
-                self._num_fresh -= old.round >= self.round
+                self._num_fresh -= old.round >= self.gossip_step
         if before is not None and self.config.in_step and self._is_due(before.manifest.round, manifest.round):
             replaced = self._inbox.due.get(peer)
             self._inbox.due[peer] = before
@@ -456,19 +456,19 @@ class ExchangeCore:
         if before is not None:
             self._drop(peer, before.manifest)
 
-    def _is_due(self, round: int, newer_round: int) -> bool:
+    def _is_due(self, gossip_step: int, newer: int) -> bool:
         """Return whether a snapshot of `round` is the next to mix, although one of `newer_round` replaces it."""
-        next_to_close = self._next_round if self.phase is _MIXING else self.round
-        return next_to_close == round < newer_round and not self._schedule.is_over(round)
+        next_to_close = self._next_gossip_step if self.phase is _MIXING else self.gossip_step
+        return next_to_close == gossip_step < newer and not self._schedule.is_over(gossip_step)
 
     def mixed(self) -> None:
         """Answer a `RoundReady` event and start the next round. The phase must be MIXING."""
         if self.phase is not _MIXING:
             raise ValueError(f"mixed in phase {self.phase.value}")
-        self.round = self._next_round
+        self.gossip_step = self._next_gossip_step
         self.events += [ModelDropped(manifest) for manifest in self._inbox.unpin()]
         self._count_fresh()
-        self._feeds.is_closed = self._schedule.is_over(self.round)
+        self._feeds.is_closed = self._schedule.is_over(self.gossip_step)
         self.phase = _DONE if self._feeds.is_closed else _TRAINING
 
     # The `Core` interface --------------------------------------------------------------------------------------------
@@ -549,23 +549,23 @@ class ExchangeCore:
     def gets_model_of(self, neighbour: PeerId) -> bool:
         """Return whether a linked neighbour is fresh, or a snapshot that makes it fresh is being fetched."""
         coming = self._feeds.of[neighbour].current
-        is_coming = coming is not None and coming.round >= self.round
+        is_coming = coming is not None and coming.round >= self.gossip_step
         return neighbour in self._linked and (is_coming or self._is_fresh(neighbour))
 
     def awaited(self, now: float) -> list[PeerId]:
         """Return the neighbours for which this round waits beyond its deadline."""
         if self._stragglers is None or self.phase is not _GATHERING or now < self._deadline:
             return []
-        return self._stragglers.awaited(self.round, now)
+        return self._stragglers.awaited(self.gossip_step, now)
 
-    def round_of(self, peer: PeerId) -> int:
+    def gossip_step_of(self, peer: PeerId) -> int:
         """Return the newest round that a neighbour is known to have trained in, or -1."""
         entry = self._inbox.get(peer)
         return -1 if entry is None else entry.manifest.round
 
     def is_awaited(self) -> bool:
         """Return whether another member has begun the current round."""
-        return any(self.round_of(peer) >= self.round for peer in self.neighbours)
+        return any(self.gossip_step_of(peer) >= self.gossip_step for peer in self.neighbours)
 
     def offered_rows(self) -> dict[PeerId, int]:
         """Return the size of the training set of each neighbour that has offered a snapshot."""
@@ -599,7 +599,7 @@ class ExchangeCore:
 
     def _is_fresh(self, peer: PeerId) -> bool:
         entry = self._inbox.get(peer)
-        return entry is not None and entry.manifest.round >= self.round
+        return entry is not None and entry.manifest.round >= self.gossip_step
 
     def _link_changed(self, neighbour: PeerId, by: int) -> None:
         self._num_linked += by
@@ -618,22 +618,22 @@ class ExchangeCore:
             self._num_needed = 0 if self._is_left_out and self._linked else 1
 
     def _count_fresh(self) -> None:
-        round = self.round
+        gossip_step = self.gossip_step
         linked = self._linked
         self._num_fresh = 0
         for peer, entry in self._inbox.entries.items():
-            if entry.manifest.round >= round and peer in linked:
+            if entry.manifest.round >= gossip_step and peer in linked:
                 self._num_fresh += 1
 
     def _close_round_if_ready(self, now: float) -> None:
         if self.phase is not _GATHERING:
             return
         if self._stragglers is not None and self._num_linked:
-            met_quorum = self._stragglers.has_quorum(self.round, now)
+            met_quorum = self._stragglers.has_quorum(self.gossip_step, now)
         else:
             met_quorum = self._num_fresh >= self._num_needed
         if met_quorum or now >= self._deadline:
-            slots = self._inbox.slots(self.neighbours, self.round, self.config, now)
+            slots = self._inbox.slots(self.neighbours, self.gossip_step, self.config, now)
             waits_until = now if met_quorum else self._waits_until(now, has_slots=bool(slots))
             if waits_until <= now:
                 self._close_round(slots, met_quorum)
@@ -643,19 +643,19 @@ class ExchangeCore:
     def _waits_until(self, now: float, *, has_slots: bool) -> float:
         """Return how long a round without a quorum stays open after its deadline."""
         fetched_by = None if has_slots else self._feeds.awaited_until()
-        coming_by = now if self._stragglers is None else self._stragglers.waits_until(self.round, now)
+        coming_by = now if self._stragglers is None else self._stragglers.waits_until(self.gossip_step, now)
         return max(coming_by, fetched_by or now)
 
     def _close_round(self, slots: tuple[MixSlot, ...], met_quorum: bool) -> None:
         if self._stragglers is not None:
-            self._stragglers.end(self.round, met_quorum=met_quorum)
-        num_missed = self._schedule.missed(self.round, slots)
+            self._stragglers.end(self.gossip_step, met_quorum=met_quorum)
+        num_missed = self._schedule.missed(self.gossip_step, slots)
         self._counts.rounds_skipped += num_missed
-        next_round = self._schedule.after(self.round + num_missed)
-        self._begin_mixing(RoundReady(self.round, next_round, slots, self._num_linked, met_quorum))
+        next_gossip_step = self._schedule.after(self.gossip_step + num_missed)
+        self._begin_mixing(RoundReady(self.gossip_step, next_gossip_step, slots, self._num_linked, met_quorum))
 
     def _begin_mixing(self, ready: RoundReady) -> None:
-        self._next_round = ready.next_round
+        self._next_gossip_step = ready.next_gossip_step
         self._inbox.pin(ready.slots)
         self._drop_due()
         self.phase = _MIXING

@@ -238,17 +238,17 @@ class SnapshotFeeds:
 
     # Neighbours ----------------------------------------------------------------------------------------------------
 
-    def open(self, peer: PeerId, now: float, oldest_round: int = 0) -> None:
+    def open(self, peer: PeerId, now: float, oldest_gossip_step: int = 0) -> None:
         """Start fetching from `peer`. Its offer as an outsider is requested if it is from `oldest_round` or later."""
         history, offered = self._outsiders.pop(peer)
         feed = SnapshotFeed(peer, history.first_id or int(self._rng.uniform(1, 2**52)), history.seq, history.sha256)
         if history.first_id:
             feed.last_id = history.last_id  # continue the ids, because earlier requests may still be answered
         self.of[peer] = feed
-        if offered is not None and offered.round >= oldest_round:
+        if offered is not None and offered.round >= oldest_gossip_step:
             self._take_offer(feed, offered, now)
 
-    def close(self, peer: PeerId, admitted: Manifest | None, round: int) -> None:
+    def close(self, peer: PeerId, admitted: Manifest | None, gossip_step: int) -> None:
         """Stop fetching from `peer`. `admitted` is its snapshot in the inbox.
 
         Its newest offer is kept if it is from `round` or later and was neither rejected nor given up.
@@ -261,7 +261,7 @@ class SnapshotFeeds:
                 peer, AuthorHistory(feed.offered_seq, feed.offered_sha256, feed.first_id, feed.last_id)
             )
         newest = feed.newest
-        if newest is not None and newest.round >= round and peer in self._linked:
+        if newest is not None and newest.round >= gossip_step and peer in self._linked:
             was_admitted = admitted is not None and admitted.seq == newest.seq
             if was_admitted or newest.seq > feed.taken_seq:
                 self._outsiders.keep_offer(peer, newest)

@@ -57,11 +57,11 @@ class Sources:
     idle: set[PeerId] = field(default_factory=set)  # were awaited in vain, and have been silent since
     dialed_until: Mapping[PeerId, float] = field(default_factory=dict)
 
-    def note_round(self, peer: PeerId, round: int, now: float) -> None:
+    def note_round(self, peer: PeerId, gossip_step: int, now: float) -> None:
         if peer in self.linked:
-            if round > self.latest:
-                self.latest = round = min(round, MAX_CATCH_UP_ROUND)
-            self.reports[peer] = _Report(round, now + self.config.deadline_s)
+            if gossip_step > self.latest:
+                self.latest = gossip_step = min(gossip_step, MAX_CATCH_UP_ROUND)
+            self.reports[peer] = _Report(gossip_step, now + self.config.deadline_s)
             self.idle.discard(peer)
 
     def rounds(self, now: float) -> list[int]:
@@ -99,13 +99,13 @@ class Gathering:
         self,
         sources: Sources,
         plan: HopPlan[PeerId],
-        round: int,
+        gossip_step: int,
         weight: float,
         now: float,
         *,
         catches_up: bool = False,
     ) -> None:
-        self.round = round
+        self.gossip_step = gossip_step
         self.weight = weight  # of the models in the local sum
         self.missing: set[PeerId] = set()  # members whose models the local sum lacks
         self.offers: dict[PeerId, SumOffer] = {}
@@ -226,8 +226,8 @@ class Gathering:
             return math.inf if sources.is_fetching(peer) else -math.inf
         if peer not in sources.linked or peer in self.failed or peer in sources.idle:
             return -math.inf
-        report = sources.reports.get(peer, _Report(self.round, -math.inf))
-        if report.round < self.round - max(1, config.max_age_rounds):  # it has to catch up first
+        report = sources.reports.get(peer, _Report(self.gossip_step, -math.inf))
+        if report.round < self.gossip_step - max(1, config.max_age_rounds):  # it has to catch up first
             return -math.inf
         if not config.max_wait_s:
             return math.inf
@@ -254,7 +254,7 @@ class Gathering:
             asked += [peer for peer in part.sources if peer != source and self._coming_until(peer) > now]
             self._rivals |= dict.fromkeys(asked, part)
         for peer in asked:
-            self._sources.request(peer, SumRequest(self.round, hop), now)
+            self._sources.request(peer, SumRequest(self.gossip_step, hop), now)
         return self._coming_until(source)
 
     def _best_source(self, peers: Iterable[PeerId], now: float) -> PeerId | None:
@@ -269,7 +269,7 @@ class Gathering:
     def _repeat_requests(self, hop: int, now: float) -> None:
         for number, part in self._open_parts(hop):
             if (source := self._asked.get(part)) is not None and source not in self.offers:
-                self._sources.request(source, SumRequest(self.round, number), now)
+                self._sources.request(source, SumRequest(self.gossip_step, number), now)
         self._num_repeats += 1
         pause_s = self._config.offer_retry.delay(self._num_repeats, self._sources.rng)
         most_s = max(self._config.report_every_s, self._config.offer_retry.base_s)  # before the source's report expires

@@ -73,7 +73,7 @@ class HopCore(ExchangeCore):
         self,
         config: ExchangeConfig,
         *,
-        first_round: int,
+        first_gossip_step: int,
         is_authentic: Callable[[Manifest, PeerId], bool],
         rng: UniformSource,
         site: Callable[[], Weighting],
@@ -81,7 +81,7 @@ class HopCore(ExchangeCore):
         meter: SpeedMeter | None = None,
     ) -> None:
         config = replace(config, in_step=True)  # so that a complete graph gives all the same mean too
-        super().__init__(config, first_round=first_round, is_authentic=is_authentic, rng=rng)
+        super().__init__(config, first_gossip_step=first_gossip_step, is_authentic=is_authentic, rng=rng)
         self.plan: HopPlan[PeerId] = HopPlan()  # of the current round
         self._next_plan = self.plan
         self._site = site
@@ -91,7 +91,7 @@ class HopCore(ExchangeCore):
         self._informed: set[PeerId] = set()  # the linked peers that get reports of work
         self._sums = LocalSums()
         self._sources = Sources(config, self._feeds, self._inbox, self._linked, self._request, rows, rng)
-        self._gathering = Gathering(self._sources, self.plan, first_round, 0.0, 0.0)
+        self._gathering = Gathering(self._sources, self.plan, first_gossip_step, 0.0, 0.0)
 
     @property
     def has_hops(self) -> bool:
@@ -126,7 +126,7 @@ class HopCore(ExchangeCore):
             self._follow_plan(now)
         elif self.phase is Phase.GATHERING and not self.has_hops:  # its neighbours no longer offer their models
             self._follow_plan(now)
-            self._gathering = Gathering(self._sources, self.plan, self.round, self._gathering.weight, now)
+            self._gathering = Gathering(self._sources, self.plan, self.gossip_step, self._gathering.weight, now)
             self._close_round_if_ready(now)
 
     def _reported_to(self) -> set[PeerId]:
@@ -143,7 +143,7 @@ class HopCore(ExchangeCore):
             return
         self._offers.set_receivers((), self._linked, now, from_next=True)
         if neighbours != self.neighbours:
-            self._replace_neighbours(neighbours, now, self.round)
+            self._replace_neighbours(neighbours, now, self.gossip_step)
 
     def link_up(self, peer: PeerId, now: float) -> None:
         self._sources.link_up(peer)
@@ -167,7 +167,7 @@ class HopCore(ExchangeCore):
             if self.plan.hosts:
                 self._choose_host()
             weight = self._site().counted(manifest.samples)
-            self._gathering = Gathering(self._sources, self.plan, self.round, weight, now)
+            self._gathering = Gathering(self._sources, self.plan, self.gossip_step, weight, now)
         weight = min(self._gathering.weight, MAX_WEIGHT)
         offer = SumOffer(manifest, self.hop, weight, tuple(sorted(self.missing)[:MAX_MISSING]))
         self.hop = self.plan.first_from(self.hop)
@@ -188,9 +188,9 @@ class HopCore(ExchangeCore):
         self._answer_requests()
 
     def mixed(self) -> None:
-        round = self.round
+        gossip_step = self.gossip_step
         super().mixed()
-        self.hop = self.hop + 1 if self.round == round else 0
+        self.hop = self.hop + 1 if self.gossip_step == gossip_step else 0
         if not self.hop:  # within a round, only `publish` changes an answer
             self._answer_requests()
 
@@ -203,7 +203,7 @@ class HopCore(ExchangeCore):
             self._receive_sum(message, sender, now)
         elif isinstance(message, NoSum):
             self._sources.note_round(sender, message.own_round, now)
-            if message.round == self._gathering.round and sender in self._linked:
+            if message.round == self._gathering.gossip_step and sender in self._linked:
                 self._gathering.failed.add(sender)
             self._close_round_if_ready(now)
         elif isinstance(message, Arrival):
@@ -216,18 +216,22 @@ class HopCore(ExchangeCore):
             if isinstance(message, Offer) and self.has_hops:  # its author knows fewer members, and expects an offer
                 request = SumRequest(message.manifest.round, 0)
                 is_outdated = isinstance(self._answer(request, sender), NoSum)
-                self._note_request(SumRequest(self.round, 0) if is_outdated else request, sender)
+                self._note_request(SumRequest(self.gossip_step, 0) if is_outdated else request, sender)
 
     def _receive_report(self, report: Working, sender: PeerId, now: float) -> None:
         if self._stragglers is not None:
             self._stragglers.note_working(sender, report.round, now)
         self._sources.note_round(sender, report.round, now)
-        if self.phase is Phase.GATHERING and self.has_hops and not 0 <= report.round - self.round <= bool(self.hop):
+        if (
+            self.phase is Phase.GATHERING
+            and self.has_hops
+            and not 0 <= report.round - self.gossip_step <= bool(self.hop)
+        ):
             self._close_round_if_ready(now)
 
-    def round_of(self, peer: PeerId) -> int:
+    def gossip_step_of(self, peer: PeerId) -> int:
         report = self._sources.reports.get(peer) if self.has_hops else None  # a sum arrives only after a request
-        return super().round_of(peer) if report is None else report.round
+        return super().gossip_step_of(peer) if report is None else report.round
 
     def is_awaited(self) -> bool:
         return bool(self._sums.waiting) or super().is_awaited()
@@ -256,11 +260,11 @@ class HopCore(ExchangeCore):
             self._note_request(request, peer)
 
     def _answer(self, request: SumRequest, sender: PeerId) -> SumOffer | NoSum | None:
-        first_open = self._gathering.round + 1 if self._is_catching_up else self.round
-        answer = self._sums.answer(request, self.round, first_open)
+        first_open = self._gathering.gossip_step + 1 if self._is_catching_up else self.gossip_step
+        answer = self._sums.answer(request, self.gossip_step, first_open)
         is_withheld = self.plan.hosts and (request.hop or sender == self._passed_over)  # a leaf has only its model
         if is_withheld and isinstance(answer, SumOffer) and self._sums.final is None:
-            return NoSum(request.round, self.round)
+            return NoSum(request.round, self.gossip_step)
         return answer
 
     def _choose_host(self) -> None:
@@ -275,16 +279,16 @@ class HopCore(ExchangeCore):
 
     @property
     def _is_catching_up(self) -> bool:
-        return self._gathering.round > self.round
+        return self._gathering.gossip_step > self.gossip_step
 
     def _round_to_catch_up(self, now: float) -> int | None:
         """Return the round of the other peers, if they are so far ahead that this device must catch up."""
-        current = max(self.round, self._gathering.round)
-        has_served = self.hop > 0 or self._served_in == self.round
+        current = max(self.gossip_step, self._gathering.gossip_step)
+        has_served = self.hop > 0 or self._served_in == self.gossip_step
         may_be_next = has_served or self._is_catching_up  # others may end this round first
         if self._sources.latest <= current + may_be_next:
             return None
-        rounds = self._sources.rounds(now) or [self.round]
+        rounds = self._sources.rounds(now) or [self.gossip_step]
         latest = max(rounds)
         is_new = current < NEW_ROUNDS and latest > 2 * (current + 1)  # most linked peers may be new too
         ahead = latest if is_new else median_low(rounds)
@@ -296,8 +300,8 @@ class HopCore(ExchangeCore):
             self._answer_requests()
 
     def _following_round(self, now: float) -> int:
-        running = (round for round in self._sources.rounds(now) if not self._schedule.is_over(round))
-        return max(self._schedule.after(self._gathering.round), max(running, default=0))
+        running = (gossip_step for gossip_step in self._sources.rounds(now) if not self._schedule.is_over(gossip_step))
+        return max(self._schedule.after(self._gathering.gossip_step), max(running, default=0))
 
     # Gathering -------------------------------------------------------------------------------------------------------
 
@@ -307,13 +311,13 @@ class HopCore(ExchangeCore):
         self._queue.append((source, request))
 
     def _receive_sum(self, offer: SumOffer, sender: PeerId, now: float) -> None:
-        gathering, round = self._gathering, offer.manifest.round
-        if round < gathering.round or gathering.is_surplus(sender):
+        gathering, gossip_step = self._gathering, offer.manifest.round
+        if gossip_step < gathering.gossip_step or gathering.is_surplus(sender):
             return
         self._feeds.receive_offer(offer.manifest, sender, now)
         if gathering.note_offer(offer, sender):
-            if round > gathering.round:
-                self._sources.note_round(sender, round, now)
+            if gossip_step > gathering.gossip_step:
+                self._sources.note_round(sender, gossip_step, now)
             elif self._sources.is_fetching(sender):
                 return
             self._close_round_if_ready(now)
@@ -347,11 +351,13 @@ class HopCore(ExchangeCore):
         slots = gathering.close(self.hop, self._site().cap or 1.0, now)
         has_more_hops = not self._is_catching_up and self.hop < len(self.plan.hops) - 1
         if has_more_hops:
-            next_round = self.round
+            next_gossip_step = self.gossip_step
         elif self._is_catching_up and not slots:  # the old model must not enter a later round
-            gathering.round = self.round
-            next_round = self._schedule.after(self.round)
+            gathering.gossip_step = self.gossip_step
+            next_gossip_step = self._schedule.after(self.gossip_step)
         else:
-            next_round = self._following_round(now)
-        self._counts.rounds_skipped += max(0, next_round - self.round - 1)
-        self._begin_mixing(RoundReady(self.round, next_round, slots, num_due, len(slots) == num_due, has_more_hops))
+            next_gossip_step = self._following_round(now)
+        self._counts.rounds_skipped += max(0, next_gossip_step - self.gossip_step - 1)
+        self._begin_mixing(
+            RoundReady(self.gossip_step, next_gossip_step, slots, num_due, len(slots) == num_due, has_more_hops)
+        )

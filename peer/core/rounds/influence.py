@@ -137,7 +137,7 @@ def mix_shares(
     for slot in ready.slots:
         turns[slot.peer] = _mix_share(due[slot.peer], weighed.get(slot.peer), is_late=slot.age_rounds > 0)
     own_weight = max(0.0, 1.0 - sum(one.got for one in weighed.values()))
-    is_catching_up = ready.next_round > ready.round + 1
+    is_catching_up = ready.next_gossip_step > ready.gossip_step + 1
     own_due = due[own_id] if is_catching_up else min(due[own_id], own_weight)
     return turns | {own_id: MixShare(own_due, own_weight, WeightLossCause.BEHIND)}
 
@@ -152,7 +152,7 @@ def hop_shares(
 ) -> dict[PeerId, MixShare]:
     """Return the turns of all members in a round with several hops, whose mean lacks the models of `missing`."""
     counted = {peer: 0.0 if peer in missing else weight for peer, weight in due.items()}
-    counted[own_id] = 0.0 if ready.next_round > ready.round + 1 else due[own_id]
+    counted[own_id] = 0.0 if ready.next_gossip_step > ready.gossip_step + 1 else due[own_id]
     total = sum(counted.values()) or 1.0
     causes = dict.fromkeys(unlinked, WeightLossCause.UNLINKED) | {own_id: WeightLossCause.BEHIND}
     return {peer: MixShare(due[peer], counted[peer] / total, causes.get(peer, WeightLossCause.LATE)) for peer in due}

@@ -38,10 +38,10 @@ class PartnerSelector:
 
     def begin(self, core: ExchangeCore) -> Partners:
         """Return the partners of the round that `core` begins."""
-        if core.round > self._round:
+        if core.gossip_step > self._round:
             self._first = max(self._first, self._round + 1)
-            self._round = core.round
-        return Partners(self._drawn(core.round).senders, self._receivers(core))
+            self._round = core.gossip_step
+        return Partners(self._drawn(core.gossip_step).senders, self._receivers(core))
 
     def change(self, core: ExchangeCore, near: Sequence[PeerId]) -> Partners | None:
         """Return the partners for the rest of the round after a membership change, or None to keep them.
@@ -54,15 +54,15 @@ class PartnerSelector:
         if core.phase not in (Phase.TRAINING, Phase.GATHERING) or core.skips_exchange or core.is_merging:
             self._round = -1
             return None
-        self._round = core.round
+        self._round = core.gossip_step
         kept = tuple(peer for peer in core.neighbours if core.gets_model_of(peer))
         has_all = kept and kept == core.neighbours
-        senders = kept if has_all else kept + self._drawn(core.round).senders
+        senders = kept if has_all else kept + self._drawn(core.gossip_step).senders
         return Partners(senders, core.receivers + self._receivers(core))
 
     def _receivers(self, core: ExchangeCore) -> tuple[PeerId, ...]:
         """Return the receivers of the core's round, and those of earlier exchanges that have had no offer."""
-        recent = range(max(self._first, core.round - DRIFT_ROUNDS), core.round + 1)
+        recent = range(max(self._first, core.gossip_step - DRIFT_ROUNDS), core.gossip_step + 1)
         rounds = (one for one in recent if not core.skips_exchange_in(one))
         return tuple(dict.fromkeys(peer for one in rounds for peer in self._drawn(one).receivers))
 

@@ -96,8 +96,8 @@ class ExchangeConfig:
 class RoundReady(msgspec.Struct, frozen=True):
     """Event: mix `slots`, then call `mixed`."""
 
-    round: int
-    next_round: int
+    gossip_step: int
+    next_gossip_step: int
     slots: tuple[MixSlot, ...]
     num_expected: int
     met_quorum: bool
@@ -107,7 +107,7 @@ class RoundReady(msgspec.Struct, frozen=True):
         """Return the summary of this hop and the `later` ones."""
         num_expected = self.num_expected + later.num_expected
         met_quorum = self.met_quorum and later.met_quorum
-        return RoundReady(self.round, later.next_round, self.slots + later.slots, num_expected, met_quorum)
+        return RoundReady(self.gossip_step, later.next_gossip_step, self.slots + later.slots, num_expected, met_quorum)
 
 
 class ModelDropped(msgspec.Struct, frozen=True):
@@ -163,43 +163,43 @@ class ExchangeSchedule:
         self._merge_from = config.total_rounds * config.gossip_steps  # 0: never
         self._total = self._merge_from + config.merge_steps if self._merge_from else 0
 
-    def is_over(self, round: int) -> bool:
-        return 0 < self._total <= round
+    def is_over(self, gossip_step: int) -> bool:
+        return 0 < self._total <= gossip_step
 
-    def is_merging(self, round: int) -> bool:
+    def is_merging(self, gossip_step: int) -> bool:
         """Return whether the exchange follows the last round."""
-        return 0 < self._merge_from <= round
+        return 0 < self._merge_from <= gossip_step
 
-    def method_round(self, round: int) -> int:
+    def round_of(self, gossip_step: int) -> int:
         """Return the round of the method for an exchange. While merging, that is `total_rounds`."""
-        exchanges = min(round, self._merge_from) if self._merge_from else round
+        exchanges = min(gossip_step, self._merge_from) if self._merge_from else gossip_step
         return exchanges // self._config.gossip_steps
 
-    def has_local_steps(self, round: int) -> bool:
-        return round % self._config.gossip_steps == 0 and not self.is_merging(round)
+    def has_local_steps(self, gossip_step: int) -> bool:
+        return gossip_step % self._config.gossip_steps == 0 and not self.is_merging(gossip_step)
 
-    def skips_exchange(self, round: int) -> bool:
-        return not self.is_merging(round) and not self._config.exchanges(self.method_round(round))
+    def skips_exchange(self, gossip_step: int) -> bool:
+        return not self.is_merging(gossip_step) and not self._config.exchanges(self.round_of(gossip_step))
 
-    def may_skip_deadline(self, round: int) -> bool:
+    def may_skip_deadline(self, gossip_step: int) -> bool:
         """Return whether a device that is alone may skip the deadline, and still leave most rounds to later members."""
         total = self._config.total_rounds
-        return not total or self.method_round(round) * HURRIED_PART < total
+        return not total or self.round_of(gossip_step) * HURRIED_PART < total
 
-    def missed(self, round: int, slots: Collection[MixSlot]) -> int:
+    def missed(self, gossip_step: int, slots: Collection[MixSlot]) -> int:
         """Return the number of exchanges to skip in order to catch up with `slots`, usually 0."""
         rounds = [slot.manifest.round for slot in slots]
         steps = self._config.gossip_steps
-        ahead = (round // steps + self._config.max_age_rounds + 1) * steps - 1
+        ahead = (gossip_step // steps + self._config.max_age_rounds + 1) * steps - 1
         if not rounds or max(rounds) <= ahead:
             return 0
         rounds.sort()
         median = min(rounds[(len(rounds) - 1) // 2], MAX_CATCH_UP_ROUND)
-        return median - round if median > ahead else 0
+        return median - gossip_step if median > ahead else 0
 
-    def after(self, round: int) -> int:
+    def after(self, gossip_step: int) -> int:
         """Return the next exchange, or the total after the last one."""
-        return min(round + 1, self._total) if self._total else round + 1
+        return min(gossip_step + 1, self._total) if self._total else gossip_step + 1
 
 
 class InboxEntry(msgspec.Struct, frozen=True):
@@ -248,10 +248,12 @@ class SnapshotInbox:
     def get(self, author: PeerId) -> InboxEntry | None:
         return self.entries.get(author)
 
-    def slots(self, authors: Iterable[PeerId], round: int, config: ExchangeConfig, now: float) -> tuple[MixSlot, ...]:
+    def slots(
+        self, authors: Iterable[PeerId], gossip_step: int, config: ExchangeConfig, now: float
+    ) -> tuple[MixSlot, ...]:
         """Return the snapshots that are recent enough to mix, in the order of `authors`."""
         steps = config.gossip_steps
-        round //= steps  # ages count rounds of the method
+        round = gossip_step // steps  # ages count rounds
         oldest = round - config.max_age_rounds
         slots = []
         for author in authors:

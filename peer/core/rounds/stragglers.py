@@ -36,10 +36,10 @@ class Stragglers:
         self._own_rows = 0
         self._wait_ends_at = math.inf
 
-    def note_working(self, peer: PeerId, round: int, now: float) -> None:
+    def note_working(self, peer: PeerId, gossip_step: int, now: float) -> None:
         """Record a report of work. It is valid for `deadline_s`."""
         if peer in self._linked:
-            self._working[peer] = round, now + self._config.deadline_s
+            self._working[peer] = gossip_step, now + self._config.deadline_s
 
     def link_down(self, peer: PeerId) -> None:
         self._working.pop(peer, None)
@@ -50,11 +50,11 @@ class Stragglers:
         self._own_rows = own_rows
         self._wait_ends_at = now + self._config.max_wait_s
 
-    def has_quorum(self, round: int, now: float) -> bool:
+    def has_quorum(self, gossip_step: int, now: float) -> bool:
         """Return whether enough of the linked neighbours are fresh. Idle ones do not count, unless all are idle."""
         linked = self._neighbours()
-        expected = [peer for peer in linked if not self._is_idle(peer, round, now)] or linked
-        fresh = [peer for peer in expected if self._is_fresh(peer, round)]
+        expected = [peer for peer in linked if not self._is_idle(peer, gossip_step, now)] or linked
+        fresh = [peer for peer in expected if self._is_fresh(peer, gossip_step)]
         quorum = self._config.quorum
         if len(fresh) < math.ceil(quorum * len(expected)):
             return False
@@ -66,36 +66,40 @@ class Stragglers:
         all_rows = self._own_rows + sum(offer.samples for offer in offers.values())
         return self._own_rows + sum(offers[peer].samples for peer in fresh) >= quorum * all_rows
 
-    def awaited(self, round: int, now: float) -> list[PeerId]:
+    def awaited(self, gossip_step: int, now: float) -> list[PeerId]:
         """Return the neighbours whose snapshot of `round` is missing, but coming."""
-        missing = (peer for peer in self._neighbours() if not self._is_fresh(peer, round))
-        return [peer for peer in missing if self._coming_until(peer, round) > now]
+        missing = (peer for peer in self._neighbours() if not self._is_fresh(peer, gossip_step))
+        return [peer for peer in missing if self._coming_until(peer, gossip_step) > now]
 
-    def waits_until(self, round: int, now: float) -> float:
+    def waits_until(self, gossip_step: int, now: float) -> float:
         """Return when to give up on the `awaited` neighbours, unless they report work again."""
-        ends = (self._coming_until(peer, round) for peer in self.awaited(round, now))
+        ends = (self._coming_until(peer, gossip_step) for peer in self.awaited(gossip_step, now))
         return min(self._wait_ends_at, max(ends, default=now))
 
-    def end(self, round: int, *, met_quorum: bool) -> None:
+    def end(self, gossip_step: int, *, met_quorum: bool) -> None:
         """End the round. If it has missed its quorum, the missing neighbours become idle."""
-        missing = {peer for peer in self._neighbours() if not self._is_fresh(peer, round)}
+        missing = {peer for peer in self._neighbours() if not self._is_fresh(peer, gossip_step)}
         if self._config.max_wait_s:
             self._missed = self._missed & missing if met_quorum else missing
 
     def _neighbours(self) -> list[PeerId]:
         return [peer for peer in self._feeds if peer in self._linked]
 
-    def _is_fresh(self, peer: PeerId, round: int) -> bool:
+    def _is_fresh(self, peer: PeerId, gossip_step: int) -> bool:
         entry = self._inbox.get(peer)
-        return entry is not None and entry.manifest.round >= round
+        return entry is not None and entry.manifest.round >= gossip_step
 
-    def _is_idle(self, peer: PeerId, round: int, now: float) -> bool:
-        return peer in self._missed and not self._is_fresh(peer, round) and self._coming_until(peer, round) <= now
+    def _is_idle(self, peer: PeerId, gossip_step: int, now: float) -> bool:
+        return (
+            peer in self._missed
+            and not self._is_fresh(peer, gossip_step)
+            and self._coming_until(peer, gossip_step) <= now
+        )
 
-    def _coming_until(self, peer: PeerId, round: int) -> float:
+    def _coming_until(self, peer: PeerId, gossip_step: int) -> float:
         """Return until when a snapshot of `peer` is coming. A neighbour that is far behind must catch up first."""
         steps = self._config.gossip_steps
-        oldest = (round // steps - self._config.max_age_rounds) * steps
+        oldest = (gossip_step // steps - self._config.max_age_rounds) * steps
         feed = self._feeds[peer]
         if feed.state is not FeedState.IDLE and feed.newest is not None and feed.newest.round >= oldest:
             return math.inf  # the feed has its own timeouts

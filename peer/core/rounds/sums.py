@@ -29,7 +29,7 @@ class LocalSums:
     def manifest_of(self, sha256: Digest) -> Manifest | None:
         return next((one.manifest for one, _ in self._sums if one.manifest.sha256 == sha256), None)
 
-    def answer(self, request: SumRequest, own_round: int, first_open: int) -> SumOffer | NoSum | None:
+    def answer(self, request: SumRequest, own_gossip_step: int, first_open: int) -> SumOffer | NoSum | None:
         """Return the answer, or None if it has to wait. No further sum comes for a round before `first_open`."""
         for offer, last_hop in self._sums:
             if offer.hop <= request.hop <= last_hop and offer.manifest.round == request.round:
@@ -37,5 +37,5 @@ class LocalSums:
         if self.final is not None and request.round <= self.final.round:
             return SumOffer(self.final, request.hop, MAX_WEIGHT)
         if request.round < first_open or self.final is not None:
-            return NoSum(request.round, own_round)
+            return NoSum(request.round, own_gossip_step)
         return None

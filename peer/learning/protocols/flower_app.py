@@ -103,7 +103,7 @@ class AppServer:
             supervisor.progress.enter("mixing")
             state = await supervisor.retry_until_done(AdvanceApp())
             if state.turn is None:
-                self._turn = Turn(core.method_round + 1, 0)
+                self._turn = Turn(core.round + 1, 0)
                 self._reports = {}
                 await self._wait_for_nodes(core, min(state.min_nodes, self._swarm.rounds.start_members))
                 return
@@ -126,7 +126,7 @@ class AppServer:
         pauses = _pauses_s()
         while number > 1 and core.phase is not Phase.DONE:
             answers = await self._ask_all(core.neighbours, AppQuestion())
-            unable = {peer for peer in core.neighbours if answers.get(peer, AppAnswer()).round < core.method_round}
+            unable = {peer for peer in core.neighbours if answers.get(peer, AppAnswer()).round < core.round}
             found = len(set(self._node.membership.learners()) - unable)
             if found >= number:
                 return
@@ -195,7 +195,7 @@ class AppServer:
 
     async def _answer(self, turn: Turn | None) -> AppAnswer:
         if turn is None or not shares_app_metrics(self._swarm):
-            return AppAnswer(self._core.method_round if self._core is not None and self._supervisor.is_open else -1)
+            return AppAnswer(self._core.round if self._core is not None and self._supervisor.is_open else -1)
         known = self._known(turn)  # first, because the turn may close during the reading
         closed = await self._node.offload(self._saved.read, turn)
         return AppAnswer(reports=known) if closed is None else AppAnswer(reports=closed, is_closed=True)
@@ -213,4 +213,4 @@ class AppServer:
         if core is None or not supervisor.is_open or supervisor.has_script_ended or turn < self._turn:
             return False
         has_trained = core.phase is not Phase.TRAINING or not core.has_local_steps
-        return turn.round <= core.method_round + has_trained
+        return turn.round <= core.round + has_trained

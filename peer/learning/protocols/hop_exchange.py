@@ -42,15 +42,15 @@ class HopExchange(RoundExchange):
 
     def _set_plan(self, now: float) -> None:
         if self._pacer is not None:
-            self._hosts = self._pacer.tempo(self.core.round).hosts
+            self._hosts = self._pacer.tempo(self.core.gossip_step).hosts
         plan = self._plan(self._hosts)
         self.core.set_plan(plan, now)
         self._node.expect(plan.neighbours if self._hosts else (), needs_all=bool(self._hosts))
 
     def _follow_speeds(self) -> None:
         if self._pacer is not None and not self.core.hop:
-            self._pacer.publish(self.core.round)
-            if self._pacer.tempo(self.core.round).hosts != self._hosts:
+            self._pacer.publish(self.core.gossip_step)
+            if self._pacer.tempo(self.core.gossip_step).hosts != self._hosts:
                 self._set_plan(trio.current_time())
 
     def begin_round(self) -> None:
@@ -58,7 +58,7 @@ class HopExchange(RoundExchange):
         self._node.flush()
 
     def paced(self, site: Weighting) -> Weighting:
-        return site if self._pacer is None else self._pacer.paced(site, self.core.round, self._sites.rows)
+        return site if self._pacer is None else self._pacer.paced(site, self.core.gossip_step, self._sites.rows)
 
     def note_steps(self, num_steps: int, took_s: float) -> None:
         if self._pacer is not None:
@@ -66,7 +66,7 @@ class HopExchange(RoundExchange):
 
     def mixed(self) -> None:
         if self._pacer is not None:
-            self._pacer.publish(self.core.round)
+            self._pacer.publish(self.core.gossip_step)
         super().mixed()
 
     def publish(self, manifest: Manifest, *, is_alone: bool = False) -> None:

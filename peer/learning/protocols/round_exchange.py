@@ -179,7 +179,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
         core = self.core
         if peer in core.linked():
             self._started.add(peer)
-            if round < core.round and core.owes_offer(peer):
+            if round < core.gossip_step and core.owes_offer(peer):
                 core.link_up(peer, now)
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:

@@ -94,13 +94,13 @@ class RoundPartners:
         return found[0]
 
     def begin(self, core: ExchangeCore) -> Partners:
-        self.of(core.round)
+        self.of(core.gossip_step)
         return self._selector.begin(core)
 
     def change(self, core: ExchangeCore, near: Sequence[PeerId]) -> Partners | None:
         """Return the new partners after the members have changed, or None if they stay the same."""
         if core.phase is not Phase.DONE:  # no further round needs links
-            self.of(core.round)
+            self.of(core.gossip_step)
         return self._selector.change(core, near)
 
     def _draw(self, round: int) -> Partners:

@@ -237,7 +237,7 @@ class RoundLearning:
 
     @property
     def round(self) -> int:
-        return self.exchange.core.method_round if self.exchange is not None else self.progress.first_round
+        return self.exchange.core.round if self.exchange is not None else self.progress.first_round
 
     @property
     def counters(self) -> Counter[str]:
@@ -287,18 +287,18 @@ class RoundLearning:
         core = exchange.core
         is_secret = self._options.is_secret
         last_round = core.config.total_rounds * core.config.gossip_steps
-        has_mean = is_secret and core.round > last_round  # it joined after the merge
+        has_mean = is_secret and core.gossip_step > last_round  # it joined after the merge
         if has_mean:
             self.progress.has_contributed = False
         if not is_secret or has_mean:
-            final = await self._write_snapshot(requests.WriteSnapshot(), core.round)
-            exchange.publish_final(self._hooks.sign_snapshot(final, core.round, len(core.neighbours)))
+            final = await self._write_snapshot(requests.WriteSnapshot(), core.gossip_step)
+            exchange.publish_final(self._hooks.sign_snapshot(final, core.gossip_step, len(core.neighbours)))
         if self._hooks.make_merge is None and self._app is not None:
             await self._app.advance(core)
         if self._hooks.make_merge is None or has_mean:
             return
         await wait_before_merge(self._node, self._options.rounds.start_members, started_at, self.progress)
-        exchange.merge = self._hooks.make_merge(self.supervisor, opened, partial(self._freeze, round=core.round))
+        exchange.merge = self._hooks.make_merge(self.supervisor, opened, partial(self._freeze, round=core.gossip_step))
         await nursery.start(exchange.merge.run)
         self.progress.wait_for(Wait.MERGE)
         agreed = await exchange.merge.parts()
@@ -346,7 +346,7 @@ class RoundLearning:
         self.progress.enter("done")
         log.info(
             "learning_done",
-            round=exchange.core.method_round,
+            round=exchange.core.round,
             accuracy=self.progress.accuracy,
             metric=self.progress.metric,
         )
@@ -391,7 +391,7 @@ class RoundLearning:
         progress.trained = trained
         progress.accuracy = trained.accuracy
         is_saved = self.supervisor.note_saved(trained.saved)
-        manifest = self._hooks.sign_snapshot(trained, core.round, len(core.neighbours))
+        manifest = self._hooks.sign_snapshot(trained, core.gossip_step, len(core.neighbours))
         progress.enter("gathering")
         is_alone = isolation.is_alone(trio.current_time())
         exchange.publish(manifest, is_alone=is_alone and self.monitor.hurries_alone and not self._options.is_private)
@@ -403,10 +403,10 @@ class RoundLearning:
         exchange.mixed()
         self._note_mixed(ready, mixed)
         is_saved |= self.supervisor.note_saved(mixed.saved)
-        method_round, step = divmod(ready.round, self._options.gossip_steps)
+        method_round, step = divmod(ready.gossip_step, self._options.gossip_steps)
         senders = [slot.peer for slot in ready.slots]
         progress.absences.note_round(method_round, core.neighbours, core.linked(), senders)
-        if ready.next_round // self._options.gossip_steps > method_round:
+        if ready.next_gossip_step // self._options.gossip_steps > method_round:
             has_end = bool(core.config.total_rounds)  # the founder then wants all rounds soon
             self._pause.round_ended(None if has_end else mixed.rounds_without_progress)
             self.monitor.alone.round_ended(progress.main_metric, mixed.rounds_without_progress)
@@ -418,7 +418,7 @@ class RoundLearning:
             "round",
             round=method_round,
             **({"gossip_step": step} if self._options.gossip_steps > 1 else {}),
-            next_round=ready.next_round // self._options.gossip_steps,
+            next_round=ready.next_gossip_step // self._options.gossip_steps,
             loss=round(trained.loss, 4) if math.isfinite(trained.loss) else None,  # NaN if training diverged
             accuracy_local=round(trained.accuracy, 4),
             accuracy_mixed=round(mixed.accuracy, 4),
@@ -439,7 +439,7 @@ class RoundLearning:
         core, before = exchange.core, self.progress.trained or self.progress.opened
         began = trio.current_time()
         site = exchange.paced(self._weighting(core))
-        trained = await self._write_snapshot(requests.Train(core.round, site), core.round)
+        trained = await self._write_snapshot(requests.Train(core.gossip_step, site), core.gossip_step)
         self._time = RoundTime(training_s=trio.current_time() - began)
         exchange.note_steps(0 if before is None else trained.steps - before.steps, self._time.training_s)
         if trained.samples is not None:
@@ -458,9 +458,9 @@ class RoundLearning:
         if not ready.has_more_hops:
             return ready, mixed
         exchange.mixed()
-        written = await self._write_snapshot(requests.Train(ready.round, self.sites.newest), ready.round)
+        written = await self._write_snapshot(requests.Train(ready.gossip_step, self.sites.newest), ready.gossip_step)
         self.progress.enter("gathering")
-        exchange.publish(self._hooks.sign_snapshot(written, ready.round, degree))
+        exchange.publish(self._hooks.sign_snapshot(written, ready.gossip_step, degree))
         later, last = await self._gather_and_mix(exchange, degree)
         return ready.followed_by(later), msgspec.structs.replace(
             last,
@@ -475,7 +475,7 @@ class RoundLearning:
             return await exchange.rounds_ready.receive()
         async with trio.open_nursery() as nursery:
             gathered = trio.Event()
-            nursery.start_soon(self._begin_steps, exchange.core.round + 1, gathered)
+            nursery.start_soon(self._begin_steps, exchange.core.gossip_step + 1, gathered)
             ready = await exchange.rounds_ready.receive()
             gathered.set()
             self._executor.hurry()
@@ -507,7 +507,7 @@ class RoundLearning:
             if self._script_end.has_ended_early:
                 turns[own_id] = MixShare(due[own_id], 0.0, WeightLossCause.ENDED)
             influence.note_mix(turns, now)
-        if ready.next_round // self._options.gossip_steps > ready.round // self._options.gossip_steps:
+        if ready.next_gossip_step // self._options.gossip_steps > ready.gossip_step // self._options.gossip_steps:
             influence.note_round(neighbours, now, has_mixed=any(one.got for one in mixed.weights.values()))
 
     def _note_mixed(self, ready: RoundReady, mixed: Mixed) -> None:
@@ -515,7 +515,9 @@ class RoundLearning:
         if self._app is not None:
             self._app.note_round(ready)
         has_failed = progress.trained is not None and progress.trained.samples == 0
-        if ready.next_round == ready.round + 1 and not has_failed:  # a device that catches up discards its local steps
+        if (
+            ready.next_gossip_step == ready.gossip_step + 1 and not has_failed
+        ):  # a device that catches up discards its local steps
             progress.has_contributed = True
         progress.ready = ready
         progress.note_mixed(mixed)
@@ -539,7 +541,7 @@ class RoundLearning:
             return
         if agreed.authors:
             self.progress.has_contributed = self._node.membership.own_id in agreed.authors
-        round = exchange.core.round
+        round = exchange.core.gossip_step
         weights = self.sites.mean_weights(agreed.rows)
         result = await self._write_snapshot(requests.AverageModels(agreed.paths, weights), round)
         exchange.publish_final(self._hooks.sign_snapshot(result, round, len(exchange.core.neighbours)))
@@ -556,7 +558,7 @@ class RoundLearning:
     async def _round_without_exchange(self, exchange: RoundExchange) -> None:
         """Run a round that publishes nothing. A `Mix` request without slots does its local steps."""
         progress = self.progress
-        number = exchange.core.round
+        number = exchange.core.gossip_step
         degree = len(exchange.core.neighbours)
         mix = requests.Mix(number, number + 1, degree, site=self._weighting(exchange.core))
         mixed = await self.supervisor.retry_until_done(mix)
@@ -566,7 +568,7 @@ class RoundLearning:
         self._note_mixed(ready, mixed)
         log.info(
             "round_without_exchange",
-            round=ready.round // self._options.gossip_steps,
+            round=ready.gossip_step // self._options.gossip_steps,
             accuracy=round(mixed.accuracy, 4),
             metric=progress.metric,
             duration_s=round(progress.round_s, 3),
@@ -619,11 +621,11 @@ class RoundLearning:
         site = exchange.paced(self._weighting(exchange.core))
         if (trained := self.progress.trained) is not None and trained.samples is not None:
             site = self.sites.in_round(trained.samples, {slot.peer: slot.manifest.samples for slot in ready.slots})
-        mix = requests.Mix(ready.round, ready.next_round, degree, slots, site, ready.has_more_hops)
+        mix = requests.Mix(ready.gossip_step, ready.next_gossip_step, degree, slots, site, ready.has_more_hops)
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:
             return mixed
-        log.warning("mixing_without_neighbours", round=ready.round, num_slots=len(slots))
+        log.warning("mixing_without_neighbours", round=ready.gossip_step, num_slots=len(slots))
         return await self.supervisor.retry_until_done(msgspec.structs.replace(mix, slots=()))
 
     async def _check_snapshots(self, exchange: RoundExchange) -> None:

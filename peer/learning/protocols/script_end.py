@@ -66,7 +66,7 @@ class ScriptEnd:
             self._note_agreement(core)
         elif is_final and not self._needs_last_round:
             self._note_done(core, is_done=True)
-            self._last_round = core.round - 1
+            self._last_round = core.gossip_step - 1
         if self._last_round is not None:  # otherwise a round starts at once, and shows that this device has stopped
             async with trio.open_nursery() as nursery:
                 if self._is_done:
@@ -79,7 +79,7 @@ class ScriptEnd:
                         await exchange.admitted.wait()
                     self._note_neighbours(core)
                 nursery.cancel_scope.cancel()
-        self._last_round = core.round
+        self._last_round = core.gossip_step
         return True
 
     @property
@@ -111,15 +111,15 @@ class ScriptEnd:
     def _note_done(self, core: ExchangeCore, *, is_done: bool) -> None:
         progress = self._supervisor.progress
         if is_done and not self._is_done:
-            log.info("learning_done", round=core.method_round, accuracy=progress.accuracy, metric=progress.metric)
+            log.info("learning_done", round=core.round, accuracy=progress.accuracy, metric=progress.metric)
         self._is_done = is_done
 
     def _is_due(self, core: ExchangeCore, last_round: int) -> bool:
-        newest = {peer: core.round_of(peer) for peer in core.senders}
+        newest = {peer: core.gossip_step_of(peer) for peer in core.senders}
         if self._is_done:
             return core.is_awaited()
         if self._has_partners:
             return True
         if training := [round for peer, round in newest.items() if self._trains(peer)]:
-            return max(training) >= core.round
-        return all(round >= last_round for round in newest.values()) or max(newest.values()) >= core.round
+            return max(training) >= core.gossip_step
+        return all(round >= last_round for round in newest.values()) or max(newest.values()) >= core.gossip_step

@@ -57,7 +57,7 @@ def test_one_round_of_two_peers_as_a_transcript() -> None:
     net["b"].train(net.now)
     net.run()
     for name in "ab":
-        assert net[name].core.round == 1
+        assert net[name].core.gossip_step == 1
         (mix,) = net[name].mixes
         assert mix.met_quorum
         assert [slot.age_rounds for slot in mix.slots] == [0]
@@ -70,7 +70,7 @@ def test_three_peers_mix_each_other_every_round_and_end() -> None:
         net.run()
     for peer in net.peers.values():
         assert peer.core.phase is Phase.DONE
-        assert [mix.round for mix in peer.mixes] == [0, 1, 2, 3, 4]
+        assert [mix.gossip_step for mix in peer.mixes] == [0, 1, 2, 3, 4]
         assert all(len(mix.slots) == 2 for mix in peer.mixes)
         assert len(peer.files) <= 2, "files of replaced snapshots are dropped"
 
@@ -363,7 +363,7 @@ def test_requests_under_way_are_bounded_and_served_first_come_first_served() -> 
 def test_want_is_answered_for_the_two_newest_snapshots_and_refused_otherwise() -> None:
     giver = core(deadline_s=1.0)
     for seq in (1, 2, 3):
-        giver.publish(manifest("a", seq=seq, round=giver.round), float(seq))
+        giver.publish(manifest("a", seq=seq, round=giver.gossip_step), float(seq))
         giver.handle_timer(seq + 1.0)
         giver.mixed()
     answers = []
@@ -503,36 +503,36 @@ def test_offers_of_peers_that_are_no_neighbours_are_remembered_within_a_bound() 
 def test_peer_that_was_away_goes_on_from_the_median_round() -> None:
     net = Net("abc", max_age_rounds=2)
     for name in "bc":
-        net[name].core.round = 50
+        net[name].core.gossip_step = 50
     net.train_all()
     net.run()
     net.advance(10.0)
     net.run()
-    assert net["a"].core.round == 51
+    assert net["a"].core.gossip_step == 51
     assert [len(mix.slots) for mix in net["a"].mixes] == [2], "it mixed what it heard"
     assert all(len(net[name].mixes[0].slots) == 1 for name in "bc"), "its own model was too old for them"
 
 
 def test_one_liar_cannot_move_the_round() -> None:
     net = Net("abcd", max_age_rounds=2)
-    net["d"].core.round = 10**9
+    net["d"].core.gossip_step = 10**9
     net.train_all()
     net.run()
-    assert net["a"].core.round == 1
+    assert net["a"].core.gossip_step == 1
 
 
 def test_a_liar_for_an_only_neighbour_cannot_move_the_round_off_the_wire() -> None:
     net = Net("ab", max_age_rounds=2)
-    net["b"].core.round = 2**53
+    net["b"].core.gossip_step = 2**53
     net.train_all()
     net.run()
-    assert net["a"].core.round == 2**52 + 1
+    assert net["a"].core.gossip_step == 2**52 + 1
 
 
 def test_returning_peer_of_a_finished_swarm_is_done_after_one_mix() -> None:
     net = Net("abc", total_rounds=10, max_age_rounds=2)
     for name in "bc":
-        net[name].core.round = 9
+        net[name].core.gossip_step = 9
     net.train_all()
     net.run()
     net.advance(100.0)
@@ -555,7 +555,7 @@ def test_final_model_is_offered_when_all_rounds_are_done_and_not_before() -> Non
 
 
 def test_peer_that_is_done_fetches_nothing_more() -> None:
-    done = neighbour_of(A, first_round=3, total_rounds=3)
+    done = neighbour_of(A, first_gossip_step=3, total_rounds=3)
     done.receive_message(Offer(manifest("a")), A, 0.0)
     assert [type(m) for _, m in done.messages_to_send(0.0)] == [OfferAck]
 

@@ -130,7 +130,7 @@ def test_offer_that_is_early_is_taken_when_its_author_becomes_a_sender() -> None
 
 @pytest.mark.parametrize(("round", "expected"), [(5, []), (6, [(A, FileRequest)])])
 def test_offer_of_an_outsider_is_not_requested_if_it_is_too_old_to_mix(round: int, expected: list[object]) -> None:
-    one = linked(A, first_round=11, gossip_steps=2, max_age_rounds=2)
+    one = linked(A, first_gossip_step=11, gossip_steps=2, max_age_rounds=2)
     one.receive_message(Offer(manifest("a", round=round)), A, 0.0)
     assert sent(one) == [(A, OfferAck)]
     one.set_neighbours([A], 0.0, receivers=[])
@@ -149,7 +149,7 @@ def test_sender_that_returns_is_asked_for_the_snapshot_of_a_round_that_is_still_
 
 @pytest.mark.parametrize("reason", ["not_finite", ""])
 def test_sender_that_returns_is_not_asked_for_what_was_refused_or_is_of_a_round_that_is_over(reason: str) -> None:
-    one = core(first_round=5)
+    one = core(first_gossip_step=5)
     one.link_up(A, 0.0)
     one.set_neighbours([A], 0.0, receivers=[])
     admit(one, A, manifest("a", round=5 if reason else 4), reason)
@@ -211,7 +211,7 @@ def test_receiver_of_the_next_round_is_not_told_of_the_last_one() -> None:
 def next_round(one: ExchangeCore, receiver: PeerId) -> list[tuple[PeerId, type]]:
     """Run a round without senders, in which `receiver` gets the snapshot. Return the messages."""
     one.set_neighbours([], 0.0, receivers=[receiver])
-    one.publish(manifest("me", seq=one.round + 1, round=one.round), 0.0)
+    one.publish(manifest("me", seq=one.gossip_step + 1, round=one.gossip_step), 0.0)
     one.mixed()
     return sent(one)
 
@@ -290,7 +290,7 @@ def test_receiver_that_is_rounds_behind_gets_what_is_kept() -> None:
     for kept, answer in [(3, FileHeader), (2, FileRefused)]:
         one = core(kept_snapshots=kept, deadline_s=1.0)
         for seq in (1, 2, 3):
-            one.publish(manifest("me", seq=seq, round=one.round), float(seq))
+            one.publish(manifest("me", seq=seq, round=one.gossip_step), float(seq))
             one.handle_timer(seq + 1.0)
             one.mixed()
         one.receive_message(FileRequest(1, manifest("me", seq=1).sha256), A, 9.0)
@@ -381,7 +381,7 @@ class Ring:
 
     def begin(self, peer: Peer) -> None:
         """Begin the round of a peer, and end its training."""
-        place, round = self.names.index(peer.name), peer.core.round
+        place, round = self.names.index(peer.name), peer.core.gossip_step
         senders, receivers = (
             [self.names[(place + distance) % len(self.names)] for distance in distances]
             for distances in self.graph(round)
@@ -403,11 +403,13 @@ def test_whatever_the_order_every_round_waits_for_the_snapshot_of_its_sender_and
             break
         ring.step()
     for peer in ring.net.peers.values():
-        assert [mix.round for mix in peer.mixes] == list(range(6))
+        assert [mix.gossip_step for mix in peer.mixes] == list(range(6))
         for mix in peer.mixes:
             assert mix.met_quorum
-            assert [slot.peer for slot in mix.slots] == ring.expected[peer.name, mix.round]
-            assert all(slot.manifest.round >= mix.round for slot in mix.slots), "or of a later one where that was out"
+            assert [slot.peer for slot in mix.slots] == ring.expected[peer.name, mix.gossip_step]
+            assert all(slot.manifest.round >= mix.gossip_step for slot in mix.slots), (
+                "or of a later one where that was out"
+            )
         assert not peer.misbehaved
 
 
@@ -429,5 +431,5 @@ def test_with_loss_every_round_ends_and_mixes_senders_of_that_round_only(seed: i
     for peer in ring.net.peers.values():
         assert len(peer.mixes) >= 2
         for mix in peer.mixes:
-            assert {slot.peer for slot in mix.slots} <= set(ring.expected[peer.name, mix.round])
+            assert {slot.peer for slot in mix.slots} <= set(ring.expected[peer.name, mix.gossip_step])
         assert not peer.misbehaved

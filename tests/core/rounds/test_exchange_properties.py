@@ -148,8 +148,8 @@ class HostileNetwork(RuleBasedStateMachine):
     @invariant()
     def rounds_only_grow_and_end_by_their_deadline(self) -> None:
         for name, peer in self.net.peers.items():
-            assert peer.core.round >= self.highest_round[name]
-            self.highest_round[name] = peer.core.round
+            assert peer.core.gossip_step >= self.highest_round[name]
+            self.highest_round[name] = peer.core.gossip_step
             if peer.core.phase is Phase.GATHERING:
                 timer = peer.core.get_timer()
                 assert timer is not None
@@ -168,7 +168,7 @@ class HostileNetwork(RuleBasedStateMachine):
             core = peer.core
             feeds = core._feeds.of
             linked = [name for name in core.neighbours if name in core._linked]
-            fresh = [name for name in linked if (e := core.newest_of(name)) and e.manifest.round >= core.round]
+            fresh = [name for name in linked if (e := core.newest_of(name)) and e.manifest.round >= core.gossip_step]
             assert (core._num_linked, core._num_fresh) == (len(linked), len(fresh))
             met = bool(linked) and len(fresh) >= math.ceil(self.knobs["quorum"] * len(linked))
             waits_for_nobody = core._is_left_out and bool(core._linked)

@@ -107,7 +107,7 @@ def linked(**knobs: object) -> ExchangeCore:
 
 def mix_of(receiver: ExchangeCore) -> RoundReady:
     """Publish, and return the mix that this closes."""
-    receiver.publish(manifest("b", seq=1, round=receiver.round), 0.0)
+    receiver.publish(manifest("b", seq=1, round=receiver.gossip_step), 0.0)
     (ready,) = [event for event in events(receiver) if isinstance(event, RoundReady)]
     return ready
 
@@ -119,7 +119,7 @@ def test_a_round_has_as_many_exchanges_as_steps_and_the_swarm_ends_after_its_rou
         net.train_all()
         net.run()
     assert {peer.core.phase for peer in net.peers.values()} == {Phase.DONE}
-    assert [ready.round for ready in net["a"].mixes] == [0, 1, 2, 3, 4, 5]
+    assert [ready.gossip_step for ready in net["a"].mixes] == [0, 1, 2, 3, 4, 5]
 
 
 def test_a_dead_neighbour_costs_a_round_its_deadline_once() -> None:
@@ -135,15 +135,15 @@ def test_a_dead_neighbour_costs_a_round_its_deadline_once() -> None:
 
 def test_ages_are_in_rounds() -> None:
     """What is of another step of this round is of age 0; what counts as too old is that many whole rounds behind."""
-    receiver = linked(first_round=4 * 5 + 3, gossip_steps=4, max_age_rounds=1, quorum=0.0)
+    receiver = linked(first_gossip_step=4 * 5 + 3, gossip_steps=4, max_age_rounds=1, quorum=0.0)
     heard(receiver, seq=1, round=4 * 5)
     assert [slot.age_rounds for slot in mix_of(receiver).slots] == [0]
 
-    receiver = linked(first_round=4 * 5 + 3, gossip_steps=4, max_age_rounds=1, quorum=0.0)
+    receiver = linked(first_gossip_step=4 * 5 + 3, gossip_steps=4, max_age_rounds=1, quorum=0.0)
     heard(receiver, seq=1, round=4 * 4)
     assert [slot.age_rounds for slot in mix_of(receiver).slots] == [1]
 
-    receiver = linked(first_round=4 * 5 + 3, gossip_steps=4, max_age_rounds=1, quorum=0.0)
+    receiver = linked(first_gossip_step=4 * 5 + 3, gossip_steps=4, max_age_rounds=1, quorum=0.0)
     heard(receiver, seq=1, round=4 * 4 - 1)
     assert mix_of(receiver).slots == ()
 
@@ -152,6 +152,6 @@ def test_ages_are_in_rounds() -> None:
 def test_who_is_steps_behind_does_them_and_who_is_rounds_behind_joins_the_others_in_theirs(
     theirs: int, next_round: int
 ) -> None:
-    receiver = linked(first_round=4 * 5 + 1, gossip_steps=4, max_age_rounds=1)
+    receiver = linked(first_gossip_step=4 * 5 + 1, gossip_steps=4, max_age_rounds=1)
     heard(receiver, seq=1, round=theirs)
-    assert mix_of(receiver).next_round == next_round
+    assert mix_of(receiver).next_gossip_step == next_round

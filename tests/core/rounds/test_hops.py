@@ -41,7 +41,7 @@ class Swarm:
     def new_core(self, round):
         site = Weighting(cap=len(self.names))
         sites = {"site": lambda: site, "rows": lambda: self.rows}
-        return HopCore(self.config, first_round=round, is_authentic=lambda *_: True, rng=self.rng, **sites)
+        return HopCore(self.config, first_gossip_step=round, is_authentic=lambda *_: True, rng=self.rng, **sites)
 
     def know(self, name, members):
         plan = FAMILY.plan(members, 1, name, self.hosts)
@@ -58,7 +58,9 @@ class Swarm:
         self.files.append(self.models[name])
         self.kept[name] = [*self.kept[name], seq][-core.num_kept :]
         author = name.encode().ljust(32)
-        manifest = Manifest(bytes(32), bytes(32), author, seq, core.round, 0, self.rows[name], 0, 4, seq.to_bytes(32))
+        manifest = Manifest(
+            bytes(32), bytes(32), author, seq, core.gossip_step, 0, self.rows[name], 0, 4, seq.to_bytes(32)
+        )
         core.publish(manifest, self.now)
 
     def play_round(self, names):
@@ -202,7 +204,7 @@ def test_a_member_whose_model_is_in_the_mean_skips_no_round_if_the_others_end_it
     for header, sender in delayed:
         slow.receive_message(header, sender, swarm.now)
     swarm.deliver(swarm.names)
-    assert slow.round == 21
+    assert slow.gossip_step == 21
     assert swarm.models["m005"] == pytest.approx(mean)
 
 
@@ -268,7 +270,7 @@ def test_a_silent_host_costs_its_leaf_one_round():
 def test_a_host_or_leaf_that_is_behind_catches_up(behind):
     swarm = Swarm(12, rounds={behind: 5}, hosts=HOSTS)
     swarm.play_freely(4)
-    assert len({core.round for core in swarm.cores.values()}) == 1
+    assert len({core.gossip_step for core in swarm.cores.values()}) == 1
     assert max(swarm.models.values()) == pytest.approx(min(swarm.models.values()))
 
 
@@ -280,7 +282,7 @@ def test_different_leaves_block_no_round(count, other):
     for name in swarm.names[1::2]:
         swarm.know(name, swarm.names)
     swarm.play_freely(60)
-    assert min(core.round for core in swarm.cores.values()) > 24
+    assert min(core.gossip_step for core in swarm.cores.values()) > 24
 
 
 def test_lost_messages_are_repeated():
@@ -333,9 +335,9 @@ def test_that_size_can_be_crossed_within_a_round(sizes, phase):
             if phase is Phase.GATHERING and swarm.cores[name].phase is Phase.TRAINING:
                 swarm.publish(name)
             swarm.know(name, swarm.names[:size])
-        before = swarm.cores["m000"].round
+        before = swarm.cores["m000"].gossip_step
         swarm.play_freely(4)
-        assert swarm.cores["m000"].round > before
+        assert swarm.cores["m000"].gossip_step > before
 
 
 @pytest.mark.parametrize("round", [0, 15, 19])
@@ -343,7 +345,7 @@ def test_a_member_that_is_behind_gets_the_mean_of_the_others(round):
     swarm = Swarm(20, rounds={"m019": round})
     mean = swarm.mean(swarm.names[:-1])
     assert swarm.play_round(swarm.names) == pytest.approx([mean] * 20)
-    assert {core.round for core in swarm.cores.values()} == {21}
+    assert {core.gossip_step for core in swarm.cores.values()} == {21}
 
 
 @pytest.mark.parametrize("round", [30, 500])
@@ -352,14 +354,14 @@ def test_a_member_that_ran_ahead_alone_does_not_replace_the_common_model(round):
     swarm.models = dict.fromkeys(swarm.names, 1.0) | {"m000": 0.0}
     swarm.play_freely(10)
     assert min(swarm.models.values()) > 0.8
-    assert len({core.round for core in swarm.cores.values()}) == 1
+    assert len({core.gossip_step for core in swarm.cores.values()}) == 1
 
 
 def test_a_member_that_is_behind_and_knows_few_others_catches_up():
     swarm = Swarm(12, rounds={"m000": 5})
     swarm.know("m000", swarm.names[:4])
     swarm.play_round(swarm.names)
-    assert swarm.cores["m000"].round == 21
+    assert swarm.cores["m000"].gossip_step == 21
 
 
 def test_a_claimed_weight_counts_no_more_than_the_largest_sites_could():
@@ -373,6 +375,6 @@ def test_a_claimed_weight_counts_no_more_than_the_largest_sites_could():
 
 
 def test_a_member_with_another_graph_takes_a_request_for_no_fault():
-    core = ExchangeCore(CONFIG, first_round=0, is_authentic=lambda *_: True, rng=random.Random(1))
+    core = ExchangeCore(CONFIG, first_gossip_step=0, is_authentic=lambda *_: True, rng=random.Random(1))
     core.receive_message(SumRequest(0, 0), "other", 0.0)
     assert core.next_event() is None

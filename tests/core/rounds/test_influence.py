@@ -65,7 +65,7 @@ def test_a_model_is_apart_only_if_most_of_the_others_weight_is_missing():
 
 def test_each_missing_weight_of_an_exchange_has_its_cause():
     slots = tuple(MixSlot(name, manifest(name), age_rounds=0, age_s=0.0) for name in ("kept", "rejected", "unused"))
-    ready = RoundReady(round=3, next_round=4, slots=slots, num_expected=5, met_quorum=False)
+    ready = RoundReady(gossip_step=3, next_gossip_step=4, slots=slots, num_expected=5, met_quorum=False)
     due = dict.fromkeys(("own", "kept", "rejected", "unused", "late", "unlinked"), 0.125)
     weighed = {"kept": ModelWeight(0.25, 0.5), "rejected": ModelWeight(0.25, 0.0)}
     turns = mix_shares(ready, weighed, own_id="own", due=due, linked={"kept", "rejected", "unused", "late"})

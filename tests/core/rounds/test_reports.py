@@ -15,7 +15,7 @@ def test_a_spare_link_gets_reports_of_work_only_after_it_has_requested_a_sum():
         return {to for to, _ in core.messages_to_send(0.0)}
 
     assert informed() == set(core.plan.neighbours)
-    core.receive_message(SumRequest(core.round, 0), spare, 0.0)
+    core.receive_message(SumRequest(core.gossip_step, 0), spare, 0.0)
     assert informed() == {*core.plan.neighbours, spare}
     core.link_down(spare, 0.0)
     assert spare not in informed()

@@ -14,7 +14,7 @@ def publish(net, **rows):
     for name, samples in rows.items():
         peer = net[name]
         peer.seq += 1
-        own = manifest(name, seq=peer.seq, round=peer.core.round)
+        own = manifest(name, seq=peer.seq, round=peer.core.gossip_step)
         peer.core.publish(msgspec.structs.replace(own, samples=samples), net.now)
     net.run()
 
@@ -23,7 +23,7 @@ def wait(net, seconds, working=""):
     """Let time pass. The neighbours `working` report work to `a` in each second."""
     for _ in range(seconds):
         for name in working:
-            net["a"].core.receive_message(Working(net[name].core.round), name, net.now)
+            net["a"].core.receive_message(Working(net[name].core.gossip_step), name, net.now)
         net.now += 1.0
         net["a"].core.handle_timer(net.now)
         net.run()

@@ -88,7 +88,7 @@ class Outcome:
 def line_of(ready: RoundReady, at_s: float, nick: Mapping[PeerId, str]) -> str:
     slots = sorted(f"{nick[s.peer]}@{s.manifest.round}({s.age_rounds})" for s in ready.slots)
     why = "quorum" if ready.met_quorum else "deadline"
-    return f"{ready.round} -> {ready.next_round} at {at_s:.6f}: {' '.join(slots)}, {why}"
+    return f"{ready.gossip_step} -> {ready.next_gossip_step} at {at_s:.6f}: {' '.join(slots)}, {why}"
 
 
 class Setting:
@@ -308,7 +308,7 @@ async def _start_peer(
         space = opened
         core = _Overheard(
             setting.exchange_config(opened),
-            first_round=opened.round,
+            first_gossip_step=opened.round,
             is_authentic=lambda manifest, sender: peer_id_of(manifest.author) == sender and is_authentic(manifest),
             rng=rng,
         )
@@ -387,10 +387,10 @@ class Trainers:
 
     def train(self, peer: int, round: int) -> None:
         del round  # the trainer counts exchanges
-        self._trained[peer] = self._trainers[peer].train(self._core(peer).round)
+        self._trained[peer] = self._trainers[peer].train(self._core(peer).gossip_step)
 
     def begin_training(self, peer: int) -> None:
-        self._trainers[peer].do(BeginSteps(self._core(peer).round + 1, 0.0))
+        self._trainers[peer].do(BeginSteps(self._core(peer).gossip_step + 1, 0.0))
 
     def drop_training(self, peer: int) -> None:
         """Do nothing, because the trainer discards the steps of a skipped round by itself."""
@@ -433,7 +433,7 @@ class Trainers:
             )  # fmt: skip
             slots.append(Slot(self._path(slot.version), manifest, slot.age_rounds))
         core = self._core(peer)
-        self._trainers[peer].mix(core.round, core._next_round, degree, slots)
+        self._trainers[peer].mix(core.gossip_step, core._next_gossip_step, degree, slots)
 
     def rows_in_mean(self, peer: int) -> int:
         return 0
@@ -446,7 +446,7 @@ class Trainers:
         return version
 
     def adopt(self, peer: int, version: Version) -> None:
-        self._trainers[peer].adopt(self._path(version), self._core(peer).round)
+        self._trainers[peer].adopt(self._path(version), self._core(peer).gossip_step)
 
     def _core(self, peer: int) -> ExchangeCore:
         core: ExchangeCore = self._world.protocol.peers[peer].core

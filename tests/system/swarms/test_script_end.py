@@ -65,9 +65,9 @@ async def test_all_scripts_end_with_one_model(tmp_path: Path, autojump_clock: ob
         for name, length in zip("abc", lengths, strict=False):
             await start(swarm, tmp_path, name, len(lengths), length=length)
         scripts = await until_done(swarm)
-        rounds = [peer.exchange.round for peer in swarm.peers.values()]
+        rounds = [peer.exchange.gossip_step for peer in swarm.peers.values()]
         await trio.sleep(60.0)
-        assert [peer.exchange.round for peer in swarm.peers.values()] == rounds
+        assert [peer.exchange.gossip_step for peer in swarm.peers.values()] == rounds
     assert [script.final for script in scripts] == pytest.approx([sum(lengths) / len(lengths)] * len(lengths))
 
 
@@ -97,7 +97,7 @@ async def test_a_device_that_is_done_does_not_keep_a_newcomer_waiting(tmp_path: 
         first = await start(swarm, tmp_path, "a", 1, length=2)
         await until_done(swarm)
         began = trio.current_time()
-        await start(swarm, tmp_path, "b", 2, length=10, first_round=first.exchange.round)
+        await start(swarm, tmp_path, "b", 2, length=10, first_round=first.exchange.gossip_step)
         await until_done(swarm)
         assert trio.current_time() - began < 40.0  # two deadlines
 
@@ -116,7 +116,7 @@ async def test_scripts_that_add_up_in_hops_end_with_one_model(tmp_path: Path, au
         for name, length in zip("abcdef", lengths, strict=True):
             await start(swarm, tmp_path, name, len(lengths), length=length)
         scripts = await until_done(swarm)
-        rounds = [peer.exchange.round for peer in swarm.peers.values()]
+        rounds = [peer.exchange.gossip_step for peer in swarm.peers.values()]
         await trio.sleep(60.0)
-        assert [peer.exchange.round for peer in swarm.peers.values()] == rounds
+        assert [peer.exchange.gossip_step for peer in swarm.peers.values()] == rounds
     assert [script.final for script in scripts] == pytest.approx([sum(lengths) / len(lengths)] * len(lengths))

@@ -105,7 +105,7 @@ class SecretSwarm(MemorySwarm):
                     ExchangeConfig(
                         SWARM, opened.space, 1000, total_rounds=self.total_rounds, exchanges=lambda round: False
                     ),
-                    first_round=opened.round,
+                    first_gossip_step=opened.round,
                     is_authentic=lambda manifest, sender: True,
                     rng=rng,
                 ),

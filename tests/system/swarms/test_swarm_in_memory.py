@@ -41,8 +41,8 @@ async def test_a_member_too_many_for_the_graph_ends_nobody(tmp_path: Path, autoj
             peer.node.follow_graph(families.build("file", {"path": str(tmp_path / "graph.txt")}))
         await swarm.start(swarm.make("c"))
         await swarm.until(lambda: len(first.node.membership.learners()) == 3)
-        round = first.exchange.round
-        await swarm.until(lambda: first.exchange.round > round + 2)
+        round = first.exchange.gossip_step
+        await swarm.until(lambda: first.exchange.gossip_step > round + 2)
         assert set(first.exchange.neighbours) == {second.identity.peer_id}
 
 
@@ -78,14 +78,14 @@ async def test_swarm_goes_on_when_a_peer_vanishes_and_takes_it_back(tmp_path: Pa
         await swarm.until_round(3)
         c.scope.cancel()
         await swarm.until(lambda: len(a.exchange.neighbours) == 1)
-        before = a.exchange.round
+        before = a.exchange.gossip_step
         await swarm.until_round(before + 20, a, b)
         again = swarm.make(
-            "c", incarnation=2, executor=ScriptedExecutor(tmp_path / "c", value=0.0, first_round=c.exchange.round)
+            "c", incarnation=2, executor=ScriptedExecutor(tmp_path / "c", value=0.0, first_round=c.exchange.gossip_step)
         )
         await swarm.start(again)
         await swarm.until(lambda: again.learning.exchange is not None and len(again.exchange.neighbours) == 2)
-        await swarm.until_round(a.exchange.round + 1, again)
+        await swarm.until_round(a.exchange.gossip_step + 1, again)
         assert again.exchange.counters["rounds_skipped"] > 0
         assert len(a.exchange.neighbours) == 2
 
