@@ -132,6 +132,13 @@ class Gathering:
             self.offers[sender] = offer
         return is_requested
 
+    def link_up(self, peer: PeerId, now: float) -> None:
+        """Ask a source again whose sum has not arrived, because it has another one after a restart."""
+        self.failed.discard(peer)
+        if peer in self.offers and not self._has_arrived(peer):
+            del self.offers[peer]
+            self._repeats_at = now
+
     def awaited(self, hop: int, now: float) -> list[PeerId]:
         """Return the sources for which `hop` waits beyond the deadline."""
         if now < self._began_at + self._config.deadline_s:

@@ -147,7 +147,7 @@ class HopCore(ExchangeCore):
 
     def link_up(self, peer: PeerId, now: float) -> None:
         self._sources.link_up(peer)
-        self._gathering.failed.discard(peer)
+        self._gathering.link_up(peer, now)
         super().link_up(peer, now)
         self._close_round_if_ready(now)
 
