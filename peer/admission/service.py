@@ -60,6 +60,7 @@ from peer.core.messages import Grant, Grants, PeerId, PeerRecord, PublicKey
 from peer.core.routing.addresses import websocket_of
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_of, verify
+from peer.state.member_report import KEEPS_MODEL, UNDOES_BANNED, capabilities_in
 from peer.state.schema import Entries
 from peer.status.members import Register
 
@@ -383,7 +384,7 @@ class AdmissionService:
             grants = self._join_handler.grant(public_key_of(peer), at, may_invite=may_invite)
             await self._write(statements.publish_grants({peer: grants}))
 
-    async def ban(self, peer: PeerId, reason: str, *, with_invited: bool) -> bool:
+    async def ban(self, peer: PeerId, reason: str, *, with_invited: bool, keeps_model: bool = False) -> bool:
         """Vote to ban a device, and return whether it is banned now."""
         if peer == self._identity.peer_id:
             raise MurmurationError("a device cannot ban itself; stop it to leave the swarm")
@@ -397,9 +398,21 @@ class AdmissionService:
                 changes = statements.vote_to_ban(peer, reason, self._documents.timestamp(), guests, name)
             except ValueError as error:
                 raise MurmurationError(f"{peer} has invited {error}; ban it --with-invited") from None
+            changes |= statements.keep_model(peer, self._documents.timestamp() if keeps_model else None)
             changes |= self._without_ticket(peer) | self._without_founder(peer) | self._with_new_key(against=peer)
             await self._write(changes)
         return peer in self.policy.banned
+
+    def members_that_undo_all_bans(self) -> list[str]:
+        """Return the names of the members with version 0.6.0, which return to an earlier version after any ban."""
+        documents = self._sources().documents
+        names = names_of(documents)
+        found = []
+        for peer in sorted(documents.keys() - self.policy.banned):
+            capabilities = capabilities_in(documents[peer].entries)
+            if UNDOES_BANNED in capabilities and KEEPS_MODEL not in capabilities:
+                found.append(names.get(peer) or peer)
+        return found
 
     async def promote(self, peer: PeerId) -> bool:
         """Vote to make a member a founder, and return whether it is one now."""

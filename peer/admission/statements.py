@@ -8,6 +8,7 @@
                "dismissed/peer id" -> at             a vote to demote
                "revision/at" -> Revision             a change of the swarm's settings, as JSON in a text
                "called/peer id" -> name              a banned device's name, because its document is deleted
+               "kept/peer id" -> at                  the ban of this device keeps the model
                "door/at" -> two marks                of a new discovery key, and of the keys that its maker knew;
                                                      16 characters each
                "moved/at" -> ticket                  of the swarm that succeeds this one
@@ -33,6 +34,7 @@ from peer.core.admission.policy import SHORT_BYTES, Statements
 from peer.core.admission.revisions import Revision
 from peer.core.messages import Count, Grant, Grants, PeerId
 from peer.identity import public_key_of
+from peer.state.member_report import KEPT, bans_keeping_model
 from peer.state.schema import MAX_DEPTH, Ban, Entries, as_text, depth_of, read
 
 FOUNDER, DISMISSED, REVISION, CALLED, MOVED = "founder", "dismissed", "revision", "called", "moved"
@@ -95,6 +97,7 @@ def statements_in(entries: Entries) -> Statements:
         dismissed=frozenset(dismissed),
         revisions=revisions,
         key_fingerprints=key_fingerprints,
+        keeps_model=bans_keeping_model(entries),
     )
 
 
@@ -167,10 +170,15 @@ def vote_to_ban(peer: PeerId, reason: str, at: int, guests: Iterable[Grant] | No
     return changes | {("allowed", f"{peer}/{i}"): _packed(piece) if piece else None for i, piece in enumerate(pieces)}
 
 
+def keep_model(peer: PeerId, at: int | None) -> Changes:
+    """Mark the ban of `peer` as one that keeps the model. With None, remove the mark."""
+    return {("admitted", f"{KEPT}/{peer}"): None if at is None else as_text(at)}
+
+
 def withdraw_ban(peer: PeerId) -> Changes:
     """Withdraw a vote to ban."""
     guests = [("allowed", f"{peer}/{number}") for number in range(MAX_PIECES)]
-    return dict.fromkeys([("bans", peer), ("admitted", f"{CALLED}/{peer}"), *guests])
+    return dict.fromkeys([("bans", peer), ("admitted", f"{CALLED}/{peer}"), *guests]) | keep_model(peer, None)
 
 
 def publish_grants(chains: Mapping[PeerId, Grants]) -> Changes:

@@ -188,13 +188,14 @@ class TicketMade(msgspec.Struct, frozen=True, kw_only=True):
     ticket: str
 
 
-class MemberRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class MemberRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The member that a command is about, and the options that some commands take."""
 
     peer: Annotated[str, msgspec.Meta(max_length=64)]
     may_invite: bool = False
     reason: Word = ""
     with_invited: bool = False
+    keeps_model: bool = False
 
     def __post_init__(self) -> None:
         from peer.identity import public_key_of
@@ -211,6 +212,7 @@ class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
     votes: int = 0  # to make it a founder
     votes_needed: int = 0
     num_tickets: int = 0  # that are still open after a ban
+    undoing: tuple[str, ...] = ()  # the members whose release cannot keep the model after a ban
 
 
 class PauseRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

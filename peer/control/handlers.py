@@ -173,8 +173,15 @@ def admission_routes(admission: AdmissionService, hand_over: Callable[[], Awaita
 
     @routes.handle(calls.BAN)
     async def ban(request: MemberRequest) -> MembershipResult:
-        is_banned = await admission.ban(PeerId(request.peer), request.reason, with_invited=request.with_invited)
-        return MembershipResult(peer=request.peer, is_banned=is_banned, num_tickets=len(admission.register().tickets))
+        is_banned = await admission.ban(
+            PeerId(request.peer), request.reason, with_invited=request.with_invited, keeps_model=request.keeps_model
+        )
+        return MembershipResult(
+            peer=request.peer,
+            is_banned=is_banned,
+            num_tickets=len(admission.register().tickets),
+            undoing=tuple(admission.members_that_undo_all_bans()) if request.keeps_model else (),
+        )
 
     @routes.handle(calls.UNBAN)
     async def unban(request: MemberRequest) -> MembershipResult:

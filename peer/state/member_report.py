@@ -66,6 +66,9 @@ KNOWS_SETTINGS = "can:settings"  # a capability: the member follows changed sett
 KNOWS_LIMIT = "can:limit"  # a capability since 0.4.0: the member follows a changed `limits.max_members`
 KNOWS_SITES = "can:sites"  # a capability since 0.4.0: the member weighs sites, and waits for slow ones
 KNOWS_HOPS = "can:0.5.0"  # a capability: the member has the graph `hops`
+UNDOES_BANNED = "can:0.6.0"  # a capability: after a ban, the member returns to an earlier version
+KEEPS_MODEL = "can:keep"  # a capability since 0.7.0: the member knows bans that keep the model
+KEPT = "kept"  # the prefix of the keys in `admitted` that mark such bans
 _OF_RELEASE = {"0.1.0": KNOWS_SETTINGS, "0.2.0": KNOWS_SETTINGS, "0.4.0": KNOWS_SITES}
 
 
@@ -84,7 +87,7 @@ def needed_capabilities(paths: Iterable[str], after: SwarmFile) -> set[str]:
 
 
 _FOR_CHANGES = [capability_for(one) for one in settings_by_path(SwarmFile).values() if one.change != "never"]
-CAPABILITIES = tuple(dict.fromkeys([KNOWS_SETTINGS, KNOWS_LIMIT, *_FOR_CHANGES]))
+CAPABILITIES = tuple(dict.fromkeys([KNOWS_SETTINGS, KNOWS_LIMIT, UNDOES_BANNED, KEEPS_MODEL, *_FOR_CHANGES]))
 SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it is hidden
 APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
 GRADIENT_SCALE = ("bench", "gradient-scale")  # the root of the member's mean squared gradient, a power of 2
@@ -152,6 +155,13 @@ def capabilities_in(entries: Entries) -> tuple[str, ...]:
     return () if text is None else tuple(read("member", "capabilities", text))
 
 
+def bans_keeping_model(entries: Entries) -> frozenset[PeerId]:
+    """Return the devices that a document bans without a return to an earlier version, as 0.5.0 and older always do."""
+    banned = (PeerId(key) for root, key in entries if root == "bans")
+    is_older = UNDOES_BANNED not in capabilities_in(entries)
+    return frozenset(peer for peer in banned if is_older or ("admitted", f"{KEPT}/{peer}") in entries)
+
+
 def samples_in(entries: Entries) -> int | None:
     """Return the size of the training set that the author of a document publishes."""
     text = entries.get(SAMPLES)
@@ -184,7 +194,9 @@ def publish_speeds(state: SharedState, speeds: Speeds) -> None:
 def _fixed_report(state: SharedState, name: str) -> Changes:
     own = state.own_entries
     devices = [word for word in capabilities_in(own) if not word.startswith("can:")]
+    marks = [("admitted", f"{KEPT}/{peer}") for peer in sorted(bans_keeping_model(own))]  # so they outlast an update
     return {
+        **{key: own.get(key) or as_text(state.timestamp()) for key in marks},
         ("meta", "schema"): as_text(SCHEMA),
         ("member", "capabilities"): as_text([*devices, *CAPABILITIES]),
         ("member", "joined"): own.get(("member", "joined")) or as_text(state.timestamp()),

@@ -162,6 +162,8 @@ class SavedVersions:
         """The names of the members that were banned after the newest version."""
         log = self.log
         recent = self._banned.keys() - log.banned_before_version
+        if log.newest and not log.provisionals:
+            recent &= log.banned | log.newest.present  # a ban that keeps the model is not in the log
         if log.provisionals:
             recent &= log.provisionals[-1].coverage.data.keys()
         return sorted(self._banned[peer] for peer in recent) if log.newest else []

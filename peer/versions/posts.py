@@ -137,6 +137,7 @@ class PostBoard:
             self._stamps = (coming, settings_stamp(coming), _spelled_stamp(coming))
         _, stamp, spelled = self._stamps
         rule = site_rule(coming, coming.sampler)
+        kept = self._admission.policy.kept_in_model - self.log.banned
         return Survey(
             log=self.log,
             posts={peer: posts for _, peer, posts in self._read.values()},
@@ -149,7 +150,8 @@ class PostBoard:
             rule=rule if counts_rows(rule) else None,
             is_robust=not is_trusting(coming.method),
             spelled_settings=spelled,
-            banned=self._admission.policy.voted_out,
+            banned=self._admission.policy.voted_out - kept,
+            kept_in_model=kept,
         )
 
     def _posts_in(self, author: PublicKey, entries: Entries) -> MemberPosts:

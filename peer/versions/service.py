@@ -118,7 +118,10 @@ class VersionService:
             self._notices.end(CONFLICTS)
         if banned := self._saved().recent_bans:
             says = f"No version has been made since the ban of {listed(banned)}."
-            self._notices.say(BANS, says, "`murmuration report` shows whether the current version has learned from it.")
+            do = "`murmuration report` shows whether the current version has learned from it."
+            if self._board.survey().kept_in_model:
+                do += " The ban has kept the model. If that member's data was bad, ban it again without --keep-model."
+            self._notices.say(BANS, says, do)
         else:
             self._notices.end(BANS)
 
@@ -129,7 +132,8 @@ class VersionService:
         is_off = not self._settings.coming().rounds.versions
         known = self._files.ledger.banned
         teachers = self._log.all_teachers.union(*(one.version.learned_from for one in self._log.provisionals))
-        banned = {peer: known.get(peer) or self._name(peer) for peer in sorted(survey.banned & teachers)}
+        banned_teachers = (survey.banned | survey.kept_in_model) & teachers
+        banned = {peer: known.get(peer) or self._name(peer) for peer in sorted(banned_teachers)}
         await self._files.update_ledger(rolled_back_to=rolled_back_to, is_off=is_off, banned=banned)
         current = survey.current
         wanted = (current, current and self._saved().path(current).exists())

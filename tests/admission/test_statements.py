@@ -46,3 +46,15 @@ def test_a_document_that_only_shows_its_authors_own_grants_goes_with_it() -> Non
         assert not documents.apply(author.write({("allowed", about.identity.peer_id): '"AAAA"'}))
     keeping = Retention(Author("own").key, documents, KeyValues(), lambda author: False)
     assert keeping.forget() == [gone.key]
+
+
+def test_a_ban_keeps_the_model_if_it_is_marked_or_older_than_0_6() -> None:
+    peer = Author("banned").identity.peer_id
+    ban = statements.vote_to_ban(peer, "", 1, None)
+    updated = {("member", "capabilities"): '["can:0.6.0"]'}
+
+    def kept(changes):
+        return statements.statements_in({key: text for key, text in changes.items() if text}).keeps_model
+
+    assert kept(ban) == kept(ban | updated | statements.keep_model(peer, 1)) == {peer}
+    assert not kept(ban | updated | statements.keep_model(peer, None))

@@ -93,6 +93,18 @@ async def ban_newcomer(world):
     await ban(world, world.newcomer())
 
 
+async def ban_lost_device(world):
+    """A ban that keeps the model changes no version, and is named."""
+    founder, lost = world.members[0], world.members[-1]
+    before = founder.saved().default
+    peer = lost.identity.peer_id
+    await order(founder, lambda daemon: daemon.admission.ban(peer, "", with_invited=False, keeps_model=True))
+    await world.stop(lost)
+    await trio.sleep(120)
+    assert await world.until_rest() == before
+    assert f"learned from {lost.name}, which is banned" in " ".join(founder.saved().notes(before))
+
+
 async def leave(world):
     founder, leaving, *_ = world.members
     before = founder.saved().default
@@ -233,6 +245,7 @@ ACTS = (
     finish_without_offline,
     meet_in_pairs,
     lose_link,
+    ban_lost_device,
 )
 
 

@@ -50,7 +50,7 @@ from peer.control.calls import (
 )
 from peer.core.admission.ticket import SHORT_ID, read_ticket, ticket_text
 from peer.errors import ConfigError
-from peer.quoting import escape_unprintable, short_id
+from peer.quoting import escape_unprintable, listed, short_id
 from peer.status.members import BanRow, FounderRow, MemberRow, TicketRow
 
 Cells = Callable[[Any, Mapping[str, str]], tuple[str, ...]]
@@ -381,16 +381,25 @@ def allow(peer: str, folder: Path, may_invite: bool) -> None:
 @folder_argument
 @click.option("--reason", default="", metavar="TEXT", help="Reason that the other members can read.")
 @click.option("--with-invited", is_flag=True, help="Also ban the members that PEER invited, and those invited by them.")
-def ban(peer: str, folder: Path, reason: str, with_invited: bool) -> None:
+@click.option("--keep-model", is_flag=True, help="Keep what the model has learned from PEER, as for a lost device.")
+def ban(peer: str, folder: Path, reason: str, with_invited: bool, keep_model: bool) -> None:
     """Ban PEER (a peer id, or a short id or name from `murmuration peers`) from the swarm.
 
     A ban by a founder takes effect at once. Otherwise more than half of the members must ban PEER. In an open swarm,
     a ban by an ordinary member applies only to its device. If PEER joined with a ticket for several devices, that
     ticket is revoked. Other open tickets stay valid until `murmuration swarm withdraw`.
+
+    Without --keep-model, the swarm returns to the last version that has not learned from PEER, and trains on from it.
     """
-    result = _send_about(calls.BAN, folder, peer, reason=reason, with_invited=with_invited)
+    result = _send_about(calls.BAN, folder, peer, reason=reason, with_invited=with_invited, keeps_model=keep_model)
     peer = result.peer  # the full id, because `unban` needs it once the name is forgotten
     click.echo(f"{peer} is banned" if result.is_banned else f"{peer} will be banned when more members ban it")
+    if result.undoing:
+        click.echo(
+            f"warning Version 0.6.0 on {listed(result.undoing)} may still return the swarm to an earlier version."
+            " `murmuration swarm rollback` undoes that.",
+            err=True,
+        )
     if result.is_banned and result.num_tickets:
         tickets = "1 ticket is open" if result.num_tickets == 1 else f"{result.num_tickets} tickets are open"
         click.echo(

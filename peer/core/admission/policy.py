@@ -207,6 +207,7 @@ class Statements:
     key_fingerprints: Mapping[int, KeyAnnouncement] = field(
         default_factory=dict
     )  # discovery keys, by the time of their introduction
+    keeps_model: frozenset[PeerId] = frozenset()  # those of `bans` whose data may stay in the model
 
 
 class AdmissionPolicy:
@@ -224,6 +225,7 @@ class AdmissionPolicy:
         self._own = own
         self.banned: frozenset[PeerId] = frozenset()
         self.voted_out: frozenset[PeerId] = frozenset()  # the bans that people have decided for the whole swarm
+        self.kept_in_model: frozenset[PeerId] = frozenset()  # those of them whose data may stay in the model
         self._peer_id_of = peer_id_of
         self._first = peer_id_of(rules.founder) if rules.founder else None
         self.founders: tuple[PeerId, ...] = founders_of(self._first, {})  # by rank
@@ -240,12 +242,13 @@ class AdmissionPolicy:
         self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId] = ()
     ) -> bool:
         """Read the current documents of all members. Return whether any verdict may have changed."""
-        before = self.founders, self.banned, self._allowed, self._uses, self._invitees
+        before = self.founders, self.banned, self.kept_in_model, self._allowed, self._uses, self._invitees
         self._settle_founders(statements, members, liars)
         self._invitees = self._invitees_of(statements, ())
         self.banned = self._bans(statements, members, liars)
         by_founders = effective_bans(self.founders, _votes(statements), (), ())
         self.voted_out = by_founders | self.banned.difference(liars) if self.rules.is_private else by_founders
+        self.kept_in_model = self._kept_in_model(statements, members, liars)
         self._invitees = self._invitees_of(
             statements, {a for a, stated in statements.items() if self._admits(a, stated)}
         )
@@ -255,7 +258,7 @@ class AdmissionPolicy:
                 self._allowed.setdefault(peer, []).append(grants)
             if (stated.admitted or stated.settled or stated.closed) and self._admits(author, stated):
                 self._uses.add(author, stated.admitted, stated.settled, stated.closed)
-        return before != (self.founders, self.banned, self._allowed, self._uses, self._invitees)
+        return before != (self.founders, self.banned, self.kept_in_model, self._allowed, self._uses, self._invitees)
 
     def _settle_founders(
         self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId]
@@ -341,9 +344,25 @@ class AdmissionPolicy:
         if not self.rules.is_private:  # an attacker could create a key per vote
             mine = votes.get(self._own, frozenset()) if self._own is not None else frozenset()
             return effective_bans(self.founders, votes, (), {*liars, *mine})
-        certain = effective_bans(self.founders, votes, (), liars)
-        electors = [member for member in members if self._has_a_vote(member, statements, certain)]
-        return effective_bans(self.founders, votes, electors, liars)
+        return effective_bans(self.founders, votes, self._electors(statements, members, liars), liars)
+
+    def _electors(
+        self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId]
+    ) -> list[PeerId]:
+        certain = effective_bans(self.founders, _votes(statements), (), liars)
+        return [member for member in members if self._has_a_vote(member, statements, certain)]
+
+    def _kept_in_model(
+        self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId]
+    ) -> frozenset[PeerId]:
+        """Return the bans for which the votes that keep the model suffice, and the other votes do not."""
+        keeping = {author: stated.keeps_model for author, stated in statements.items()}
+        if not any(keeping.values()):
+            return frozenset()
+        undoing = {author: stated.bans - stated.keeps_model for author, stated in statements.items()}
+        electors = self._electors(statements, members, liars) if self.rules.is_private else []
+        kept = effective_bans(self.founders, keeping, electors) - effective_bans(self.founders, undoing, electors)
+        return kept & self.voted_out
 
     def _has_a_vote(self, author: PeerId, statements: Mapping[PeerId, Statements], banned: Collection[PeerId]) -> bool:
         """Return whether the author's document proves a membership that an attacker cannot multiply.

@@ -47,7 +47,8 @@ class Survey:
     rule: SiteRule | None = None  # None: all sites count the same
     is_robust: bool = False  # the mixing rule expects hostile members
     spelled_settings: bytes | None = None  # the stamp that version 0.4.0 gave the same settings on this device
-    banned: frozenset[PeerId] = frozenset()  # by a founder or a majority
+    banned: frozenset[PeerId] = frozenset()  # by a founder or a majority, and their data must leave the model
+    kept_in_model: frozenset[PeerId] = frozenset()  # banned too, but they count as members that have left
 
     # Members ----------------------------------------------------------------------------------------------------------
 

@@ -55,6 +55,7 @@ class Member:
     settled: dict[bytes, int] = field(default_factory=dict)
     guests: dict[PeerId, frozenset[bytes]] = field(default_factory=dict)
     named: dict[PeerId, int] = field(default_factory=dict)
+    keeps_model: bool = False
 
     def __post_init__(self) -> None:
         self.policy = AdmissionPolicy(self.rules, verify=verify, peer_id_of=peer_id_of, own=self.identity.peer_id)
@@ -76,6 +77,7 @@ class Member:
             dict(self.settled),
             guests=dict(self.guests),
             named=dict(self.named),
+            keeps_model=frozenset(self.bans if self.keeps_model else ()),
         )
 
     def read(self, *members: Member, liars: tuple[PeerId, ...] = ()) -> None:

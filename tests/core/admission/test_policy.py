@@ -409,3 +409,25 @@ def test_a_member_that_invites_is_named_by_who_admits_in_its_place(founder: Memb
 
 def test_another_swarm(founder: Member) -> None:
     assert founder.gatekeeper.decide(JoinRequest(b"t" * 32), ANN.public_key, (), now_s=0.0, at=1).fault == "not_invited"
+
+
+@pytest.mark.parametrize(("keeps", "is_kept"), [([True, True], True), ([True, False], False)])
+def test_the_model_is_kept_if_those_votes_suffice(keeps: list[bool], is_kept: bool) -> None:
+    voters = [
+        Member(
+            one,
+            rules(),
+            chain(FOUNDER, one),
+            {EVE.peer_id},
+            allowed={one.peer_id: chain(FOUNDER, one)},
+            keeps_model=keep,
+        )
+        for one, keep in zip((ANN, BOB, CAT), keeps, strict=False)
+    ]
+    founder = new_founder()
+    founder.read(*voters)
+    assert founder.policy.voted_out == {EVE.peer_id}
+    assert bool(founder.policy.kept_in_model) == is_kept
+    founder.bans.add(EVE.peer_id)
+    founder.read(*voters)
+    assert not founder.policy.kept_in_model, "a founder has found its data bad"

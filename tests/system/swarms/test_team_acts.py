@@ -28,6 +28,7 @@ SMALL = Site(CLASSES, 150)
     ("act", "newcomers"),
     [
         (team_worlds.ban_newcomer, 1),
+        (team_worlds.ban_lost_device, 0),
         (team_worlds.restore_after_rollback, 0),
         (team_worlds.finish_without_offline, 0),
         pytest.param(team_worlds.ban, 0, marks=pytest.mark.slow),
