@@ -111,6 +111,7 @@ class Meaning(NamedTuple):
     unit: str = ""
     zone: str = ""
     quantiles: Sequence[float] = ()
+    is_flag: bool | None = None  # whether the founder's numbers are only 0 and 1; None if the swarm does not show it
 
 
 class SwarmColumn(NamedTuple):
@@ -146,10 +147,11 @@ class OwnColumn(NamedTuple):
 
 
 class ColumnMap(NamedTuple):
-    """The settings `data.columns` and `data.values`. A column that is not listed has the swarm's name."""
+    """The settings `data.columns`, `data.values` and `data.assumed`. An unlisted column has the swarm's name."""
 
     columns: Mapping[str, str] = {}
     values: Mapping[str, Mapping[str, str]] = {}
+    assumed: tuple[str, ...] = ()
 
     def meant(self, meaning: Meaning) -> OwnColumn:
         """Return the device's column for a column of the swarm, with its meaning."""

@@ -344,6 +344,14 @@ class DataSettings(Section, frozen=True, kw_only=True):
             example={"smoker": {"false": "0", "true": "1"}, "pressure": {"-9": ""}},
         ),
     ] = None
+    assumed: Annotated[
+        tuple[str, ...] | None,
+        setting(
+            "Columns in which `join` has read yes as 1, although the swarm does not show its numbers. `status` names"
+            " them until they are in `confirmed`.",
+            example=["smoker"],
+        ),
+    ] = None
     confirmed: Annotated[
         tuple[str, ...] | None,
         setting(
@@ -354,7 +362,7 @@ class DataSettings(Section, frozen=True, kw_only=True):
 
     @property
     def column_map(self) -> ColumnMap:
-        return ColumnMap(self.columns or {}, self.values or {})
+        return ColumnMap(self.columns or {}, self.values or {}, self.assumed or ())
 
     @property
     def files(self) -> tuple[Path, ...]:

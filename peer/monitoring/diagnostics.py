@@ -582,11 +582,23 @@ def doubts_about(data: DataSettings) -> Finding | None:
     """Return the saved matches of columns and values that may be wrong guesses, unless the user has confirmed them."""
     confirmed = data.confirmed or ()
     found = doubtful_matches(data.column_map)
-    names = [name for name in found if key(name) not in map(key, confirmed)]
+    guessed = [name for name in found if key(name) not in map(key, confirmed)]
+    assumed = [name for name in data.assumed or () if key(name) not in map(key, confirmed)]
+    names = list(dict.fromkeys([*guessed, *assumed]))
     if not names:
         return None
-    matches = "; ".join(f"{', '.join(found[name])} in {name!r}" for name in names)
-    says = f"This device reads {matches}. Versions up to 0.4.0 guessed such matches, so they may be wrong."
+    sentences = []
+    if guessed:
+        matches = "; ".join(f"{', '.join(found[name])} in {name!r}" for name in guessed)
+        sentences.append(
+            f"This device reads {matches}. Versions up to 0.4.0 guessed such matches, so they may be wrong."
+        )
+    if assumed:
+        sentences.append(
+            f"This device reads yes as 1 and no as 0 in {', '.join(map(repr, assumed))}. The swarm does not show its"
+            " numbers, so ask the founder whether that is right."
+        )
+    says = " ".join(sentences)
     do = (
         "Correct `columns` and `values` under [data] in peer.toml, and restart the device. If they are right, add"
         f" confirmed = {toml_value([*confirmed, *names])} there."

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from peer.cli.terminal import is_terminal
-from peer.config.column_map import ColumnMap, SwarmColumn, command_to_add
+from peer.config.column_map import ColumnMap, SwarmColumn, command_to_add, key
 from peer.config.spelling import respelled
 from peer.errors import ConfigError, need_to_train
 from peer.quoting import escape_unprintable, excerpt
@@ -48,7 +48,8 @@ def columns_given(before: ColumnMap, column: tuple[str, ...], value: tuple[str, 
         if not (name.strip() and has_word and pair):
             raise click.UsageError(f"--value {given!r}: write COLUMN:OWN=WORD, as in smoker:false=0")
         values.setdefault(name.strip(), {})[pair[1].strip()] = pair[2].strip()
-    found = ColumnMap(columns, values)
+    answered = {key(given.partition(":")[0]) for given in value}
+    found = ColumnMap(columns, values, tuple(name for name in before.assumed if key(name) not in answered))
     try:
         for name in columns:
             found.own(name)
@@ -99,6 +100,9 @@ def _missing_packages(task: ComponentSpec, error: ModuleNotFoundError) -> str:
 
 def _complete_map(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMap, *, asks: bool) -> ColumnMap:
     """Complete the map for the table in `data`, and print the additions."""
+    from peer.train.tasks.table.matching import as_flags
+
+    assumed = list(given.assumed)
     given = _with_whole_words(given, wanted)
     found = _match_with_labels(wanted, data, given, asks=asks)
     if found.missing:
@@ -111,6 +115,10 @@ def _complete_map(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMa
         codes = found.recoded.get(name, ())
         values.setdefault(name, {}).update(_ask_classes(name, words, codes, wanted[name].words or (), data, asks=asks))
     for name, words in found.uncoded.items():
+        if not asks and wanted[name].meaning.is_flag is None and (flags := as_flags(words)):
+            values.setdefault(name, {}).update(flags)
+            assumed.append(name)
+            continue
         agreed = list(map(str, as_codes(wanted[name].meaning.quantiles)))
         if not asks:
             problem = f"{data}: column {name!r} has {' and '.join(map(repr, words))}, but the swarm has numbers"
@@ -119,7 +127,7 @@ def _complete_map(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMa
     for name, words in found.unlisted.items():
         if asks and len(words) <= MAX_ASKED and (answers := _ask_categories(name, words, wanted[name].words or ())):
             values.setdefault(name, {}).update(answers)
-    fitting = ColumnMap(found.map.columns, values)
+    fitting = ColumnMap(found.map.columns, values, tuple(dict.fromkeys(assumed)))
     _show_matches(fitting, given)
     return fitting
 
@@ -188,7 +196,7 @@ def _with_factors(task: TableTask, data: Path, *, asks: bool) -> ColumnMap:
         question = f"Which factor converts {misfit.column.name!r} to the swarm's unit? (1 if it is the same)"
         factor = click.prompt(question, type=click.FloatRange(1e-30, 1e30))
         columns[misfit.column.meaning.name] = f"{misfit.column.name} * {factor:.9g}"
-    return ColumnMap(columns, task.own_columns.values)
+    return task.own_columns._replace(columns=columns)
 
 
 def _with_codes(task: TableTask, data: Path, *, asks: bool) -> ColumnMap:
@@ -206,7 +214,7 @@ def _with_codes(task: TableTask, data: Path, *, asks: bool) -> ColumnMap:
             question = escape_unprintable(f"Which value of {name} is your {code} in the swarm: {', '.join(agreed)}?")
             answers[code] = click.prompt(question, type=click.Choice([*agreed, code]), show_choices=False)
         values[name] = {**values.get(name, {}), **answers}
-    return ColumnMap(task.own_columns.columns, values)
+    return task.own_columns._replace(values=values)
 
 
 def _ask_number(name: str, word: str, agreed: Sequence[str]) -> str:

@@ -34,6 +34,13 @@ def are_other_codes(own: Sequence[int], agreed: Sequence[int]) -> bool:
     return len(own) == len(agreed) == 2 or (is_shifted and abs(len(own) - len(agreed)) <= 1)
 
 
+def are_shifted_pair(own: Sequence[int], agreed: Sequence[int]) -> bool:
+    """Return whether both of two codes are shifted, as 1/2 against 0/1, so that one code has two meanings."""
+    if not len(own) == len(agreed) == 2:
+        return False
+    return own[1] - own[0] == agreed[1] - agreed[0] and (own[0] == agreed[1] or own[1] == agreed[0])
+
+
 def mapping_advice(name: str, own: Sequence[str], agreed: Sequence[str]) -> str:
     """Return the options that match all of the values `own`. Only the user can know which are right."""
     ask = "ask the founder what the swarm's values mean, and join with"
@@ -52,6 +59,7 @@ class NumberTally:
         self._own = own
         self._suspects: Counter[float] = Counter()
         self._others: list[float] = []  # rising; of many, only the lowest ones and the highest
+        self._counts: Counter[float] = Counter()  # of all numbers, while they are few
 
     def add(self, numbers: Any) -> None:
         """Add a list or an array without NaN."""
@@ -59,6 +67,8 @@ class NumberTally:
         sample = numbers[::stride]
         counts = Counter(sample if isinstance(sample, list) else sample.tolist())
         self.size += len(sample)
+        if len(counts) <= 2 * MAX_CODES and not self.has_many_values:
+            self._counts += counts
         for code in MISSING_CODES:
             if count := counts.pop(self._own.converted(code), 0):
                 self._suspects[code] += count
@@ -84,6 +94,10 @@ class NumberTally:
             elif number not in usual and (count >= MIN_REPEATS or abs(code) > LARGEST_CODE):
                 found.append(code)
         return found
+
+    def share_of(self, codes: Iterable[int]) -> float:
+        """Return the share of the numbers that are some of `codes()`."""
+        return sum(self._counts[code] for code in codes) / max(1, self.size)
 
     def codes(self) -> list[int]:
         """Return `as_codes` of all numbers but the missing ones."""

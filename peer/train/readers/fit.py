@@ -12,7 +12,7 @@ from peer.config.column_map import ABSENT, UNKNOWN, OwnColumn, code_of, hashed_c
 from peer.config.units import FRACTION, SECONDS, Conversion, conversion, quantity_of, split_unit
 from peer.errors import ConfigError
 from peer.quoting import excerpt
-from peer.train.readers.codes import NumberTally, are_other_codes, as_codes, mapping_advice
+from peer.train.readers.codes import NumberTally, are_other_codes, are_shifted_pair, as_codes, mapping_advice
 from peer.train.readers.meaning import factor_advice, value_options
 
 MIN_EMPTY, MIN_WORDS, MIN_NUMBERS = 2, 5, 20  # rows that show each kind of misfit
@@ -25,6 +25,9 @@ MIN_DRIFT, MAX_DRIFT = 1.25, 5.0  # ratios of medians that another population ca
 MIN_DRIFTING = 2  # columns that fit and yet differ by such a ratio show another population
 POPULATION = "population"  # the kind of a misfit that is no mistake
 TWO_CODES = 1.5  # three times the largest spread of two neighbouring codes
+CENTRAL = 0.35  # the median of a small table may be any value that has this share of the rows on both sides
+COMMON_CODES = 0.15  # quantiles may hide codes that fewer of the rows have
+NUM_QUANTILES = 64  # the most that a swarm has of one column
 SAMPLED = 128  # numbers of each piece of a column
 MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
 
@@ -54,6 +57,31 @@ def usual_by_scale(mean: float, spread: float) -> Usual | None:
         return None
     high = (abs(mean) + 2 * spread) * (SHIFTED if abs(mean) < spread else 1)
     return Usual(abs(mean) - 2 * spread, max(abs(mean), spread), high, counts_zeros=True)
+
+
+def _middles(numbers: Sequence[float], sizes: Sequence[float]) -> tuple[float, float]:
+    """Return the range in which `usual_by_quantiles` may find the middle of numbers like these. `sizes` rise.
+
+    A swarm has only distinct quantiles. If numbers repeat, as counts do, their middle is above the median, and it rises
+    with the number of quantiles.
+    """
+    ordered = sorted(numbers)
+    quantiles = {ordered[len(ordered) * place // (NUM_QUANTILES + 1)] for place in range(1, NUM_QUANTILES + 1)}
+    distinct = sorted(abs(value) for value in quantiles if value) or sizes
+    middles = [sizes[len(sizes) // 2], distinct[len(distinct) // 2]]
+    if len(distinct) < NUM_QUANTILES // 2:  # chance can add or drop a rare value
+        middles += distinct[max(0, len(distinct) // 2 - 1) : len(distinct) // 2 + 2]
+    return min(middles), max(middles)
+
+
+def _middles_by_scale(numbers: Sequence[float], usual: Usual) -> tuple[float, float]:
+    """Return the range in which `usual_by_scale` may find the middle of numbers like these, after rounding."""
+    mean = math.fsum(numbers) / len(numbers)
+    spread = math.sqrt(math.fsum((number - mean) * (number - mean) for number in numbers) / len(numbers))
+    usual_spread = min(usual.middle, (usual.middle - usual.low) / 2)
+    rounding = 10.0 ** math.floor(math.log10(usual_spread)) / 2 if usual_spread > 0 else 0.0
+    low = abs(mean) if min(numbers) >= 0 else max(abs(mean), spread)  # the swarm's spread lacks a long tail
+    return low - rounding, max(abs(mean), spread) + rounding
 
 
 class Misfit(NamedTuple):
@@ -87,7 +115,7 @@ class ColumnFit:
         self._usual = usual
         self._known = numbered(own.meaning.words or ())
         self._num_rows = self._num_filled = 0
-        self._sizes: list[float] = []
+        self._sample: list[float] = []
         self._unit = ""
         self.unknown: Counter[str] = Counter()
         self.seen: set[int] = set()
@@ -98,8 +126,8 @@ class ColumnFit:
         self._num_filled += len(filled)
         self._unit = self._unit or unit
         self._tally.add(filled)
-        if self._usual is not None and len(self._sizes) < 100 * SAMPLED:
-            self._sizes += map(math.fabs, filled[:: 1 + len(filled) // SAMPLED])
+        if self._usual is not None and len(self._sample) < 100 * SAMPLED:
+            self._sample += map(float, filled[:: 1 + len(filled) // SAMPLED])
 
     def add_categories(self, counts: Mapping[str, int], spares: int) -> list[int]:
         """Add the rows of some categories, and return the model's code for each."""
@@ -132,7 +160,8 @@ class ColumnFit:
         """Return the local codes, and the swarm's value for each of its codes. Both are empty for other columns."""
         meaning = self._own.meaning
         if meaning.words is None:
-            return self._tally.codes(), {code: str(code) for code in as_codes(meaning.quantiles)}
+            agreed = [0, 1] if meaning.is_flag else as_codes(meaning.quantiles)
+            return self._tally.codes(), {code: str(code) for code in agreed}
         words = meaning.labels or {word: word for word in meaning.words}
         if not as_codes(words):
             return [], {}
@@ -147,12 +176,14 @@ class ColumnFit:
             return None
         if not are_other_codes(codes, list(agreed)):
             return self._beside_the_mean(codes)
+        is_misread = are_shifted_pair(codes, list(agreed))
+        shows_all_codes = own.meaning.words is not None or own.meaning.is_flag
+        if not (is_misread or shows_all_codes or self._tally.share_of(set(codes) - agreed.keys()) >= COMMON_CODES):
+            return None
         here, there = list(map(str, codes)), list(agreed.values())
         advice = mapping_advice(own.meaning.name, here, there)
         same = value_options(own.meaning.name, next({str(code): str(code)} for code in codes if code not in agreed))
         says = f"has the codes {', '.join(here)}, but the swarm shows {', '.join(map(str, agreed))}"
-        may_be_names = own.meaning.words is not None and len(codes) > 2  # such as the numbers of wards
-        is_misread = len(codes) == len(agreed) and not agreed.keys().isdisjoint(codes) and not may_be_names
         recoding = (here, there) if is_misread else None
         return Misfit(self.file, own, "codes", f"{says}; {advice}; `{same}` keeps all as they are", recoding=recoding)
 
@@ -182,13 +213,15 @@ class ColumnFit:
     def drifts(self) -> bool:
         """Return whether the numbers differ from the swarm's, but overlap them as those of another population do."""
         usual = self._usual
-        sizes = sorted(filter(None, self._sizes))
+        sizes = sorted(abs(number) for number in self._sample if number)
         if usual is None or len(sizes) < MIN_NUMBERS or not self._tally.has_many_values:
             return False
-        ratio = sizes[len(sizes) // 2] / usual.middle
+        low, high = _middles_by_scale(self._sample, usual) if usual.counts_zeros else _middles(self._sample, sizes)
         outer = len(sizes) // 20
         overlaps = sizes[outer] <= usual.high and sizes[-1 - outer] >= usual.low
-        return overlaps and MIN_DRIFT <= max(ratio, 1 / ratio) <= MAX_DRIFT
+        central = int(CENTRAL * len(sizes))
+        may_be_chance = sizes[central] <= usual.middle <= sizes[-1 - central]
+        return overlaps and not may_be_chance and MIN_DRIFT <= max(low / usual.middle, usual.middle / high) <= MAX_DRIFT
 
     def _other_categories(self) -> Misfit | None:
         words = self._own.meaning.words
@@ -224,7 +257,7 @@ class ColumnFit:
         usual, own = self._usual, self._own
         if usual is None:
             return None
-        sizes = sorted(size for size in self._sizes if size or usual.counts_zeros)
+        sizes = sorted(abs(number) for number in self._sample if number or usual.counts_zeros)
         median = sizes[len(sizes) // 2] if sizes else 0.0
         if not median:
             return None

@@ -38,6 +38,7 @@ class Inputs(NamedTuple):
     time_zones: Mapping[str, str] = {}
     factors: Mapping[str, float] = {}
     quantiles: Mapping[str, Sequence[float]] = {}
+    zero_or_one: Sequence[str] | None = None
 
     def meaning(self, name: str, classes: Sequence[str] = ()) -> Meaning:
         """Return the meaning of an input, or of a target with these `classes`."""
@@ -49,6 +50,7 @@ class Inputs(NamedTuple):
             unit=self.units.get(name, ""),
             zone=self.time_zones.get(name, ""),
             quantiles=self.quantiles.get(name, ()),
+            is_flag=None if self.zero_or_one is None else name in self.zero_or_one,
         )
 
     def own_columns(self, own: ColumnMap) -> list[OwnColumn]:

@@ -475,6 +475,7 @@ def test_parameters_answer_the_questions_of_a_task(clinic: Says) -> None:
             "target": "kind",
             "classes": ["a", "b"],
             "numbers": ["size"],
+            "zero_or_one": [],
             "categories": {"outcome": ["x", "y", "z"]},
             "spares": 8,
             "with_linear": True,

@@ -13,15 +13,19 @@ import pytest
 
 from peer.cli.swarm.columns import columns_given, map_columns
 from peer.config.column_map import SAME, ColumnMap
+from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError
+from peer.monitoring.diagnostics import doubts_about
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
 from peer.train.client.settings import UNLIKE
 from peer.train.task import tasks
 from tests.train.readers.test_meanings import SIZES, csv, spss
 from tests.train.readers.test_same_meaning import encoded, exported, founded
+from topology.registry import ComponentSpec
 
 FLAGS = np.array([0, 0, 1] * 40)
+YES_IS_1 = ColumnMap(values={"x": {"no": "0", "yes": "1"}})
 
 
 def advised(message: object, place: int = 0) -> ColumnMap:
@@ -30,7 +34,7 @@ def advised(message: object, place: int = 0) -> ColumnMap:
 
 
 @pytest.mark.parametrize("name", ["smoker", "smoker_code", "outcome"])
-@pytest.mark.parametrize(("agreed", "own"), [(FLAGS, FLAGS + 1), (FLAGS + 1, FLAGS), (FLAGS, 2 * FLAGS - 1)])
+@pytest.mark.parametrize(("agreed", "own"), [(FLAGS, FLAGS + 1), (FLAGS + 1, FLAGS)])
 def test_other_codes_need_a_whole_mapping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, agreed: Any, own: Any
 ) -> None:
@@ -69,7 +73,9 @@ def test_exports_and_running_devices_name_other_codes(
 
 
 @pytest.mark.parametrize("words", [("no", "yes"), (False, True)])
-@pytest.mark.parametrize(("cells", "given"), [(FLAGS + 1, {}), (FLAGS, {"embeds": False}), ([1] * 118 + [2] * 2, {})])
+@pytest.mark.parametrize(
+    ("cells", "given"), [(FLAGS + 1, {}), (FLAGS + 1, {"embeds": False}), ([1] * 118 + [2] * 2, {})]
+)
 def test_yes_is_1_only_if_the_swarm_shows_0_and_1(tmp_path: Path, words: Any, cells: Any, given: Any) -> None:
     own = tmp_path / "b.parquet"
     pd.DataFrame({"x": words * 60, "outcome": "ill"}).to_parquet(own)
@@ -114,3 +120,67 @@ def test_another_population_is_no_other_unit(tmp_path: Path, factors: list[float
     task = tasks.build("table", founded(tmp_path / "a").params)
     task.data(str(tmp_path / "b"))
     assert [misfit.kind for misfit in task.misfits[str(tmp_path / "b")]] == kinds
+
+
+RARE = [0] * 591 + [1] * 2 + [2] * 7
+
+
+@pytest.mark.parametrize(
+    ("agreed", "own", "warns"),
+    [
+        ([1, 2, 3] * 40, [2, 3, 4] * 40, True),
+        (FLAGS, 2 * FLAGS - 1, True),
+        ([0] * 118 + [1] * 2, [0] * 118 + [2] * 2, True),
+        (RARE, [0] * 590 + [1] * 10, False),
+        ([0] * 580 + [1] * 18 + [2] * 2, [0] * 590 + [2] * 10, False),
+    ],
+)
+def test_only_a_shifted_pair_stops_and_a_warning_needs_evidence(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], agreed: Any, own: Any, warns: bool
+) -> None:
+    swarm = founded(csv(tmp_path / "a", agreed))
+    assert map_columns(swarm, csv(tmp_path / "b", own), SAME) == SAME
+    assert ("has the codes" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize("given", [{}, {"embeds": False}, {"scales": "rounded"}], ids=str)
+@pytest.mark.parametrize("cells", [FLAGS, [0] * 119 + [1], FLAGS.astype(float)], ids=["common", "rare", "1.0"])
+def test_a_new_swarm_records_its_flags(tmp_path: Path, cells: Any, given: dict[str, Any]) -> None:
+    swarm = founded(csv(tmp_path / "a", cells), **given)
+    assert swarm.params["zero_or_one"] == ["x"]
+    assert map_columns(swarm, csv(tmp_path / "b", ["no", "yes"] * 60), SAME) == YES_IS_1
+    with pytest.raises(ConfigError, match="has the codes 1, 2"):
+        map_columns(swarm, csv(tmp_path / "c", FLAGS + 1), SAME)
+
+
+def test_an_older_swarm_reads_yes_as_1_with_a_notice(tmp_path: Path) -> None:
+    def older(cells: Any, **given: Any) -> ComponentSpec:
+        params = founded(csv(tmp_path / "a", cells), **given).params
+        return ComponentSpec("table", {name: value for name, value in params.items() if name != "zero_or_one"})
+
+    own = csv(tmp_path / "b", ["no", "yes"] * 60)
+    assert map_columns(older(FLAGS), own, SAME) == YES_IS_1
+    found = map_columns(older(FLAGS, embeds=False), own, SAME)
+    assert found == YES_IS_1._replace(assumed=("x",))
+    assert "reads yes as 1 and no as 0 in 'x'" in doubts_about(DataSettings(**found._asdict())).says
+    assert doubts_about(DataSettings(**found._asdict(), confirmed=("x",))) is None
+    assert not columns_given(found, (), ("x:yes=2",)).assumed
+    with pytest.raises(ConfigError, match="but the swarm has numbers"):
+        map_columns(older(FLAGS + 1, scales="rounded"), own, SAME)
+
+
+@pytest.mark.parametrize("given", [{}, {"scales": "rounded"}], ids=str)
+@pytest.mark.parametrize("num_rows", [150, 2000])
+def test_skewed_columns_do_not_hide_another_unit(tmp_path: Path, num_rows: int, given: dict[str, str]) -> None:
+    rng = np.random.default_rng(0)
+    for file, factor, size in (("a", 1, num_rows), ("b", 2.2046, 2000)):
+        columns = {f"days{mean}": 1 + rng.exponential(mean, size).astype(int) for mean in (2, 3, 4, 8)}
+        columns |= {f"cost{tail}": rng.lognormal(5, tail, size).round(2) for tail in (0.8, 1, 1.2)}
+        columns |= {f"visits{mean}": rng.negative_binomial(0.5, 1 / mean, size) for mean in (5, 9)}
+        weight = (factor * rng.normal(82, 20, size).clip(40)).round(1)
+        pd.DataFrame(columns).assign(weight=weight, outcome=rng.integers(0, 2, size)).to_csv(
+            tmp_path / file, index=False
+        )
+    task = tasks.build("table", founded(tmp_path / "a", **given).params)
+    task.data(str(tmp_path / "b"))
+    assert [(one.column.name, one.kind) for one in task.misfits[str(tmp_path / "b")]] == [("weight", "scale")]

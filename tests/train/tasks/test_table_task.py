@@ -172,6 +172,7 @@ def test_a_founder_is_proposed_the_columns_and_sees_what_members_will_see(tmp_pa
         "target": "outcome",
         "classes": ["0", "1"],
         "numbers": ["age", "cost"],
+        "zero_or_one": [],
         "dates": ["seen"],
         "time_zones": {"seen": "local"},
         "categories": {"town": ["Bonn", "Oslo", "Rome"]},  # Ville is one person's
@@ -194,6 +195,7 @@ def test_a_founder_sees_why_columns_are_left_out(tmp_path: Path) -> None:
         "target": "kind",
         "classes": ["a", "b"],
         "numbers": ["age"],
+        "zero_or_one": [],
         "with_linear": True,
         "embeds": True,
     }
@@ -233,6 +235,7 @@ def test_a_founder_may_say_otherwise(tmp_path: Path) -> None:
         "mean": 30_000,
         "spread": 20_000,
         "numbers": ["age", "outcome"],
+        "zero_or_one": ["outcome"],
         "person": "patient_id",
         "dates": ["seen"],
         "time_zones": {"seen": "local"},

@@ -45,6 +45,8 @@ class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
     """The unit of each column that has one, such as `kg`, `%`, `fraction` or `days`. Other units are converted."""
     time_zones: dict[str, str] = msgspec.field(default_factory=dict)
     """The zone to which each column's times are converted, such as `Asia/Tokyo`. With `local`, all keep their clock."""
+    zero_or_one: tuple[str, ...] | None = None
+    """The columns in `numbers` in which the founder has only 0 and 1. `join` reads yes and no there as 1 and 0."""
     factors: dict[str, Annotated[float, msgspec.Meta(gt=0)]] = msgspec.field(default_factory=dict)
     """The model gets a column's numbers times this factor, if they are too large or too small for single precision."""
     person: str = ""
@@ -83,6 +85,14 @@ class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
     @property
     def target_meaning(self) -> Meaning:
         return self.inputs.meaning(self.target, self.classes)
+
+    def meaning_of_numbers(self, name: str) -> Meaning:
+        """Return the meaning of a column in `numbers`. Quantiles and scales may show that it is no flag."""
+        meaning = self.inputs.meaning(name)
+        mean = self.scales.get(name, (0, 1))[0]
+        if meaning.is_flag is None and not ({*meaning.quantiles} <= {0, 1} and 0 <= mean <= 1):
+            return meaning._replace(is_flag=False)
+        return meaning
 
     @property
     def usual(self) -> dict[str, Usual]:

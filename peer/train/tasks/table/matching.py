@@ -56,7 +56,8 @@ def match(path: str, wanted: Mapping[str, SwarmColumn], given: ColumnMap) -> Mat
     strange, unlisted, uncoded, recoded = {}, {}, {}, {}
     for own, cells in zip(worded, _values_in(path, worded), strict=True):
         name = own.meaning.name
-        words = own.meaning.words or (("0", "1") if tuple(own.meaning.quantiles) == (0, 1) else ())
+        is_flag = own.meaning.is_flag or tuple(own.meaning.quantiles) == (0, 1)
+        words = own.meaning.words or (("0", "1") if is_flag else ())
         replaced, unknown = _words(cells, words, given.values.get(name, {}))
         twins = _twins(found[key(own.name)], own)
         replaced |= {twin: twin for twin in twins if twin in words}
@@ -96,6 +97,11 @@ def _columns(
         elif is_given or not wanted[name].is_optional:
             missing.append(name)
     return columns, {name: same[name] or alike(name, free) for name in missing}
+
+
+def as_flags(words: Sequence[str]) -> dict[str, str]:
+    """Return 1 or 0 for each of `words` if they are truth values, and otherwise nothing."""
+    return _other_notation(words, ("0", "1"))
 
 
 def alike(name: str, others: Iterable[str]) -> list[str]:

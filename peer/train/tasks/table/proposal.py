@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+import msgspec
+
 from peer.config.column_map import category_key, code_of, key, numbered, on_one_line
 from peer.config.disclosure import RULES
 from peer.core.sources import Source
@@ -69,7 +71,8 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         what_it_is |= _scale_without_extremes(amounts_in(path, counted, target))
     scale = ", ".join(f"{name} {value:g}" for name, value in what_it_is.items() if name != "classes")
     shown = [f"  {listed([target])}: {scale}"] if scale else []
-    inputs = _inputs(others, ask, shown, person, _category_names(path, others, counted))
+    flags = [column.name for column in others if _is_flag(column, given_missing(ask).get(column.name, ()))]
+    inputs = _inputs(others, ask, shown, person, _category_names(path, others, counted), flags)
     amounts = {*inputs.get("numbers", ()), *([] if "classes" in what_it_is else [target])}
     missing = {column.name: column.missing_words for column in found if column.name in amounts and column.missing_words}
     if marks := [name for name in _marks(chosen) if "classes" in what_it_is and name not in what_it_is["classes"]]:
@@ -80,6 +83,22 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         if column.name in inputs.get("categories", ()) or (column is chosen and "classes" in what_it_is):
             _note_spellings(column)
     return {"target": target, **what_it_is, **inputs, **({"missing": missing} if missing else {})}
+
+
+def given_missing(ask: Ask) -> dict[str, list[str]]:
+    """Return the founder's parameter `missing`. The check of the swarm file explains an invalid one."""
+    try:
+        return msgspec.convert(ask.left.get("missing", {}) if isinstance(ask, WithGiven) else {}, dict[str, list[str]])
+    except msgspec.ValidationError:
+        return {}
+
+
+def _is_flag(column: ColumnProfile, missing: Iterable[str]) -> bool:
+    """Return whether a column's numbers are only 0 and 1. A column with only 1 may have the codes 1 and 2."""
+    if column.content != "numbers" or column.num_different > FEW:
+        return False
+    numbers = {category_key(cell) for cell in column.counts() if re.search(r"\d", cell)}
+    return {"0"} <= numbers - set(map(category_key, missing)) <= {"0", "1"}
 
 
 def _note_spellings(column: ColumnProfile) -> None:
@@ -178,7 +197,7 @@ def _target(column: ColumnProfile, ask: Ask, more: dict[str, int]) -> dict[str, 
 
 
 def _inputs(
-    columns: list[ColumnProfile], ask: Ask, shown: Sequence[str], person: str, listable: Names
+    columns: list[ColumnProfile], ask: Ask, shown: Sequence[str], person: str, listable: Names, flags: Sequence[str]
 ) -> dict[str, Any]:
     """Show the founder what members will see, with the lines `shown`, and return the confirmed input columns."""
     unfit = {column.name: why for column in columns if (why := _unfit(column))}
@@ -188,6 +207,8 @@ def _inputs(
     unwanted = {*ids, *remarks}
     proposed = _by_type((column for column in usable if column.name not in unwanted), listable)
     lines = [f"  {content}: {listed(proposed[content])}" for content in ("numbers", "dates") if content in proposed]
+    if shown_flags := [name for name in proposed.get("numbers", ()) if name in flags]:
+        lines += [f"  only 0 and 1: {listed(shown_flags)}"]
     lines += [*(_line(name, names) for name, names in proposed.get("categories", {}).items()), *shown]
     if ids:
         lines += [f"Ids, which the model does not use if you ignore them: {listed(ids)}"]
@@ -209,7 +230,10 @@ def _inputs(
         if not _is_categorical(column):
             _require_clear(column)
     is_grouped = person and (person in gone or person in unfit)
-    return {**_by_type(kept, listable), **({"person": person} if is_grouped else {})}
+    inputs = _by_type(kept, listable)
+    if "numbers" in inputs:
+        inputs["zero_or_one"] = [name for name in inputs["numbers"] if name in flags]
+    return {**inputs, **({"person": person} if is_grouped else {})}
 
 
 def _by_type(columns: Iterable[ColumnProfile], listable: Names) -> dict[str, Any]:

@@ -90,6 +90,8 @@ def without_unused(params: Mapping[str, Any]) -> Mapping[str, Any]:
             del entries[name]
     for name, labels in kept.get("labels", {}).items():
         kept["labels"][name] = _listed_labels(labels, words[name])
+    if config.zero_or_one:
+        params = {**params, "zero_or_one": [name for name in config.zero_or_one if name in config.numbers]}
     return {**params, **kept}
 
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
-
-import msgspec
 
 from peer.config.column_map import SwarmColumn
 from peer.evaluation.metrics import Sums
@@ -18,7 +15,6 @@ from peer.train.local_task import (
     PersonBatches,
     Score,
     TaskTraits,
-    WithGiven,
     default_loss,
     note,
 )
@@ -104,12 +100,12 @@ class TableTask(LocalTask):
     @classmethod
     def propose(cls, path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         from peer.train.tasks.table.defaults import proposed
+        from peer.train.tasks.table.proposal import given_missing
         from peer.train.tasks.table.recording import recorded_meanings
 
         params = proposed(path, ask, test)
-        given = {"missing": ask.left["missing"]} if isinstance(ask, WithGiven) and "missing" in ask.left else {}
-        with contextlib.suppress(msgspec.ValidationError):  # the check of the swarm file explains it
-            params |= msgspec.convert(given, dict[str, dict[str, list[str]]])
+        if missing := given_missing(ask):
+            params["missing"] = missing
         return params | recorded_meanings(params, path)
 
     @classmethod
@@ -128,7 +124,7 @@ class TableTask(LocalTask):
     def columns(self) -> Mapping[str, SwarmColumn]:
         config, inputs = self.config, self.config.inputs
         return {
-            **{name: SwarmColumn((), meaning=inputs.meaning(name)) for name in config.numbers},
+            **{name: SwarmColumn((), meaning=config.meaning_of_numbers(name)) for name in config.numbers},
             **{name: SwarmColumn() for name in config.dates},
             **{
                 name: SwarmColumn(words or None, meaning=inputs.meaning(name))
