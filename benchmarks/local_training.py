@@ -73,7 +73,7 @@ def memory(folder: Path, batch_size: int) -> dict[str, float]:
         )
     )
     trainer.open()
-    weights = sum(parameter.numel() * parameter.element_size() for parameter in trainer._model.parameters())
+    weights = sum(parameter.numel() * parameter.element_size() for parameter in trainer.learner.model.parameters())
     opened = resident_bytes()
     forget_peak()
     for number in range(3):

@@ -11,8 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from peer.errors import TrainerError
+from peer.train.script.process import Stateful
+from peer.train.script.script import Evaluate
 from peer.train.script.session import RoundsOver, ScriptSession, join_swarm
-from peer.train.script.trainers import Evaluate, Stateful
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -52,7 +52,7 @@ def train_alone(scratch: Path, settings: Path, test: str, folders: Sequence[Path
     A public set needs no `test`. Its lines end with one more figure, of a model that has the data of all devices.
     """
     from peer.learning.trainer_setup import train_config
-    from peer.train.trainer.rounds import Trainer
+    from peer.train.trainer.kinds import new_trainer
 
     swarm = read_swarm_file(settings)
     peers = [read_peer_file(folder.absolute() / "peer.toml") for folder in folders]
@@ -64,7 +64,7 @@ def train_alone(scratch: Path, settings: Path, test: str, folders: Sequence[Path
     trainers = []
     for place, peer in enumerate(peers):
         config = train_config(peer, swarm, Identity.load(peer.identity.key))
-        trainers.append(Trainer(replace(config, folder=scratch / str(place))))
+        trainers.append(new_trainer(replace(config, folder=scratch / str(place))))
         trainers[-1].open()
     if task_traits(swarm.task.name).has_gain:
         gains = [trainer.do(CompareWithAlone()).found for trainer in trainers]

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
 from aggregation.codecs import registry as codecs
+from aggregation.codecs.models import needs_memory_message
 from aggregation.contribution import registry as contribution
-from aggregation.method import needs_memory_message
 from aggregation.mixers import registry as mixers
 from aggregation.mixers.base import FullMixer
 from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from aggregation.codecs.base import Field, Packet
-from aggregation.method import ModelCodec
+from aggregation.codecs.models import ModelCodec
 from aggregation.neighbourhood import Ctx, Dense, Values, VectorValues, block
 from aggregation.param_space import ParamSpace, chunk_norm
 from aggregation.store import MessageLayout, Store

@@ -17,10 +17,10 @@ DELTA = 1e-5
 
 
 def scores_and_labels(trainer, path):
-    inputs, labels = trainer._task.data(str(path))[:]
-    trainer._space.unflatten_(trainer._model, trainer._x)
+    inputs, labels = trainer.learner.task.data(str(path))[:]
+    trainer.learner.space.unflatten_(trainer.learner.model, trainer.learner.x)
     with torch.no_grad():
-        scores = trainer._model.eval()(inputs)
+        scores = trainer.learner.model.eval()(inputs)
     return (scores[:, 1] - scores[:, 0]).numpy(), labels.numpy()
 
 

@@ -7,7 +7,8 @@ from torch import nn
 from aggregation.algorithms.coarse_squares import MAX_RATIO, bounded_mean, rounded
 from aggregation.algorithms.shared_squares import SHARED, SQUARES, STEPS, SharedSquares
 from aggregation.codecs import registry as codecs
-from aggregation.method import Composition, ModelCodec
+from aggregation.codecs.models import ModelCodec
+from aggregation.method import Composition
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.store import MessageLayout, Store

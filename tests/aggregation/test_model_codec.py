@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from aggregation.codecs import registry as codecs
+from aggregation.codecs.models import SENT, ModelCodec
 from aggregation.errors import NeedsError, NotFiniteError, ShapeError
-from aggregation.method import SENT, ModelCodec
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.store import Store
 from tests.conformance.codec_checks import context, vectors

@@ -70,15 +70,15 @@ def trained(config: TrainConfig, rounds: int = 1, **changes: Any) -> Trainer:
     for number in range(rounds):
         trainer.train(number)
         trainer.mix(number, number + 1, 0, [])
-    trainer._checkpoints.wait()
+    trainer.saver.writer.wait()
     return trainer
 
 
 @torch.no_grad()
 def output_of(trainer: Trainer, *inputs: Tensor, **named: Tensor) -> Tensor:
     """Return what the trainer's model gives as it stands."""
-    model: nn.Module = trainer._model
-    trainer._space.unflatten_(model, trainer._x)
+    model: nn.Module = trainer.learner.model
+    trainer.learner.space.unflatten_(model, trainer.learner.x)
     found = model.eval()(*inputs, **named)
     output: Tensor = getattr(found, "logits", found)
     return output.clone()

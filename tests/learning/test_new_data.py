@@ -20,6 +20,7 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import inline
 from peer.status.notices import Notices
 from peer.train.client import data_requests, event_requests
+from peer.train.client.data_requests import Reload
 from peer.train.client.settings import TrainConfig
 from peer.train.readers import changes as data_files
 from peer.train.readers.changes import stamps_of, version_of
@@ -62,7 +63,7 @@ def on_disk(file: Path) -> str:
 
 
 def split_of(trainer) -> tuple[set[int], set[int]]:
-    sets = trainer._oracle._sets
+    sets = trainer.learner.oracle._sets
     train, held_out = ({round(1000 * float(x[0])) for x, _ in part} for part in (sets.train, sets.held_out))
     return train, held_out
 
@@ -74,7 +75,7 @@ def test_samples_stay_in_their_set_when_the_file_grows_and_is_sorted_anew(shape,
     train, held_out = split_of(trainer)
     for numbers in (range(30), range(299, -1, -1)):  # samples that were missing for a while are known, too
         file.write_text(lines(numbers))
-        data = trainer.reload(on_disk(file)).data
+        data = trainer.do(Reload(on_disk(file))).data
     new_train, new_held_out = split_of(trainer)
     assert train < new_train
     assert held_out < new_held_out
@@ -88,7 +89,7 @@ def test_samples_stay_in_their_set_when_the_file_grows_and_is_sorted_anew(shape,
 def test_equal_samples_are_split_as_before_after_a_restart(tmp_path):
     config, file = device(tmp_path)
     file.write_text(lines([1, 2] * 50))
-    assert opened(config)._oracle._sets.held_out.indices == opened(config)._oracle._sets.held_out.indices
+    assert opened(config).learner.oracle._sets.held_out.indices == opened(config).learner.oracle._sets.held_out.indices
 
 
 def test_a_reload_keeps_model_and_optimizer_and_trains_on_all_samples(tmp_path):
@@ -96,10 +97,10 @@ def test_a_reload_keeps_model_and_optimizer_and_trains_on_all_samples(tmp_path):
     trainer = opened(config)
     steps = trainer.train(0).steps
     trainer.mix(0, 1, 0, [])
-    before = trainer._state.store.copied()
+    before = trainer.learner.state.store.copied()
     file.write_text(lines(range(400)))
-    samples = trainer.reload(on_disk(file)).data.samples
-    assert all(torch.equal(tensor, trainer._state.store[name]) for name, tensor in before.items())
+    samples = trainer.do(Reload(on_disk(file))).data.samples
+    assert all(torch.equal(tensor, trainer.learner.state.store[name]) for name, tensor in before.items())
     assert trainer.train(1).steps - steps == -(-samples // config.batch_size) > 3 * steps
 
 
@@ -115,7 +116,7 @@ def data(path):
     trainer = opened(config)
     before = split_of(trainer)
     file.write_text(lines(range(150)))
-    assert trainer.reload(on_disk(file)) == data_requests.Reloaded()
+    assert trainer.do(Reload(on_disk(file))) == data_requests.Reloaded()
     assert split_of(trainer) == before
 
 

@@ -11,23 +11,23 @@ import torch
 from aggregation.method import Method
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store
-from peer.train.trainer.events import PairTrainer
+from peer.train.trainer.rounds import Trainer
 
 
 class TheirOwnSteps:
     """A cohort whose members do their local steps by the trainers of peers, one after the other."""
 
-    def __init__(self, trainers: Sequence[PairTrainer], num_steps: int) -> None:
+    def __init__(self, trainers: Sequence[Trainer], num_steps: int) -> None:
         self._trainers = trainers
         self._num_steps = num_steps
-        self.space = trainers[0]._space
+        self.space = trainers[0].learner.space
 
     def first_models(self, names: Sequence[str]) -> torch.Tensor:
         assert len(names) == len(self._trainers)
-        return torch.stack([trainer._x for trainer in self._trainers])
+        return torch.stack([trainer.learner.x for trainer in self._trainers])
 
     def num_samples(self, peer: int) -> int:
-        return self._trainers[peer]._oracle.num_samples
+        return self._trainers[peer].learner.oracle.num_samples
 
     def num_steps(self, peer: int, site=None) -> int:
         del peer
@@ -40,7 +40,7 @@ class TheirOwnSteps:
         for row, peer in enumerate(peers):
             ids = torch.tensor([row])
             one = st.take(ids)
-            self._trainers[peer]._local_steps(int(ctx.t[row]), one)
+            self._trainers[peer].steps.run(int(ctx.t[row]), one)
             st.put(ids, one)
         return np.zeros(len(peers))
 

@@ -9,7 +9,7 @@ from typing import Any
 from peer.config.peer_file import DataSettings
 from peer.train.client.settings import TrainConfig
 from peer.train.task import tasks
-from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.kinds import new_trainer
 from tests.train.samples import ON_CPU, SWARM, changed, slot_of
 from topology.registry import ComponentSpec
 
@@ -33,7 +33,7 @@ def site(task: ComponentSpec, data: Path, folder: Path, **changes: Any) -> Train
 
 def accuracies(configs: Sequence[TrainConfig], rounds: int) -> Iterator[list[float]]:
     """Yield how good the devices' models are on the common test set: at first, then after each round."""
-    trainers = [Trainer(config) for config in configs]
+    trainers = [new_trainer(config) for config in configs]
     opened = [trainer.open() for trainer in trainers]
     yield [each.accuracy for each in opened]
     for round in range(rounds):

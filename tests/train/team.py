@@ -7,6 +7,7 @@ from pathlib import Path
 
 from peer.config.peer_file import DataSettings
 from peer.train.client.settings import TrainConfig
+from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import ON_CPU, SWARM, changed
 from topology.registry import ComponentSpec
@@ -47,6 +48,6 @@ def team(folder: Path, source: str, **changes: object) -> TrainConfig:
 
 
 def opened(config: TrainConfig) -> Trainer:
-    trainer = Trainer(config)
+    trainer = new_trainer(config)
     trainer.open()
     return trainer

@@ -42,9 +42,9 @@ def test_only_the_forward_pass_uses_bfloat16_and_only_on_request(
 ) -> None:
     trainer = opened(team(tmp_path, SEEING + f"    # {precision}", precision=precision, local_steps=30))
     trained = trainer.train(0)
-    module = trainer._task._module  # type: ignore[union-attr]
+    module = trainer.learner.task._module  # type: ignore[union-attr]
     assert module.inside == {torch.bfloat16 if precision == "bfloat16" else torch.float32}
-    assert module.outside == {parameter.dtype for parameter in trainer._model.parameters()} == {torch.float32}
+    assert module.outside == {parameter.dtype for parameter in trainer.learner.model.parameters()} == {torch.float32}
     assert trained.accuracy >= 0.8
 
 

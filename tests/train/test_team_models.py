@@ -15,12 +15,13 @@ from aggregation.param_space import ParamSpace
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import difference
 from peer.errors import ConfigError
-from peer.train.client.requests import Train
+from peer.train.client.requests import Mix, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import described, space_of, unfreezable_parameters
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
-from peer.train.script.trainers import Script, new_script_trainer
+from peer.train.script.script import Script
+from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM
 from topology.registry import ComponentSpec
 
@@ -116,9 +117,7 @@ class Site:
         method = {"layout": "canonical", "selector": ComponentSpec("trained"), "local_steps": 1}
         config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, **method)
         script = Script(model, 24, unfreezes=unfreezes)
-        self.trainer = new_script_trainer(
-            config, script, on_progress=lambda *_: None, on_notice=self.notices.__setitem__
-        )
+        self.trainer = ScriptTrainer(config, script, on_progress=lambda *_: None, on_notice=self.notices.__setitem__)
         self.opened = self.trainer.open()
         self.trainer.show()
 
@@ -127,8 +126,8 @@ class Site:
         with torch.no_grad():
             step(self.model)
         self.trainer.count(1.0)
-        self.trainer.train(number)
-        self.trainer.mix(number, number + 1, 0, [])
+        self.trainer.do(Train(number))
+        self.trainer.do(Mix(number, number + 1, 0))
         self.trainer.close()
 
 

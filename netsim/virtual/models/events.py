@@ -18,8 +18,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from aggregation.algorithms.channel_codec import ChannelCodec
 from aggregation.codecs import Codec
-from aggregation.method import ChannelCodec, Method, ModelCodec
+from aggregation.codecs.models import ModelCodec
+from aggregation.method import Method
 from aggregation.mixers.averaging import Linear
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta
 from aggregation.sites import Weighting

@@ -27,7 +27,8 @@ from aggregation.algorithms.gossip import Gossip
 from aggregation.attacks.base import Attack, AttackView
 from aggregation.best_model import BEST, CANDIDATE, MEAN
 from aggregation.codecs import Codec
-from aggregation.method import Method, ModelCodec, SlotWeights
+from aggregation.codecs.models import ModelCodec
+from aggregation.method import Method, SlotWeights
 from aggregation.mixers.averaging import Linear
 from aggregation.mixers.base import combine
 from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbourhood, Values
@@ -45,7 +46,7 @@ from netsim.virtual.models.work import MIN_WINDOW, DeferredModels, ModelRows, ba
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.tally import WeightTally
 from peer.train.tensors import check_message, mean_of, norm, packet_layout
-from peer.train.trainer.rounds import VIEW
+from peer.train.trainer.mixing import VIEW
 from peer.train.trainer.snapshots import MultiChannelFormat, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write

@@ -11,7 +11,8 @@ from typing import Any
 
 from torch import Tensor
 
-from aggregation.method import ChannelCodec, Method
+from aggregation.algorithms.channel_codec import ChannelCodec
+from aggregation.method import Method
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import Version
 from netsim.virtual.native import plans

@@ -85,11 +85,11 @@ def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> N
 
 
 def _attack(config: TrainConfig, seconds: float) -> tuple[AuditResult, Reconstructions | None]:
-    from peer.train.stored.audit import MAX_SAMPLES, AuditedModel, DryRunTrainer
+    from peer.train.stored.audit import MAX_SAMPLES, AuditedModel, DryRun
     from peer.train.stored.audit import audit as attack
 
     with progress(is_shown=sys.stderr.isatty()) as on_step:
-        rehearsal = DryRunTrainer(config, on_progress=lambda stage, *_: on_step(stage, 0.0))
+        rehearsal = DryRun(config, on_progress=lambda stage, *_: on_step(stage, 0.0))
         message = rehearsal.message()
         samples = rehearsal.samples(message, MAX_SAMPLES)
         subject = AuditedModel(*rehearsal.model(), is_private=config.disclosure.has_noise)
@@ -112,8 +112,7 @@ def _search_records(device: ModelSource, seconds: float) -> RecordTest:
 
 
 def _why_no_attack(config: TrainConfig) -> str:
-    from peer.train.trainer.kinds import trainer_kind
-    from peer.train.trainer.rounds import Trainer
+    from peer.train.trainer.kinds import ROUNDS, trainer_kind
 
     if config.privacy.epsilon:
         return "this swarm's ε already bounds every such attack; `murmuration status` shows it"
@@ -122,7 +121,7 @@ def _why_no_attack(config: TrainConfig) -> str:
     channels = algorithms.build(config.algorithm.name, config.algorithm.params).channels
     has_model = any(channel.name == "x" for channel in channels)
     has_rounds = traits_of(config.protocol).mixes_in_rounds
-    if not has_rounds or trainer_kind(config) is not Trainer or not has_model:
+    if not has_rounds or config.overlap or trainer_kind(config) is not ROUNDS or not has_model:
         by = f"algorithm {config.algorithm.name!r}" if has_rounds else f"protocol {config.protocol!r}"
         return f"it needs a model that is sent after a round, but {by} sends something else"
     return ""

@@ -34,8 +34,8 @@ from peer.train.flower.state import PastModels, SiteState, SiteStates, server_st
 from peer.train.flower.trial import check_strategy, read_start
 from peer.train.flower.wire import END, EVALUATE, TRAIN, Arrays, ClientResult, Proceed, RunClient
 from peer.train.script.flower import ClientModel, checked_arrays, client_evaluation
+from peer.train.script.script import FlowerClient
 from peer.train.script.session import RoundsOver, ScriptSession, join_swarm
-from peer.train.script.trainers import FlowerClient
 
 STATE_FILE = "flower-state"
 LOSS = "loss"

@@ -11,14 +11,47 @@ So it repeats its last pull where the others pull against it, and leaves them fr
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
 
 from aggregation.store import Store
 from peer.core.messages import Manifest
+from peer.train.script.steps import ScriptSteps
+from peer.train.trainer.part import MixInput, Part
+from peer.train.trainer.rounds import Trainer
 
 BOUND, SIDE = "script.bound", "script.side"  # store keys: x⁰ + d, and the sign of d, both [1, D]
+
+
+class EarlyEnd(Part):
+    """Notices which scripts have ended, and replaces the local steps of this one after its end."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._learner = trainer.learner
+        self._steps = cast(ScriptSteps, trainer.steps)
+        self._neighbours = NeighbourSteps()
+        self._had_steps = True  # in the newest round
+        self._is_early = False  # a neighbour has trained in a round in which this script has not
+
+    def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  manifests count in any case
+        if mix.gossip_step % self._learner.config.gossip_steps == 0 and not any(slot.is_sum for slot in mix.slots):
+            self._neighbours.note(slot.manifest for slot in mix.slots)
+            self._steps.some_have_ended = self._neighbours.some_have_ended
+            self._is_early = self._neighbours.some_train and not self._had_steps
+
+    def replace_steps(self, *, is_sampled: bool) -> None:
+        """Defend this site's part of the model in a round without steps. A sampled site cannot see who trains."""
+        learner, loop = self._learner, self._steps.loop
+        self._had_steps = False
+        if not learner.config.disclosure.data_may_steer:  # the last progress has no noise
+            return
+        if loop.progress is not None:
+            set_bounds(learner.state.store, loop.progress)
+            loop.progress = None
+        if self._is_early or is_sampled:
+            apply_bounds(learner.state.store, learner.space.parameters)
 
 
 def set_bounds(store: Store, progress_D: Tensor) -> None:

@@ -23,8 +23,8 @@ from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
 from peer.train.evaluation.measuring import DEFAULT_METRICS
 from peer.train.failures import describe_error
 from peer.train.models.statistics import bounds_in_arrays
+from peer.train.script.script import FlowerClient
 from peer.train.script.session import LeaderSession, ScriptSession, join_swarm
-from peer.train.script.trainers import FlowerClient
 
 Arrays = list[NDArray[Any]]
 ClientConfig = Mapping[str, Any] | Callable[[int], Mapping[str, Any]]

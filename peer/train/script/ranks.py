@@ -13,37 +13,38 @@ from torch import Tensor, nn
 from aggregation.param_space import is_frozen
 from peer.train.models.layout import unfreezable_parameters, unwrapped
 from peer.train.models.master_weights import MasterWeights
-from peer.train.script.trainers import Evaluate, LoopState, RankCommand, ScriptProcess, evaluating, unwrap_model
+from peer.train.script.process import LoopState, RankCommand, ScriptProcess, evaluating, unwrap_model
+from peer.train.script.script import Evaluate
 
 
 class LeaderRank(ScriptProcess):
-    """Rank 0 of a multi-process script. Its trainer uses a CPU twin of the model, because no rank has all shards."""
+    """Rank 0 of a multi-process script. Its trainer uses a CPU replica of the model, because no rank has all shards."""
 
     def __init__(self, model: nn.Module, state: LoopState, unfreezes: bool | None) -> None:
         self.state = state
         self._group = _Group(model, unfreezes)
         whole = self._group.gather(frozen_too=True)
-        self.model = _twin(self._group.model, whole, {})
+        self.model = cpu_replica(self._group.model, whole, {})
         frozen = {name for name, tensor in self.model.named_parameters() if is_frozen(tensor)}
-        self._moving = {name: tensor for name, tensor in whole.items() if self._group.thaws or name not in frozen}
+        self._trainable = {name: tensor for name, tensor in whole.items() if self._group.thaws or name not in frozen}
 
     def evaluated(self, evaluate: Evaluate) -> Evaluate:
 
-        def evaluate_on_ranks(_twin: nn.Module) -> float:
+        def evaluate_on_ranks(_replica: nn.Module) -> float:
             self._group.send(RankCommand.EVALUATE)
-            self._group.scatter(self._moving)
+            self._group.scatter(self._trainable)
             return self._group.evaluate_on_ranks(evaluate)
 
         return evaluate_on_ranks
 
     def broadcast(self, command: RankCommand) -> None:
         self._group.send(command, self.state.round)
-        if command is RankCommand.GIVE:
+        if command is RankCommand.GATHER:
             for name, tensor in self._group.gather().items():
-                if name in self._moving:  # the trainer rejects others that are trained
-                    self._moving[name].copy_(tensor)
+                if name in self._trainable:  # the trainer rejects others that are trained
+                    self._trainable[name].copy_(tensor)
         elif command in (RankCommand.START, RankCommand.OVER):
-            self._group.scatter(self._moving)
+            self._group.scatter(self._trainable)
 
     def dump_states(self) -> list[bytes]:
         if not self._group.is_sharded:
@@ -61,9 +62,9 @@ class LeaderRank(ScriptProcess):
 
     def update_alone(self) -> bool:
         current = {} if self._group.is_sharded else unwrapped(self._group.model).state_dict()
-        if any(name not in current or current[name].shape != tensor.shape for name, tensor in self._moving.items()):
+        if any(name not in current or current[name].shape != tensor.shape for name, tensor in self._trainable.items()):
             return False
-        for name, tensor in self._moving.items():
+        for name, tensor in self._trainable.items():
             tensor.copy_(current[name])
         return True
 
@@ -82,7 +83,7 @@ class FollowerRank:
         """Run the commands of rank 0 until one is `CONTINUE`, `START`, `OVER` or `LEAVE`. Return that command."""
         while True:
             command, round = self._group.receive()
-            if command is RankCommand.GIVE:
+            if command is RankCommand.GATHER:
                 self._masters.note_trained()
                 self._group.gather()
             elif command is RankCommand.SAVE:
@@ -170,7 +171,7 @@ class _Group:
             return float(evaluate(self.model))
 
 
-def _twin(
+def cpu_replica(
     layer: nn.Module, whole: dict[str, Tensor], made: dict[nn.Parameter, nn.Parameter], at: str = ""
 ) -> nn.Module:
     """Return a module tree of the same classes with the tensors in `whole`. It can be inspected but not called."""
@@ -178,20 +179,20 @@ def _twin(
 
     for name, inner in layer.named_children():
         if name in ("_orig_mod", "_checkpoint_wrapped_module"):  # torch omits these wrappers from the names in `whole`
-            return _twin(inner, whole, made, at)
+            return cpu_replica(inner, whole, made, at)
     kind = next(kind for kind in type(layer).__mro__ if not issubclass(kind, FSDPModule))
-    twin = cast("nn.Module", object.__new__(kind))
-    nn.Module.__init__(twin)
+    replica = cast("nn.Module", object.__new__(kind))
+    nn.Module.__init__(replica)
     for name, parameter in layer._parameters.items():
-        twin._parameters[name] = None
+        replica._parameters[name] = None
         if parameter is not None:
             if parameter not in made:
                 made[parameter] = nn.Parameter(whole[at + name], parameter.requires_grad)
-            twin._parameters[name] = made[parameter]
+            replica._parameters[name] = made[parameter]
             whole[at + name] = made[parameter].detach()  # layers may share a parameter
     for name, buffer in layer._buffers.items():
-        twin._buffers[name] = whole.get(at + name, buffer)
-    twin._non_persistent_buffers_set = set(layer._non_persistent_buffers_set)
+        replica._buffers[name] = whole.get(at + name, buffer)
+    replica._non_persistent_buffers_set = set(layer._non_persistent_buffers_set)
     for name, child in layer._modules.items():
-        twin._modules[name] = None if child is None else _twin(child, whole, made, f"{at}{name}.")
-    return twin
+        replica._modules[name] = None if child is None else cpu_replica(child, whole, made, f"{at}{name}.")
+    return replica

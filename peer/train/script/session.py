@@ -45,19 +45,10 @@ from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
 from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
+from peer.train.script.process import LoopState, RankCommand, ScriptProcess, Stateful, is_distributed
 from peer.train.script.ranks import FollowerRank, LeaderRank
-from peer.train.script.trainers import (
-    Evaluate,
-    FlowerClient,
-    LoopState,
-    RankCommand,
-    Script,
-    ScriptProcess,
-    ScriptTrainer,
-    Stateful,
-    is_distributed,
-    new_script_trainer,
-)
+from peer.train.script.script import Evaluate, FlowerClient, Script
+from peer.train.script.trainer import ScriptTrainer
 from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand, end_with_daemon, leave
 
@@ -149,7 +140,7 @@ class LeaderSession(ScriptSession):
 
     def finish(self) -> None:
         if self._pending is not None:
-            self._site.broadcast(RankCommand.GIVE)
+            self._site.broadcast(RankCommand.GATHER)
             self._end_loop(self._pending, is_current=True)
             self._answer()
         self._release()
@@ -164,10 +155,11 @@ class LeaderSession(ScriptSession):
     def note_missed(self, what: str, error: str) -> None:
         self._channel.notice(MISSED, f"{what}: {error}")
 
-    def _advance_app(self, client: FlowerClient) -> AppState:
+    def _advance_app(self, client: FlowerClient | None) -> AppState:
+        assert client is not None
         assert client.advance is not None, "only the daemon of an app sends this request"
         self._trainer.show()
-        state = client.advance(self, self._trainer.round)
+        state = client.advance(self, self._trainer.learner.round)
         if state.has_ended:
             self._skip_steps()
             self._checkpoint()
@@ -190,7 +182,7 @@ class LeaderSession(ScriptSession):
             self._masters.note_trained()
             if not self._is_client:  # a whole `fit` may well lead back to the last local model
                 self._mixes.note_trained()
-            self._site.broadcast(RankCommand.GIVE)
+            self._site.broadcast(RankCommand.GATHER)
             trainer.keep()
             self._service.answer(command)
         self._answer()
@@ -218,7 +210,9 @@ class LeaderSession(ScriptSession):
         trainer.end_loop()
         self._channel.send(protocol.LoopEnded(self.steps))
         # Without a last round, this protocol never has a final model to wait for.
-        self._is_over = not traits_of(trainer.config.protocol).all_members_train and not trainer.config.total_rounds
+        self._is_over = (
+            not traits_of(trainer.learner.config.protocol).all_members_train and not trainer.learner.config.total_rounds
+        )
 
     def _release(self) -> None:
         """Give all processes of the script the final model, which discards any step since the last round."""
@@ -243,13 +237,13 @@ class LeaderSession(ScriptSession):
                     continue
                 if begins:
                     self._pending = command
-                    self._state.round = self._trainer.round
+                    self._state.round = self._trainer.learner.round
                     self._site.broadcast(RankCommand.START)
                     self._masters.follow()
                     self._mixes.note_mixed()
                     return
             self._service.answer(command)
-        self._state.round = self._trainer.round
+        self._state.round = self._trainer.learner.round
         self._trainer.show()
 
     def _watch_exit(self) -> None:
@@ -292,7 +286,7 @@ class LeaderSession(ScriptSession):
 
     def _resume(self, opened: TrainerOpened) -> None:
         """Continue where an earlier process of this script has stopped."""
-        config, notice = self._trainer.config, self._channel.notice
+        config, notice = self._trainer.learner.config, self._channel.notice
         files = self._files = ScriptFiles(config.folder, script_hash())
         if files.open(has_checkpoint=opened.resumed):
             notice(
@@ -328,7 +322,7 @@ class LeaderSession(ScriptSession):
         """Save the script's state beside a checkpoint of the model."""
         trainer = self._trainer
         has_exited = self._has_exited and not self._has_failed
-        end = ScriptEndRecord(trainer.has_loop_ended, has_exited, trainer.config.total_rounds, self.steps)
+        end = ScriptEndRecord(trainer.has_loop_ended, has_exited, trainer.learner.config.total_rounds, self.steps)
         try:
             with heartbeats(self._channel.progress, "saving"):
                 if self.steps != self._saved_steps and not (self._has_exited or self._is_over):
@@ -348,11 +342,15 @@ class LeaderSession(ScriptSession):
 
     def _new_trainer(self, script: Script, config: TrainConfig) -> ScriptTrainer:
         channel = self._channel
-        trainer = new_script_trainer(config, script, on_progress=channel.progress, on_notice=channel.notice)
-        trainer.is_hurried, trainer.on_checkpoint = channel.is_hurried, self._save
-        if script.client is not None:
-            trainer.advance_app = partial(self._advance_app, script.client)
-        return trainer
+        return ScriptTrainer(
+            config,
+            script,
+            on_progress=channel.progress,
+            on_notice=channel.notice,
+            on_checkpoint=self._save,
+            is_hurried=channel.is_hurried,
+            advance_app=partial(self._advance_app, script.client),
+        )
 
 
 class FollowerSession(ScriptSession):

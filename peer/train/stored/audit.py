@@ -27,14 +27,15 @@ from aggregation.param_space import ParamSpace
 from aggregation.seeding import rows_rng
 from peer.errors import TrainerError
 from peer.evaluation.audits import AttackResult, AuditResult
+from peer.train.client.settings import TrainConfig
 from peer.train.data.splits import is_indexable, split_data
 from peer.train.local_task import LocalTask
-from peer.train.oracles.base import Batches
+from peer.train.oracles.base import Batches, ProgressHook, ignore
 from peer.train.stored.model import as_local
 from peer.train.tasks.table.model import Blend, ColumnEncoder
 from peer.train.tasks.table.network import NetworkBlend
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.setup import share_of_public_set
+from peer.train.trainer.setup import share_of_public_set, task_setup
 
 
 class NoAttackError(TrainerError):
@@ -59,35 +60,43 @@ class AuditSamples(NamedTuple):
     others: Any | None
 
 
-class DryRunTrainer(Trainer):
+class DryRun:
     """Runs one round to find the message that a device would send next, with codec, selector and noise.
 
     It works in a separate folder, on a copy of the device's newest checkpoint.
     """
 
+    def __init__(self, config: TrainConfig, *, on_progress: ProgressHook = ignore) -> None:
+        setup = replace(task_setup(config, on_progress), is_dry_run=True)
+        self._trainer = Trainer(config, setup=setup, on_progress=on_progress)
+        self._learner = self._trainer.learner
+
+    def close(self) -> None:
+        self._trainer.close()
+
     def message(self) -> ObservedUpdate:
         """Run the local steps of the next round, and return the message."""
-        per_round = self._config.gossip_steps
-        round = -(-self._state.round // per_round) * per_round
-        self._state.begin(round)
-        best_model.resume(self._state.store)  # neighbours know the iterate, from which the steps start
-        before, steps = self._x.cpu().clone(), self._state.steps
-        trained = self.train(round)
-        received = self._message.unpack(self._format.read([trained.path], before).models)["x"]
-        sent = received.slot(0, slice(0, self._space.width), before.device)[0].clone()
-        lr = float(self._ctx(round, degree=0).lr[0])
-        return ObservedUpdate(before, sent, round // per_round, trained.steps - steps, lr)
+        per_round = self._learner.config.gossip_steps
+        round = -(-self._learner.state.gossip_step // per_round)
+        self._learner.state.begin(round * per_round)
+        best_model.resume(self._learner.state.store)  # neighbours know the iterate, from which the steps start
+        before, steps = self._learner.x.cpu().clone(), self._learner.state.steps
+        trained = self._trainer.train(round * per_round)
+        received = self._learner.message.unpack(self._learner.format.read([trained.path], before).models)["x"]
+        sent = received.slot(0, slice(0, self._learner.space.width), before.device)[0].clone()
+        lr = float(self._learner.ctx(round * per_round).lr[0])
+        return ObservedUpdate(before, sent, round, trained.steps - steps, lr)
 
     def samples(self, message: ObservedUpdate, most: int) -> AuditSamples:
         """Return at most `most` of the samples that produced `message`."""
         seen = self._numbers(message)
         some = seen[torch.linspace(0, len(seen) - 1, min(most, len(seen))).long()]
-        task = self._task
+        task = self._learner.task
         assert task is not None
         if not isinstance(task, LocalTask):
-            train, test = share_of_public_set(self._setup, task, self._config)
+            train, test = share_of_public_set(self._learner.setup, task, self._learner.config)
             return AuditSamples((train.inputs[some].cpu(), train.targets[some].cpu()), len(seen), (test.inputs.cpu(),))
-        sets = split_data(task, self._config.data, self._config.folder)
+        sets = split_data(task, self._learner.config.data, self._learner.config.folder)
         if not is_indexable(sets.train):
             raise TrainerError("data() returns a stream: audits need to know the samples of a round")
         others = sets.held_out
@@ -98,20 +107,21 @@ class DryRunTrainer(Trainer):
 
     def model(self) -> tuple[nn.Module, ParamSpace, LocalTask]:
         """Return the model in evaluation mode on the CPU, its layout and its task. Do not train after this."""
-        assert self._task is not None
-        return self._model.cpu().eval(), self._space, as_local(self._task, self._config.task.name)
-
-    def _is_merging(self, round: int) -> bool:  # noqa: ARG002  an audit needs local steps, even after the last round
-        return False
+        assert self._learner.task is not None
+        return (
+            self._learner.model.cpu().eval(),
+            self._learner.space,
+            as_local(self._learner.task, self._learner.config.task.name),
+        )
 
     def _numbers(self, message: ObservedUpdate) -> Tensor:
         """Return the sorted indices, int64 [N], of the samples in the local steps."""
         if not message.steps:
             raise TrainerError("this device has no data to learn from, so its messages reveal nothing")
-        config, ctx = self._config, self._ctx(message.round * self._config.gossip_steps, degree=0)
+        config, ctx = self._learner.config, self._learner.ctx(message.round * self._learner.config.gossip_steps)
         batches = Batches(
-            self._oracle.num_samples,
-            getattr(self._oracle, "batch_size", config.batch_size),
+            self._learner.oracle.num_samples,
+            getattr(self._learner.oracle, "batch_size", config.batch_size),
             epochs=0,
             steps=message.steps,
             permutation=lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"),

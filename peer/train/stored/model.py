@@ -22,7 +22,8 @@ from torch.utils.data import TensorDataset
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.shared_squares import SharedSquares
 from aggregation.codecs import registry as codecs
-from aggregation.method import Composition, ModelCodec
+from aggregation.codecs.models import ModelCodec
+from aggregation.method import Composition
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.store import MessageLayout

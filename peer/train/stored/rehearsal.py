@@ -18,7 +18,6 @@ from torch.utils.data import TensorDataset
 
 from aggregation import best_model
 from aggregation.algorithms.shared_squares import SHARED, SharedSquares
-from aggregation.neighbourhood import Ctx
 from aggregation.sites import UNWEIGHTED, SiteRule
 from peer.config.protocols import traits_of
 from peer.core.messages import Manifest
@@ -31,10 +30,8 @@ from peer.train.data.splits import is_indexable, split_data
 from peer.train.local_task import LocalTask
 from peer.train.stored.model import as_local
 from peer.train.stored.records import MIN_INPUTS, RecordSearch, Trace
-from peer.train.trainer.kinds import trainer_kind
-from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.setup import share_of_public_set
-from peer.train.trainer.stream import StreamTrainer
+from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.setup import share_of_public_set, task_setup
 from topology.registry import ComponentSpec
 
 ROUNDS = 40
@@ -55,7 +52,7 @@ def search_messages(
         untested = (f"all that {config.algorithm.name!r} adds to the local steps",)
         config = replace(config, protocol="rounds", algorithm=ComponentSpec("gossip"))
     config = replace(config, overlap=False)
-    rehearsal = (_StreamRehearsal if trainer_kind(config) is StreamTrainer else Rehearsal)(config)
+    rehearsal = Rehearsal(config)
     try:
         found = rehearsal.search(rule, seconds, on_round)
     finally:
@@ -63,29 +60,36 @@ def search_messages(
     return replace(found, untested=found.untested + untested)
 
 
-class Rehearsal(Trainer):
-    """A trainer that reads its messages as a neighbour would."""
+class Rehearsal:
+    """Trains, and reads the messages as a neighbour would."""
+
+    def __init__(self, config: TrainConfig) -> None:
+        self._trainer = new_trainer(config, setup=dataclasses.replace(task_setup(config), is_dry_run=True))
+        self._learner = self._trainer.learner
+
+    def close(self) -> None:
+        self._trainer.close()
 
     def search(self, rule: SiteRule | None, seconds: float, on_round: Callable[[float], None]) -> RecordTest:
-        assert self._task is not None
-        task = as_local(self._task, self._config.task.name)
+        assert self._learner.task is not None
+        task = as_local(self._learner.task, self._learner.config.task.name)
         used, unused = (self._batches(task, records) for records in self._records())
         if not used:
             return RecordTest(why_not="the data is a stream, or has no records")
-        search = RecordSearch(self._model, self._space, task, used, unused)
+        search = RecordSearch(self._learner.model, self._learner.space, task, used, unused)
         if not search.has_layer:
             return RecordTest(why_not=f"no linear layer is sent that gets a record as {MIN_INPUTS} or more numbers")
-        steps_before = self._state.steps
+        steps_before = self._learner.state.steps
         ends_at = time.monotonic() + seconds
         for num_rounds, (x_D, traces) in enumerate(self._rounds(rule), 1):
             search.look(x_D, traces)
             on_round(num_rounds / ROUNDS)
             if time.monotonic() > ends_at:
                 break
-        if self._state.steps == steps_before:
+        if self._learner.state.steps == steps_before:
             return RecordTest(why_not="the device did no valid local step")
         counts = search.counts()
-        untested = {_part(name) for name in self._message.spans} - {one.part for one in counts}
+        untested = {_part(name) for name in self._learner.message.spans} - {one.part for one in counts}
         return RecordTest(
             rounds=num_rounds,
             used=search.num_used,
@@ -94,65 +98,58 @@ class Rehearsal(Trainer):
             untested=tuple(sorted(untested)),
         )
 
-    def _is_merging(self, round: int) -> bool:  # noqa: ARG002  an audit needs local steps, even after the last round
-        return False
-
-    def _ctx(self, round: int, degree: int) -> Ctx:
-        """Begin the learning rate's schedule again after the last round, because steps at a rate of 0 show nothing."""
-        ctx, total = super()._ctx(round, degree), self._config.total_rounds
-        return dataclasses.replace(ctx, lr=self._method.step.rate(ctx.t % total)) if total else ctx
-
-    def _accuracy(self, x: Tensor | None = None) -> float:  # noqa: ARG002  no figure is shown
-        return 0.0
-
     def _records(self) -> tuple[Any, Any]:
         """Return the records that the rounds train on, and others of the same kind or None."""
-        task = self._task
+        task = self._learner.task
         assert task is not None
-        if self._config.privacy.epsilon:
+        if self._learner.config.privacy.epsilon:
             from peer.train.private.oracle import PrivateOracle  # Opacus needs seconds to load
 
-            return cast(PrivateOracle, self._oracle).hold_back_control()
+            return cast(PrivateOracle, self._learner.oracle).hold_back_control()
         if isinstance(task, LocalTask):
-            sets = split_data(task, self._config.data, self._config.folder)
+            sets = split_data(task, self._learner.config.data, self._learner.config.folder)
             return sets.train, sets.held_out
-        train, test = share_of_public_set(self._setup, task, self._config)
+        train, test = share_of_public_set(self._learner.setup, task, self._learner.config)
         return TensorDataset(*train), TensorDataset(*test)
 
     def _batches(self, task: LocalTask, records: Any) -> list[Any]:
         if records is None or not is_indexable(records) or not len(records):
             return []
         places = torch.linspace(0, len(records) - 1, min(MAX_RECORDS, len(records))).round().long()
-        groups = torch.split(places, max(32, self._config.batch_size))
+        groups = torch.split(places, max(32, self._learner.config.batch_size))
         batches = (task.collate([records[place] for place in group.tolist()]) for group in groups)
-        return [to_device(batch, CPU, keeps_float64=is_float64(self._model)) for batch in batches]
+        return [to_device(batch, CPU, keeps_float64=is_float64(self._learner.model)) for batch in batches]
 
     def _rounds(self, rule: SiteRule | None) -> Iterator[tuple[Tensor, list[Trace]]]:
         """Yield the model [D] after each round's local steps, and the traces of its messages."""
-        rows, steps = self._oracle.num_samples, self._config.gossip_steps
+        rows, steps = self._learner.oracle.num_samples, self._learner.config.gossip_steps
         site = UNWEIGHTED if rule is None else rule.weighting(rows, rule.sizes([rows]), is_complete=True)
-        first = -(-self._state.round // steps) * steps
-        self._state.begin(first)
+        first = -(-self._learner.state.gossip_step // steps) * steps
+        self._learner.state.begin(first)
         earlier: dict[str, Tensor] = {}
         traces: list[Trace] = []
-        for exchange in range(first, first + ROUNDS * steps):
-            if not self._state.trained:
-                best_model.resume(self._state.store)  # neighbours know the iterate, from which the steps start
-            before_D = self._x.clone()
-            path = self.train(exchange, site).path
+        for gossip_step in range(first, first + ROUNDS * steps):
+            if not self._learner.state.trained:
+                best_model.resume(self._learner.state.store)  # neighbours know the iterate, from which the steps start
+            before_D = self._learner.x.clone()
+            path = self._trainer.train(gossip_step, site).path
             sent = self._received(path, before_D)
             traces += self._traces(sent, earlier, before_D)
             earlier |= sent
-            if (exchange + 1) % steps == 0:
-                yield self._x.clone(), traces
+            if (gossip_step + 1) % steps == 0:
+                yield self._learner.x.clone(), traces
                 traces = []
-            twins = self._twins(path, exchange)
-            self.mix(exchange, exchange + 1, len(twins), twins, site)
+            twins = self._twins(path, gossip_step)
+            self._trainer.mix(gossip_step, gossip_step + 1, len(twins), twins, site)
 
     def _received(self, path: Path, before_D: Tensor) -> dict[str, Tensor]:
         """Return the channels of a snapshot that have a number for each weight."""
-        row = self._format.read([path], before_D).models.slot(0, slice(0, self._message.width), CPU)[0]
-        channels = {one.name: row[self._message.spans[one.name]] for one in self._message.channels if one.dtype != "u8"}
+        row = self._learner.format.read([path], before_D).models.slot(0, slice(0, self._learner.message.width), CPU)[0]
+        channels = {
+            one.name: row[self._learner.message.spans[one.name]]
+            for one in self._learner.message.channels
+            if one.dtype != "u8"
+        }
         return {name: v.clone() for name, v in channels.items() if len(v) == len(before_D) and not v.isnan().all()}
 
     def _traces(self, sent: dict[str, Tensor], earlier: dict[str, Tensor], before_D: Tensor) -> Iterator[Trace]:
@@ -164,21 +161,23 @@ class Rehearsal(Trainer):
             yield Trace(_part(name), change_D, decay=before_D)
             if name in earlier:
                 yield Trace(_part(name), sent_D - earlier[name])
-            if SHARED in self._state.store:  # members know these step sizes, so they can undo them
-                roots_D = self._state.store[SHARED][0].sqrt()
+            if SHARED in self._learner.state.store:  # members know these step sizes, so they can undo them
+                roots_D = self._learner.state.store[SHARED][0].sqrt()
                 yield Trace(_part(name), change_D * roots_D, decay=before_D * roots_D)
 
-    def _twins(self, path: Path, exchange: int) -> list[Slot]:
+    def _twins(self, path: Path, gossip_step: int) -> list[Slot]:
         """Return the snapshot as that of a neighbour, if the next steps depend on shared squares."""
-        if not isinstance(self._method.algorithm, SharedSquares):
+        if not isinstance(self._learner.method.algorithm, SharedSquares):
             return []
         blank = bytes(32)
-        rows = self._oracle.num_samples
-        return [Slot(path, Manifest(blank, blank, blank, exchange, exchange, self._state.steps, rows, 1, 0, blank), 0)]
-
-
-class _StreamRehearsal(Rehearsal, StreamTrainer):
-    """The same for public copies."""
+        rows = self._learner.oracle.num_samples
+        return [
+            Slot(
+                path,
+                Manifest(blank, blank, blank, gossip_step, gossip_step, self._learner.state.steps, rows, 1, 0, blank),
+                0,
+            )
+        ]
 
 
 def _part(channel: str) -> str:

@@ -71,6 +71,7 @@ STORE = "store."
 LOCAL = "local."
 SORTED = "trainer.sorted"
 MIXED = "trainer.mixed"
+NUM_CHANGES = "trainer.changes"  # a key of the store
 _LOSS = "trainer.loss"
 _ALONE = "trainer.alone"
 
@@ -81,18 +82,29 @@ class TrainerState:
 
     store: Store
     local: Mapping[str, Tensor]
-    round: int = 0  # counts exchanges, and a round of the method may have several
+    gossip_step: int = 0  # counted across all rounds
     steps: int = 0  # total, across restarts
-    trained: bool = False  # the local steps of `round` are done, or it has none
+    trained: bool = False  # the local steps before `gossip_step` are done, or it has none
     loss: float = 0.0  # their mean loss
     mixed: Tensor | None = None  # x before them, as the last exchange left it; None before the first exchange
     is_alone: bool = False  # x has learned only from this device's data
     is_mapped: bool = False  # this is the copy of a large state, and `store` is in a file
 
-    def begin(self, round: int, *, trained: bool = False) -> None:
-        self.round = round
+    def begin(self, gossip_step: int, *, trained: bool = False) -> None:
+        self.gossip_step = gossip_step
         self.trained = trained
         self.mixed = None
+
+    @property
+    def last_mix(self) -> Tensor:
+        """The model [D] as the last exchange left it."""
+        return (self.store["x"] if self.mixed is None else self.mixed)[0]
+
+    @property
+    def num_changes(self) -> int:
+        """The number of the newest exchange in the state. Only asynchronous protocols count them."""
+        found = self.store.get(NUM_CHANGES)
+        return 0 if found is None else int(found[0])
 
     def copy(self, into: TrainerState | None = None, *, mapped: Store | None = None) -> TrainerState:
         """Return a copy that later steps do not change. It shares the parameters that are not exchanged.
@@ -104,17 +116,17 @@ class TrainerState:
         old = {} if into is None or into.is_mapped else into.store
         store = mapped or Store({name: _copied(tensor, old.get(name)) for name, tensor in self.store.items()})
         local = {name: t if isinstance(t, nn.Parameter) else t.clone() for name, t in self.local.items()}
-        if not self.trained and self.round:
+        if not self.trained and self.gossip_step:
             self.mixed = store["x"]
         return TrainerState(
-            store, local, self.round, self.steps, self.trained, self.loss, None, self.is_alone, bool(mapped)
+            store, local, self.gossip_step, self.steps, self.trained, self.loss, None, self.is_alone, bool(mapped)
         )
 
     def restore(self, before: TrainerState) -> None:
         """Return to a state from `copy`. That copy must not be used again."""
         self.store = before.store.copied() if before.is_mapped else before.store
         self.restore_local(before)
-        self.round = before.round
+        self.gossip_step = before.gossip_step
         self.steps = before.steps
         self.trained = before.trained
         self.loss = before.loss
@@ -181,7 +193,7 @@ def load_checkpoint(snapshot: StoredSnapshot, state: TrainerState) -> bool:
 class CheckpointId(NamedTuple):
     """Identifies the state in a checkpoint."""
 
-    round: int = 0
+    gossip_step: int = 0
     trained: bool = False
     num_changes: int = 0
 
@@ -266,7 +278,7 @@ class CheckpointWriter:
                     return state.copy(mapped=copy_to_file(state.store, self._config.folder))
         return state.copy(into)
 
-    def begin_with_copy(self, state: TrainerState, into: TrainerState | None, num_changes: int) -> TrainerState:
+    def begin_with_copy(self, state: TrainerState, into: TrainerState | None) -> TrainerState:
         """Start a checkpoint, and return a copy as `copy` does. `state` may change at once. Never raises for the disk.
 
         Long rounds each have a checkpoint. It serves as their copy, so a large state is written once a round.
@@ -282,9 +294,9 @@ class CheckpointWriter:
                 except OSError:
                     return state.copy(into)
                 finally:
-                    self._start(draft.commit, CheckpointId(state.round, state.trained, num_changes))
+                    self._start(draft.commit, CheckpointId(state.gossip_step, state.trained, state.num_changes))
         copy = self.copy(state, into)
-        self.begin(copy, num_changes)
+        self.begin(copy)
         return copy
 
     def is_due(self, state: TrainerState, *, is_over: bool) -> bool:
@@ -294,15 +306,18 @@ class CheckpointWriter:
         """
         config = self._config
         if is_over:
-            return state.round > self.saved.round
+            return state.gossip_step > self.saved.gossip_step
         has_time = self.clock() - self._begun_s >= config.train.checkpoint_every_s
-        return has_time and state.round - self.saved.round >= config.checkpoint_every_rounds * config.gossip_steps
+        return (
+            has_time
+            and state.gossip_step - self.saved.gossip_step >= config.checkpoint_every_rounds * config.gossip_steps
+        )
 
-    def begin(self, state: TrainerState, num_changes: int = 0) -> None:
+    def begin(self, state: TrainerState) -> None:
         """Start a thread that writes a checkpoint. `state` must not change until `wait` returns. Never raises."""
         self.wait()
         commit = partial(self._snapshots.commit, "checkpoint", checkpoint_file(state), self._origin(state))
-        self._start(commit, CheckpointId(state.round, state.trained, num_changes))
+        self._start(commit, CheckpointId(state.gossip_step, state.trained, state.num_changes))
 
     def _start(self, commit: Callable[[], StoredSnapshot], place: CheckpointId) -> None:
         self._begun_s = self.clock()
@@ -337,7 +352,7 @@ class CheckpointWriter:
     def status(self) -> SavedCheckpoint:
         """Return the newest checkpoint on disk, and the error of the last write."""
         age_s = self.clock() - self._written_s
-        return SavedCheckpoint(self.saved.round, self._error, age_s if math.isfinite(age_s) else 0.0)
+        return SavedCheckpoint(self.saved.gossip_step, self._error, age_s if math.isfinite(age_s) else 0.0)
 
     def _origin(self, state: TrainerState) -> Origin:
-        return Origin(self._config.swarm, self._space, state.round, state.steps, state.trained)
+        return Origin(self._config.swarm, self._space, state.gossip_step, state.steps, state.trained)

@@ -1,34 +1,80 @@
-"""Chooses the kind of trainer for a protocol and an algorithm. Imports torch."""
+"""Composes a trainer from a source of local steps and the parts of its protocol. Imports torch."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.store import Delivery, public_copy_alone
 from peer.config.protocols import traits_of
 from peer.train.client.settings import TrainConfig
 from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
-from peer.train.trainer.events import PairTrainer, PushTrainer
-from peer.train.trainer.overlap import OverlapTrainer
+from peer.train.trainer.learner import Learner, round_format
+from peer.train.trainer.local_steps import OwnSteps
+from peer.train.trainer.merges.figures import VersionFigures
+from peer.train.trainer.merges.masking import MaskedFiles
+from peer.train.trainer.merges.versions import VersionFiles
+from peer.train.trainer.part import LocalSteps, Part
+from peer.train.trainer.parts.data import DataRequests
+from peer.train.trainer.parts.overlap import OverlappingSteps
+from peer.train.trainer.parts.pairs import PairRequests, pair_format
+from peer.train.trainer.parts.pushes import PushRequests, push_format
+from peer.train.trainer.parts.slices import SlicedSteps, with_pauses
+from peer.train.trainer.parts.stream import StreamRequests, stream_format
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.stream import StreamTrainer
+from peer.train.trainer.setup import Setup
+from peer.train.trainer.snapshots import SnapshotFormat
 from topology.errors import ComponentError
 from topology.registry import ComponentSpec
 
-_BY_EVENTS: dict[Delivery, type[Trainer]] = {Delivery.PAIR: PairTrainer, Delivery.MASS: PushTrainer}
+
+class Kind(NamedTuple):
+    """The format of snapshots and the parts that a protocol needs, with any source of local steps."""
+
+    new_format: Callable[[Learner], SnapshotFormat]
+    parts: tuple[Callable[[Trainer], Part], ...]
 
 
-def new_trainer(config: TrainConfig, *, on_progress: ProgressHook = ignore, on_notice: NoticeHook = ignore) -> Trainer:
-    """Return a trainer for the protocol and the algorithm of `config`."""
-    return trainer_kind(config)(config, on_progress=on_progress, on_notice=on_notice)
+_COMMON = (DataRequests, VersionFiles, VersionFigures, MaskedFiles)
+ROUNDS = Kind(round_format, _COMMON)
+STREAM = Kind(stream_format, (*_COMMON, StreamRequests))
+PAIRS = Kind(pair_format, (*_COMMON, PairRequests))
+PUSHES = Kind(push_format, (*_COMMON, PushRequests))
 
 
-def trainer_kind(config: TrainConfig) -> type[Trainer]:
-    """Return the trainer class for the protocol and the algorithm of `config`."""
+def new_trainer(
+    config: TrainConfig,
+    *,
+    setup: Setup | None = None,
+    on_progress: ProgressHook = ignore,
+    on_notice: NoticeHook = ignore,
+    is_hurried: Callable[[], bool] = lambda: False,
+) -> Trainer:
+    """Return a trainer with our local steps. `is_hurried()` ends a slice of them early. See `Trainer` for the rest."""
+    kind = trainer_kind(config)
+    steps: Callable[[Learner], LocalSteps] = OwnSteps
+    if traits_of(config.protocol).is_asynchronous:
+        steps = partial(SlicedSteps, is_hurried=is_hurried)
+    elif config.overlap:
+        steps = partial(OverlappingSteps, is_hurried=is_hurried)
+    return Trainer(
+        config,
+        setup=setup,
+        steps=steps,
+        new_format=kind.new_format,
+        parts=kind.parts,
+        on_progress=with_pauses(on_progress),
+        on_notice=on_notice,
+    )
+
+
+def trainer_kind(config: TrainConfig) -> Kind:
+    """Return the kind of trainer for the protocol and the algorithm of `config`."""
     if (delivery := traits_of(config.protocol).delivery) is not None:
-        return _BY_EVENTS[delivery]
-    if config.overlap:
-        return OverlapTrainer
-    return StreamTrainer if _sends_differences(config.algorithm) else Trainer
+        return {Delivery.PAIR: PAIRS, Delivery.MASS: PUSHES}[delivery]
+    return STREAM if _sends_differences(config.algorithm) and not config.overlap else ROUNDS
 
 
 def _sends_differences(algorithm: ComponentSpec) -> bool:

@@ -1,13 +1,4 @@
-"""The check for wrong labels, and the masking of models for a secret merge. Imports torch.
-
-A masked entry is an integer multiple of 2^-32, modulo 2^64. So masks cancel exactly, and the sum is the same in any
-order and on any device. The only errors of the mean are each model's rounding (at most 2^-33) and the last digit of
-float32. Entries must be below 2^23, and a sum may have up to 256 models. For a model of D entries:
-
-    file of D · 8 bytes, little endian  =  round(x · 2^32) + Σ keystream(added) − Σ keystream(subtracted)
-
-The keystreams are ChaCha20. Files are processed in pieces, so memory does not grow with the number of models.
-"""
+"""Finds wrong labels with the help of the neighbours' models. Imports torch."""
 
 from __future__ import annotations
 
@@ -56,7 +47,7 @@ class LabelCheck:
     def look(
         self, neighbours: Neighbourhood, manifests: Sequence[Manifest], rng: torch.Generator, *, are_sums: bool = False
     ) -> None:
-        """Check the models that are due, and update `suspect_labels`. Other models cost nothing.
+        """Check the models that are due, and update `suspects`. Other models cost nothing.
 
         Sums of several models judge the local labels, but never make their authors suspects.
         """

@@ -68,7 +68,7 @@ def private_rounds(config: TrainConfig, setup: Setup, state: TrainerState) -> Pr
     learns_statistics = task.learns_statistics if isinstance(task, LocalTask) else not config.task.params.get("start")
     if learns_statistics:
         check_statistics(setup.model, setup.space)
-    num_done = math.ceil(state.round / config.gossip_steps) if state.steps else 0
+    num_done = math.ceil(state.gossip_step / config.gossip_steps) if state.steps else 0
     return PrivateRounds(config.privacy, config.secret, config.folder, at_least=num_done)
 
 

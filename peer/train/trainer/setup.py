@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from aggregation.contribution import with_scoring
 from aggregation.method import Composition, Method
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
+from aggregation.steps.gradient_step import LocalStep
 from peer.config.components import SCRIPT_TASK
 from peer.errors import TrainerError
 from peer.system.native import speed_up_mixing
@@ -29,6 +31,7 @@ from peer.train.oracles.base import (
     ProgressHook,
     PublicSamples,
     Scores,
+    ignore,
     labels_in,
     scores_on,
     scores_on_file,
@@ -40,18 +43,6 @@ from peer.train.team.plugins import run_plugins
 from peer.train.trainer.attacker import Attacker
 
 
-@dataclass(frozen=True)
-class Setup:
-    """The parts of a trainer that exist before its data is loaded. `task` is None if a script owns the model."""
-
-    device: torch.device
-    task: Task | LocalTask | None
-    method: Method
-    attacker: Attacker | None
-    model: nn.Module
-    space: ParamSpace
-
-
 class LoadedData(NamedTuple):
     """A device's samples behind an oracle. Some algorithms also compare models on `public` samples."""
 
@@ -59,7 +50,25 @@ class LoadedData(NamedTuple):
     public: PublicSamples | None = None
 
 
-def task_setup(config: TrainConfig, on_progress: ProgressHook, on_notice: NoticeHook) -> Setup:
+@dataclass(frozen=True)
+class Setup:
+    """All that a trainer has before its data is loaded. `task` is None if a script owns the model."""
+
+    device: torch.device
+    task: Task | LocalTask | None
+    method: Method
+    attacker: Attacker | None
+    model: nn.Module
+    space: ParamSpace
+    load_data: Callable[[Setup, TrainConfig, ProgressHook, NoticeHook], LoadedData]
+    step: LocalStep | None = None  # replaces the local step of the settings
+    judged: ParamSpace | None = None  # the layout whose parameters count in the norm of a model; None: `space`
+    first_model: Tensor | None = None  # [D], for a protocol that needs it later, if no task can build it again
+    may_start_at_zero: bool = False  # such a start is no measure for the norm of trained models
+    is_dry_run: bool = False  # nothing is evaluated, and the last round is followed by the first rate of the schedule
+
+
+def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notice: NoticeHook = ignore) -> Setup:
     """Build the task of `config` and its initial model, and move the model to the torch device."""
     torch.set_num_threads(config.train.threads)
     device = choose_device(config.train.device, on_notice)
@@ -79,7 +88,7 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook, on_notice: Notice
     device = device_for(model, device, config.train.device, on_notice)
     model.to(device)
     space.lend_to(model)
-    return Setup(device, task, method, attacker, model, space)
+    return Setup(device, task, method, attacker, model, space, load_task_data)
 
 
 def _zero_single_layer(model: nn.Module) -> None:

@@ -11,7 +11,7 @@ Shapes: K messages, D exchanged parameters, W entries of a message (`aggregation
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
@@ -21,9 +21,9 @@ from torch import Tensor
 
 from aggregation.algorithms.base import PublicCopies
 from aggregation.codecs.base import Codec, Field, Packet
+from aggregation.codecs.models import ModelCodec
 from aggregation.codecs.packing import pack_bits, packed_bytes, unpack_bits
 from aggregation.errors import PacketError
-from aggregation.method import ModelCodec
 from aggregation.neighbourhood import Ctx, Values, VectorValues, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, MessageLayout, Store
@@ -66,9 +66,14 @@ class SnapshotFormat(ABC):
     size_bytes: int
     sizes_bytes: tuple[int, ...]  # for each of `MessageLayout.levels`; the last one is `size_bytes`
     is_whole: bool  # a snapshot contains the whole model, so a new member can start from one
+    sends_differences = False  # a snapshot is a public copy, which only approaches the model
 
     def init(self, st: Store) -> None:  # noqa: B027  optional
         """Add the sender's state to `st`, which already has `x`."""
+
+    def message(self, st: Store, packed: Callable[[], Tensor]) -> Tensor:  # noqa: ARG002  subclasses read `st`
+        """Return the message [1, W] to write. `packed()` is the algorithm's outbox."""
+        return packed()
 
     @abstractmethod
     def written(self, st: Store, x: Tensor, ctx: Ctx) -> TensorFile:
@@ -334,6 +339,8 @@ class PublicCopyFormat(SnapshotFormat):
     neighbour   x̂_j' = x̂_j + decoded packets    the same sum in the same order, so the same bytes
     """
 
+    sends_differences = True
+
     def __init__(self, algorithm: PublicCopies, codec: Codec, message: MessageLayout) -> None:
         self._algorithm = algorithm
         self._codec = codec
@@ -350,6 +357,9 @@ class PublicCopyFormat(SnapshotFormat):
         """Start from the current model. Either it is the initial model, or neighbours fetch it whole."""
         self._algorithm.begin(st)
         self._next = None
+
+    def message(self, st: Store, packed: Callable[[], Tensor]) -> Tensor:  # noqa: ARG002  `written` encodes it
+        return self._algorithm.followed(st)
 
     def file_of(self, copy: Tensor, ctx: Ctx) -> TensorFile:
         """Return the file content of a public copy [1, W]."""

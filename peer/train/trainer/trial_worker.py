@@ -21,10 +21,12 @@ from peer.train.data.splits import split_data
 from peer.train.evaluation.rate_search import USUAL_RUNS, rate_factor
 from peer.train.failures import describe_error, user_traceback
 from peer.train.local_task import LocalTask
+from peer.train.oracles.base import NoticeHook, ProgressHook
 from peer.train.oracles.local import LocalOracle
 from peer.train.tensors import packet_layout
+from peer.train.trainer.local_steps import step_on_device
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.setup import LoadedData
+from peer.train.trainer.setup import LoadedData, Setup, load_task_data, task_setup
 from peer.train.trainer.snapshots import snapshot_form
 from topology.registry import ComponentSpec
 
@@ -32,7 +34,7 @@ RATE_STEPS, MIN_RATE_STEPS = 30, 3  # in each half of a run that tries a rate
 RATES_S = 90.0  # for the usual runs together
 
 
-class TrialTrainer(Trainer):
+class TrialTrainer:
     """Records the time per step, the model's size and the message size.
 
     It trains with plain gossip, because the real algorithm may need neighbours or run no steps.
@@ -48,7 +50,9 @@ class TrialTrainer(Trainer):
         self._step_times: list[float] = []
         self._skipped_gpus: list[str] = []
         plain = msgspec.structs.replace(config, algorithm=ComponentSpec("gossip"), squares_every=0, mean_rounds=1)
-        super().__init__(plain, on_progress=self._note, on_notice=self._notice)
+        setup = replace(task_setup(plain, self._note, self._notice), load_data=self._load_data)
+        self._trainer = Trainer(plain, setup=setup, on_progress=self._note, on_notice=self._notice)
+        self.learner = self._trainer.learner
 
     def _notice(self, event: str, detail: str) -> None:
         if event == "gpu_not_used":
@@ -59,34 +63,31 @@ class TrialTrainer(Trainer):
         if stage == "training":
             self._step_times.append(time.perf_counter())
 
-    def _load_data(self) -> LoadedData:
-        task = self._task
-        if self._config.privacy.epsilon:  # nothing is sent, so the trial has a budget of its own
-            PrivacyLedger().write(self._config.folder.parent)
-        if self._config.privacy.epsilon or not isinstance(task, LocalTask):
-            return super()._load_data()
-        sets, common = split_data(task, self._config.data), task.common_test()
+    def _load_data(self, setup: Setup, config: TrainConfig, on_step: ProgressHook, on_notice: NoticeHook) -> LoadedData:
+        task = setup.task
+        if config.privacy.epsilon:  # nothing is sent, so the trial has a budget of its own
+            PrivacyLedger().write(config.folder.parent)
+        if config.privacy.epsilon or not isinstance(task, LocalTask):
+            return load_task_data(setup, config, on_step, on_notice)
+        sets, common = split_data(task, config.data), task.common_test()
         self._has_own_batches = sets.loader is not None and sets.loader.batch_size is not None
         if self._fits_batches and not sets.is_stream:
-            batch_size = batch_size_for(len(sets.train))
-            self._config = msgspec.structs.replace(self._config, batch_size=batch_size)
-        oracle = LocalOracle(
-            self._model, self._space, task, sets, common, self._config, self._device, self._on_progress, self._on_notice
-        )
+            config = msgspec.structs.replace(config, batch_size=batch_size_for(len(sets.train)))
+        oracle = LocalOracle(setup.model, setup.space, task, sets, common, config, setup.device, on_step, on_notice)
         return LoadedData(oracle)
 
     def result(self, *, compares_rates: bool = False) -> Trial:
         """Run one round and evaluate. Exceptions from the team's code propagate."""
-        opened = self.open()
+        opened = self._trainer.open()
         start = self._saved_start() if compares_rates else None
-        trained = self.train(0)
-        step_s = (self._step_times[-1] - self._step_times[-2]) * getattr(self._method.step, "passes", 1)
-        own = self._oracle if isinstance(self._oracle, LocalOracle) else None
-        parameters = list(self._model.parameters())
+        trained = self._trainer.train(0)
+        step_s = (self._step_times[-1] - self._step_times[-2]) * getattr(self.learner.method.step, "passes", 1)
+        own = self.learner.oracle if isinstance(self.learner.oracle, LocalOracle) else None
+        parameters = list(self.learner.model.parameters())
         return Trial(
             samples=getattr(own, "num_units", opened.samples),  # without the noise of `privacy.epsilon`
             is_stream=own is not None and own.is_stream,
-            batch_size=own.batch_size if own else self._config.batch_size,
+            batch_size=own.batch_size if own else self.learner.config.batch_size,
             has_own_batches=self._has_own_batches,
             is_public=own is None,
             parameters=sum(parameter.numel() for parameter in parameters),
@@ -97,18 +98,20 @@ class TrialTrainer(Trainer):
             mean_bytes=self._mean_bytes(),
             skipped_gpus=tuple(self._skipped_gpus),
             rate=None if start is None else self._suited_rate(start, step_s),
-            largest_weight=max((float(self._x[span].norm(torch.inf)) for span in self._space.trained), default=0.0),
+            largest_weight=max(
+                (float(self.learner.x[span].norm(torch.inf)) for span in self.learner.space.trained), default=0.0
+            ),
         )
 
     def _saved_start(self) -> Callable[[], Store]:
         """Return a function that returns to the present model. It also resets the buffers that are not exchanged."""
-        x_1D = self._state.store["x"].clone()
-        buffers = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
+        x_1D = self.learner.state.store["x"].clone()
+        buffers = {name: buffer.clone() for name, buffer in self.learner.model.named_buffers()}
 
         def restart() -> Store:
             for name, buffer in buffers.items():
                 layer, _, attribute = name.rpartition(".")
-                setattr(self._model.get_submodule(layer), attribute, buffer.clone())
+                setattr(self.learner.model.get_submodule(layer), attribute, buffer.clone())
             return Store(x=x_1D.clone())
 
         return restart
@@ -118,7 +121,7 @@ class TrialTrainer(Trainer):
         steps = min(RATE_STEPS, int(RATES_S / (2 * USUAL_RUNS * step_s)))
         if steps < MIN_RATE_STEPS:
             return None
-        usual = float(self._config.step.params["lr"])
+        usual = float(self.learner.config.step.params["lr"])
 
         def loss_with(factor: float) -> float:
             store = restart()
@@ -133,26 +136,28 @@ class TrialTrainer(Trainer):
 
     def _mean_loss(self, store: Store, round: int, steps: int, rate: float) -> float:
         """Do local steps on `store`, and return their mean loss."""
-        ctx = self._ctx(round, degree=0)
+        ctx = self.learner.ctx(round)
         ctx = replace(ctx, lr=torch.full_like(ctx.lr, rate))
-        self._oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), lambda _: steps)
+        self.learner.oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), lambda _: steps)
         try:
-            with self._seeded("training", round=round):
-                return float(self._step_on_device().step(store, self._oracle, torch.tensor([steps]), ctx)[0])
+            with self.learner.seeded("training", round=round):
+                return float(
+                    step_on_device(self.learner).step(store, self.learner.oracle, torch.tensor([steps]), ctx)[0]
+                )
         finally:
-            self._oracle.end_round()
+            self.learner.oracle.end_round()
 
     def _mean_bytes(self) -> tuple[tuple[int, int], ...]:
         """Return `Trial.mean_bytes`. Many algorithms send their largest channels rarely, or only in a warm-up."""
         algorithm = algorithms.build(self._algorithm.name, self._algorithm.params)
-        message = MessageLayout(algorithm.channels, self._space)
+        message = MessageLayout(algorithm.channels, self.learner.space)
         if isinstance(algorithm, PublicCopies):
-            return ((0, packet_layout(algorithm.codec(self._ctx(0, degree=0)).layout(message.width)).size_bytes),)
+            return ((0, packet_layout(algorithm.codec(self.learner.ctx(0)).layout(message.width)).size_bytes),)
         return () if message.is_model else message.means(snapshot_form(None, message).sizes_bytes)
 
     def _message_bytes(self) -> int:
         channels = algorithms.build(self._algorithm.name, self._algorithm.params).channels
-        return snapshot_form(self._model_codec(), MessageLayout(channels, self._space)).size_bytes
+        return snapshot_form(self.learner.model_codec(), MessageLayout(channels, self.learner.space)).size_bytes
 
 
 def report_on(request: TrialRequest) -> protocol.CommandDone | protocol.CommandFailed:

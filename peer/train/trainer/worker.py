@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, TypeVar
 
 import msgspec
 
@@ -37,11 +37,24 @@ from peer.train.client.trial import TrialRequest
 from peer.train.failures import describe_error, traceback_tail
 
 if TYPE_CHECKING:
-    from peer.train.client.requests import TrainerOpened
+    from peer.train.client.requests import TrainerOpened, TrainerRequest
     from peer.train.client.settings import TrainConfig
     from peer.train.trainer.rounds import Trainer
 
-T = TypeVar("T", bound="Trainer")
+
+class Served(Protocol):
+    """A trainer, as the daemon's commands use it."""
+
+    def open(self) -> TrainerOpened: ...
+
+    def reconfigure(self, config: TrainConfig) -> TrainerOpened: ...
+
+    def do(self, request: TrainerRequest[Any]) -> Any: ...
+
+    def close(self) -> None: ...
+
+
+T = TypeVar("T", bound=Served)
 R = TypeVar("R")
 
 PROGRESS_INTERVAL_S = 0.2  # frequent enough for any hang timeout, and rare enough to cost nothing
@@ -291,9 +304,7 @@ def _new_trainer(channel: DaemonChannel, config: TrainConfig) -> Trainer:
         raise error
     from peer.train.trainer.kinds import new_trainer
 
-    trainer = new_trainer(config, on_progress=channel.progress, on_notice=channel.notice)
-    trainer.is_hurried = channel.is_hurried
-    return trainer
+    return new_trainer(config, on_progress=channel.progress, on_notice=channel.notice, is_hurried=channel.is_hurried)
 
 
 if __name__ == "__main__":

@@ -77,7 +77,7 @@ def test_a_trainer_follows_the_schedule_through_a_restart_new_settings_and_added
     first.close()
     trainer = opened(config)
     assert used(trainer, range(5, 8)) == rates(step, 8)[5:]
-    assert torch.equal(trainer._x, unbroken._x)
+    assert torch.equal(trainer.learner.x, unbroken.learner.x)
 
     trainer.reconfigure(changed(config, total_rounds=12))
     assert used(trainer, range(8, 10)) == rates(step, 12)[8:10]

@@ -148,7 +148,7 @@ def test_a_device_chooses_its_running_statistics(choice: str, says: Says, tmp_pa
     settings = folder / "peer.toml"
     settings.write_text(settings.read_text().replace('#statistics = "auto"', f'statistics = "{choice}"'))
     says("export", folder, "-o", tmp_path / "model.pt")
-    averages = trainer._x[trainer._space.spans("buffer")[0]]
+    averages = trainer.learner.x[trainer.learner.space.spans("buffer")[0]]
     written = torch.load(tmp_path / "model.pt")["1.running_mean"]
     assert torch.equal(written, averages[: len(written)]) == (choice == "shared")
 
@@ -180,7 +180,7 @@ def test_another_swarm_begins_with_the_averages_of_all_members(tmp_path: Path) -
     assert device.load_fitted().statistics == "local"
     newest = device.load()
     values = safetensors.torch.load(learned_values(newest.space, [newest.space.flatten(newest.model)]))
-    averages = trainer._x
+    averages = trainer.learner.x
     assert torch.equal(torch.cat([value.flatten() for value in values.values()]).sort()[0], averages.sort()[0])
 
 
@@ -251,7 +251,7 @@ def test_a_device_without_checkpoints(says: Says, tmp_path: Path) -> None:
         outline = partial(msgspec.structs.replace, kind="snapshot", round=5)
         store.add_file(trainer.snapshot().path, outline, in_place=False, pinned=newest_for(EXCHANGE))
     assert "round 4" in says("export", folder, "-o", tmp_path / "model.pt")
-    assert torch.equal(torch.load(tmp_path / "model.pt")["0.bias"], trainer._model[0].bias)
+    assert torch.equal(torch.load(tmp_path / "model.pt")["0.bias"], trainer.learner.model[0].bias)
 
 
 def test_a_script_has_its_model_itself(says: Says, tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ class Site:
         change_ledger(entries=(*read_ledger(STATE).entries, (stored.digest, msgspec.msgpack.encode(entry))))
         self.trainer.train(self.round)
         self.trainer.mix(self.round, self.round + 1, 0, [])
-        self.trainer.save()
+        self.trainer.close()
         self.round += 1
         return version
 

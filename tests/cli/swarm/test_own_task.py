@@ -312,7 +312,7 @@ def config_in(folder: str) -> TrainConfig:
 def test_successor_with_a_changed_task_keeps_the_model(clinic: Says) -> None:
     clinic(*FOUND, "--test", "test.csv", "--param", "hidden=5")
     assert "no model yet" in clinic("swarm", "new", "next", "--from", "clinic", "--yes", code=EXIT_FAILED)
-    learned = trained(config_in("clinic"), rounds=3)._x
+    learned = trained(config_in("clinic"), rounds=3).learner.x
     Path("better.py").write_text(SOURCE + "\nclasses = ['well', 'ill']\n")
     clinic("swarm", "new", "next", "--from", "clinic", "--task", "better.py", "--yes", *LISTEN)
     old, new = (read_swarm_file(Path(name, "swarm.toml")) for name in ("clinic", "next"))
@@ -321,7 +321,7 @@ def test_successor_with_a_changed_task_keeps_the_model(clinic: Says) -> None:
     assert new.membership.founder != old.membership.founder
     heir = Trainer(config_in("next"))
     heir.open()
-    assert torch.equal(heir._x, learned)
+    assert torch.equal(heir.learner.x, learned)
     said = clinic("swarm", "new", "other", "--from", "clinic", "--param", "hidden=6", "--yes", code=EXIT_CONFIG)
     assert mentions(said, "start.safetensors … 0.bias is [5] … [6]")
     assert not Path("other").exists()
@@ -329,14 +329,14 @@ def test_successor_with_a_changed_task_keeps_the_model(clinic: Says) -> None:
 
 def test_a_new_swarm_keeps_the_optimizer_only_on_request(clinic: Says) -> None:
     clinic(*FOUND)
-    old = trained(config_in("clinic"), rounds=2)._state.store
+    old = trained(config_in("clinic"), rounds=2).learner.state.store
     clinic("swarm", "new", "plain", "--from", "clinic", "--yes", "--no-train", *LISTEN)
     assert b"adam" not in Path("plain/start.safetensors").read_bytes()
     keeping = ("--from", "clinic", "--keep-optimizer", "--yes", "--no-train", *LISTEN)
     clinic("swarm", "new", "next", *keeping)
     heir = Trainer(config_in("next"))
     heir.open()
-    assert all(torch.equal(heir._state.store[name], old[name]) for name in ("x", "adam.k", "adam.m", "adam.s"))
+    assert all(torch.equal(heir.learner.state.store[name], old[name]) for name in ("x", "adam.k", "adam.m", "adam.s"))
     with Path("clinic/swarm.toml").open("a") as file:
         file.write("\n[privacy]\nnoise = 0.1\n")
     assert mentions(clinic("swarm", "new", "other", *keeping, code=EXIT_CONFIG), "leave it out … noise")
@@ -352,7 +352,7 @@ def test_a_table_gets_the_founders_rounded_scales(clinic: Says) -> None:
 def test_the_traffic_counts_rare_channels_and_warm_ups(name: str, tmp_path: Path) -> None:
     tryout = TrialTrainer(digits(tmp_path, algorithm=ComponentSpec(name), local_steps=2))
     trial = tryout.result()
-    message = MessageLayout(algorithms.build(name).channels, tryout._space)
+    message = MessageLayout(algorithms.build(name).channels, tryout.learner.space)
     sizes = snapshot_form(None, message).sizes_bytes
     sent = sum(sizes[message.level(exchange, 0)] for exchange in range(6000))
     assert trial.bytes_in(6000) == pytest.approx(sent, rel=0.02)
@@ -368,12 +368,12 @@ def test_the_traffic_of_public_copies_is_that_of_their_differences(tmp_path: Pat
 def test_a_new_swarm_starts_from_the_mean_of_several_devices(clinic: Says) -> None:
     clinic(*FOUND)
     shutil.copytree("clinic", "ward")
-    models = [trained(config_in(name), rounds=rounds)._x for name, rounds in (("clinic", 1), ("ward", 4))]
+    models = [trained(config_in(name), rounds=rounds).learner.x for name, rounds in (("clinic", 1), ("ward", 4))]
     assert not torch.allclose(*models)
     clinic("swarm", "new", "next", "--from", "clinic", "--from", "ward", "--yes", *LISTEN)
     heir = Trainer(config_in("next"))
     heir.open()
-    torch.testing.assert_close(heir._x, (models[0] + models[1]) / 2)
+    torch.testing.assert_close(heir.learner.x, (models[0] + models[1]) / 2)
     said = clinic("swarm", "new", "other", "--from", "clinic", "--from", "next", "--yes", code=EXIT_CONFIG)
     assert mentions(said, "next … another swarm")
 

@@ -192,7 +192,7 @@ class TimedExecutor:
 
     async def open(self) -> TrainerOpened:
         opened = await self._inner.open()
-        self._inner._opened().clock = self._clock
+        self._inner._opened().learner.clock = self._clock
         return opened
 
     async def _take_time(self, round: int) -> None:
@@ -369,7 +369,7 @@ class Trainers:
         self._trainers = [new_trainer(setting.config(i, "heap")) for i in range(len(setting.identities))]
         self._opened = [trainer.open() for trainer in self._trainers]
         for index, trainer in enumerate(self._trainers):
-            trainer.clock = setting.clock(index)
+            trainer.learner.clock = setting.clock(index)
         self._keys = [identity.public_key for identity in setting.identities]
         self._folder = setting.folder / "versions"
         self._folder.mkdir()

@@ -118,6 +118,8 @@ async def play_daemons(setting: Setting, start: Start) -> Outcome:
         await trio.sleep_until(START_S + setting.scenario.stop.time_s)
         for executor, identity in zip(executors, setting.identities, strict=True):
             trainer = executor._opened()
-            outcome.models[setting.nick[identity.peer_id]] = hashlib.sha256(trainer._x.numpy().tobytes()).hexdigest()
+            outcome.models[setting.nick[identity.peer_id]] = hashlib.sha256(
+                trainer.learner.x.numpy().tobytes()
+            ).hexdigest()
         nursery.cancel_scope.cancel()
     return outcome

@@ -169,7 +169,7 @@ def test_convolutions_learn_as_the_daemons_trainers_do(file, tmp_path):
     assert type(ours.learning._cohort) is SequentialCohort
     for world in (ours, theirs):
         world.play()
-    found, expected = ours.learning.models(range(4)), torch.stack([one._x for one in theirs.learning._trainers])
+    found, expected = ours.learning.models(range(4)), torch.stack([one.learner.x for one in theirs.learning._trainers])
     assert torch.allclose(found, expected, rtol=1e-4, atol=1e-5)
     assert not torch.allclose(found[0], ours.learning._cohort.first_models([""])[0])
 

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from safetensors.numpy import save
 
 from aggregation.codecs import registry as codecs
-from aggregation.method import ModelCodec
+from aggregation.codecs.models import ModelCodec
 from aggregation.param_space import ParamSpace, Segment
 from peer.config.swarm_file import LimitSettings, MethodSettings
 from peer.errors import ConfigError

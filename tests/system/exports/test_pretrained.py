@@ -129,7 +129,7 @@ def test_a_language_model_goes_on_with_a_text(says: Says, tmp_path: Path) -> Non
         make_device(tmp_path / "desk", ComponentSpec("language", {"model": str(base), "block": 16}), data=own)
     )
     (tmp_path / "new.jsonl").write_text('{"text": "our soup "}\n{"text": "rain"}\n')
-    model, tokenizer = trainer._model.eval(), AutoTokenizer.from_pretrained(base)
+    model, tokenizer = trainer.learner.model.eval(), AutoTokenizer.from_pretrained(base)
     lines = says("predict", tmp_path / "desk", tmp_path / "new.jsonl", "--tokens", 4, "--json").splitlines()
     for text, line in zip(["our soup", "rain"], lines, strict=True):
         ids = torch.tensor([[tokenizer.bos_token_id, *tokenizer(text).input_ids]])

@@ -53,8 +53,8 @@ def test_a_large_batch_is_cut(work, gpu, tmp_path, monkeypatch):
     if work == "training":
         trainer.train(0)
     else:
-        trainer._oracle.evaluator(torch.Generator()).loss(trainer._x[None, None])
-    assert trainer._oracle._at_once < 64
+        trainer.learner.oracle.evaluator(torch.Generator()).loss(trainer.learner.x[None, None])
+    assert trainer.learner.oracle._at_once < 64
 
 
 @pytest.mark.parametrize("models", [0.5, 1.5, 3.5], ids=["model", "steps", "optimizer"])

@@ -43,10 +43,12 @@ def test_a_recipe(recipe, gpu, monkeypatch):
 
     def remembered(config, **hooks):
         trainers[config.node] = new_trainer(config, **hooks)
-        trainers[config.node].clock = lambda: 0.0  # for timed step counts
+        trainers[config.node].learner.clock = lambda: 0.0  # for timed step counts
         return trainers[config.node]
 
-    monkeypatch.setattr("peer.train.trainer.slices.time", SimpleNamespace(monotonic=lambda: 0.0))  # one slice a round
+    monkeypatch.setattr(
+        "peer.train.trainer.parts.slices.time", SimpleNamespace(monotonic=lambda: 0.0)
+    )  # one slice a round
     monkeypatch.setattr("tests.doubles.inline_executor.new_trainer", remembered)
     for device in ("cpu", gpu):
         monkeypatch.setattr(worlds, "TrainSettings", partial(TrainSettings, device=device))
@@ -55,5 +57,5 @@ def test_a_recipe(recipe, gpu, monkeypatch):
         assert not [event["error"] for event in events if event["event"] == "trainer_failed"]
         assert {member.learning.progress.opened.device.partition(":")[0] for member in members} == {device}
         assert [member.num_lives for member in members] == [2, 1]
-        models[device] = torch.stack([trainers[member.identity.peer_id]._x for member in members])
+        models[device] = torch.stack([trainers[member.identity.peer_id].learner.x for member in members])
     torch.testing.assert_close(models[gpu], models["cpu"], rtol=0, atol=1e-4)

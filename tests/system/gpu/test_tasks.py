@@ -58,8 +58,8 @@ def trained(task, data, folder, *, restarts=False, rounds=2, **settings):
 
 def assert_resumed(resumed, whole):
     """A restart changes no bit, unless features are cached. It computes those again, in batches with other padding."""
-    rounding = 1e-5 if getattr(whole._task, "keeps_features", False) else 0.0
-    torch.testing.assert_close(resumed._x, whole._x, rtol=0, atol=rounding)
+    rounding = 1e-5 if getattr(whole.learner.task, "keeps_features", False) else 0.0
+    torch.testing.assert_close(resumed.learner.x, whole.learner.x, rtol=0, atol=rounding)
 
 
 CASES = [
@@ -85,7 +85,7 @@ def test_a_task_learns_as_on_the_cpu(name, params, gpu, tmp_path):
         _, expected = trained(task, data, tmp_path / "cpu")
         whole, losses = trained(task, data, tmp_path / "gpu", device=gpu)
         resumed, _ = trained(task, data, tmp_path / "resumed", device=gpu, restarts=True)
-    assert {parameter.device.type for parameter in whole._model.parameters()} == {gpu}
+    assert {parameter.device.type for parameter in whole.learner.model.parameters()} == {gpu}
     assert losses == pytest.approx(expected, rel=1e-3)
     assert_resumed(resumed, whole)
 
@@ -175,16 +175,20 @@ def test_a_narrow_base_trains_resumes_and_exports(name, part, base, gpu, tmp_pat
     resumed, _ = trained(task, data, tmp_path / "resumed", restarts=True, **settings)
     assert losses[-1] < losses[0]
     assert_resumed(resumed, whole)
-    assert {parameter.dtype for parameter in whole._model.parameters() if parameter.requires_grad} == {torch.float32}
-    assert bytes_of(whole._model) < {"bfloat16": 0.55, "4bit": 0.5}[base] * bytes_of(wide._model)
+    assert {parameter.dtype for parameter in whole.learner.model.parameters() if parameter.requires_grad} == {
+        torch.float32
+    }
+    assert bytes_of(whole.learner.model) < {"bfloat16": 0.55, "4bit": 0.5}[base] * bytes_of(wide.learner.model)
 
-    whole._oracle._load_for_eval(whole._x)
-    batch = whole._task.collate([whole._task.data(str(data))[0]])
-    model = whole._model.cpu()
-    expected = whole._task.answers(model, batch).scores.float()
-    ready = prepare_export(StoredModel(whole._task, model, whole._space, 3), "safetensors", merge=part == "lora")
+    whole.learner.oracle._load_for_eval(whole.learner.x)
+    batch = whole.learner.task.collate([whole.learner.task.data(str(data))[0]])
+    model = whole.learner.model.cpu()
+    expected = whole.learner.task.answers(model, batch).scores.float()
+    ready = prepare_export(
+        StoredModel(whole.learner.task, model, whole.learner.space, 3), "safetensors", merge=part == "lora"
+    )
     assert {parameter.dtype for parameter in ready.model.parameters()} == {torch.float32}
-    assert (whole._task.answers(ready.model, batch).scores - expected).norm() < 0.15 * expected.norm()
+    assert (whole.learner.task.answers(ready.model, batch).scores - expected).norm() < 0.15 * expected.norm()
 
 
 @pytest.mark.parametrize("gpu", ["cuda"])
@@ -201,7 +205,7 @@ def test_checkpointing_saves_memory_and_changes_no_weight(gpu, tmp_path):
         models.append(trained(choice, data, tmp_path / str(is_on), device=gpu, rounds=1)[0])
         peaks.append(pretend_gpu.peak.value - before)
     assert peaks[1] < 0.6 * peaks[0]
-    torch.testing.assert_close(models[1]._x, models[0]._x)
+    torch.testing.assert_close(models[1].learner.x, models[0].learner.x)
 
 
 @pytest.mark.parametrize("gpu", ["cuda"])

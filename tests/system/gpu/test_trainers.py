@@ -32,7 +32,7 @@ from topology.registry import ComponentSpec
 
 
 def is_on(trainer: Trainer, device: str) -> bool:
-    return {parameter.device.type for parameter in trainer._model.parameters()} == {device}
+    return {parameter.device.type for parameter in trainer.learner.model.parameters()} == {device}
 
 
 def test_rounds(gpu: str, tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ def test_rounds(gpu: str, tmp_path: Path) -> None:
         trainer.close()
         again = Trainer(config)
         again.open()
-        assert again._state.round == 3
+        assert again.learner.state.gossip_step == 3
         finals.append((torch.from_numpy(values(trained.path)), mixed.accuracy))
     torch.testing.assert_close(finals[1][0], finals[0][0], rtol=0, atol=1e-3)
     assert finals[1][1] == pytest.approx(finals[0][1], abs=0.02)
@@ -96,7 +96,7 @@ def test_pairs(algorithm: ComponentSpec, gpu: str, tmp_path: Path) -> None:
                 peer.do(ApplyChanges((ExchangeChange(number + 1, name, at),)))
                 peer.close()
             peers = [of_protocol(tmp_path, index, where, "pairs", algorithm) for index in range(2)]
-        finals.append(peers[0]._x.cpu())
+        finals.append(peers[0].learner.x.cpu())
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
@@ -108,7 +108,7 @@ def test_pushes(gpu: str, tmp_path: Path) -> None:
         frozen = one.do(SplitShares(1, 0.0))
         assert isinstance(frozen, OutgoingFile)
         other.do(ApplyHandovers((Handover(1, taken=(b"s" * 32,)),), {b"s" * 32: frozen.path}))
-        finals.append(other._x.cpu())
+        finals.append(other.learner.x.cpu())
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
@@ -126,7 +126,7 @@ def test_a_restart(method: tuple[str, str], gpu: str, tmp_path: Path) -> None:
             state = trainer.open()
             trainer.mix(number, number + 1, 1, [slot_of(state, trainer.train(number), number)])
             trainer.close()
-        finals.append(trainer._x.cpu())
+        finals.append(trainer.learner.x.cpu())
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
@@ -140,7 +140,7 @@ def test_every_local_step(step: str, gpu: str, tmp_path: Path) -> None:
             trainer.train(number)
             trainer.mix(number, number + 1, 0, [])
             trainer.close()
-        finals.append(trainer._x)
+        finals.append(trainer.learner.x)
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
@@ -152,7 +152,7 @@ def test_differences(gpu: str, tmp_path: Path) -> None:
         for number in range(2):
             trainer.train(number)
             trainer.mix(number, number + 1, 0, [])
-        finals.append(trainer._x.cpu())
+        finals.append(trainer.learner.x.cpu())
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
@@ -165,7 +165,7 @@ def test_rules_that_judge(mixer: str, gpu: str, tmp_path: Path) -> None:
         states = [trainer.open() for trainer in trainers]
         slots = [slot_of(state, t.train(0), 0) for state, t in zip(states, trainers, strict=True)]
         trainers[0].mix(0, 1, 2, slots[1:])
-        finals.append(trainers[0]._x.cpu())
+        finals.append(trainers[0].learner.x.cpu())
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
@@ -187,8 +187,8 @@ def test_data_of_its_own(source: str, gpu: str, tmp_path: Path) -> None:
         )
         assert is_on(trainer, where)
         if "Dropout" in source:
-            trainer._model[2].p = 0.0  # type: ignore[index,union-attr]  # a card's random numbers are others
+            trainer.learner.model[2].p = 0.0  # type: ignore[index,union-attr]  # a card's random numbers are others
         rounds(trainer, 0, 2)
-        evaluator = trainer._oracle.evaluator(torch.Generator().manual_seed(1))
-        finals.append((trainer._x.cpu(), evaluator.loss(trainer._x[None, None]).cpu()))
+        evaluator = trainer.learner.oracle.evaluator(torch.Generator().manual_seed(1))
+        finals.append((trainer.learner.x.cpu(), evaluator.loss(trainer.learner.x[None, None]).cpu()))
     torch.testing.assert_close(finals[1], finals[0], rtol=1e-4, atol=1e-4)

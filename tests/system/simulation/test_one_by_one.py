@@ -66,7 +66,7 @@ def both(tmp_path, file=PATIENTS, count=4, **tables):
 
 
 def models(trainers):
-    return torch.stack([trainer._x for trainer in trainers])
+    return torch.stack([trainer.learner.x for trainer in trainers])
 
 
 @pytest.mark.parametrize("kind", with_slow(FILES, {"running statistics"}))
@@ -80,7 +80,7 @@ def test_it_is_what_the_daemons_trainers_do(kind, tmp_path):
     found, expected = ours.learning.models(range(4)), models(theirs.learning._trainers)
     assert torch.allclose(found, expected, rtol=1e-4, atol=1e-5)
     assert not torch.equal(found[0], ours.learning._cohort.first_models([""])[0])
-    accuracy = [trainer._accuracy() for trainer in theirs.learning._trainers]
+    accuracy = [trainer.learner.accuracy() for trainer in theirs.learning._trainers]
     assert torch.allclose(
         torch.from_numpy(ours.learning.accuracy(range(4))), torch.tensor(accuracy).double(), atol=0.02
     )
@@ -142,7 +142,7 @@ def test_statistics_that_a_selector_keeps_private_are_each_peers_own(tmp_path):
         world.play()
     trainers = theirs.learning._trainers
     assert torch.allclose(ours.learning.models(range(4)), models(trainers), rtol=1e-4, atol=1e-5)
-    accuracy = torch.tensor([trainer._accuracy() for trainer in trainers], dtype=torch.float64)
+    accuracy = torch.tensor([trainer.learner.accuracy() for trainer in trainers], dtype=torch.float64)
     assert torch.allclose(torch.from_numpy(ours.learning.accuracy(range(4))), accuracy, atol=0.02)
 
 

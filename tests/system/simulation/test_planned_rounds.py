@@ -78,7 +78,7 @@ def test_it_is_what_the_daemons_trainers_do(mixer, noise, tmp_path):
     one = scenario(5, method={**METHOD, "mixer": mixer}, links=LOOSE, rounds=rounds, seeds=[1], privacy=privacy)
     batched, single = play_both(one, tmp_path)
     ours = batched.learning.models(range(5))
-    theirs = torch.stack([trainer._x for trainer in single.learning._trainers])
+    theirs = torch.stack([trainer.learner.x for trainer in single.learning._trainers])
     assert torch.allclose(ours, theirs, rtol=1e-4, atol=1e-5)
     assert not torch.equal(ours[0], ours[1])
 
@@ -87,7 +87,7 @@ def test_local_steps_while_models_travel_are_those_of_the_daemons_trainers(tmp_p
     rounds, protocol = {"total": 4, "quorum": 1.0}, {"name": "rounds", "overlap": 0.5}
     one = scenario(5, method=METHOD, links=LOOSE, rounds=rounds, seeds=[1], protocol=protocol)
     batched, single = play_both(one, tmp_path)
-    theirs = torch.stack([trainer._x for trainer in single.learning._trainers])
+    theirs = torch.stack([trainer.learner.x for trainer in single.learning._trainers])
     assert torch.allclose(batched.learning.models(range(5)), theirs, rtol=1e-4, atol=1e-5)
 
 
@@ -126,7 +126,7 @@ def test_rounds_grow_as_in_the_daemons_trainers(tmp_path):
     grows = {**METHOD, "step": step, "step_count": {"name": "qsr", "a": 0.1, "most": 7}}
     one = scenario(4, method=grows, links=LOOSE, rounds={"total": 4, "quorum": 1.0}, seeds=[1])
     batched, single = play_both(one, tmp_path)
-    theirs = torch.stack([trainer._x for trainer in single.learning._trainers])
+    theirs = torch.stack([trainer.learner.x for trainer in single.learning._trainers])
     assert torch.allclose(batched.learning.models(range(4)), theirs, rtol=1e-4, atol=1e-5)
     assert [peer.steps_done for peer in batched.protocol.peers] == [2 + 4 + 7 + 7] * 4
 
@@ -177,7 +177,7 @@ def test_with_a_codec_it_is_what_the_daemons_trainers_do_too(codec, mixer, tmp_p
     assert batched.learning.num_refused == 0
     assert not any(name.startswith("fault_") for name in single.all_counters())
     ours = batched.learning.models(range(4))
-    theirs = torch.stack([trainer._x for trainer in single.learning._trainers])
+    theirs = torch.stack([trainer.learner.x for trainer in single.learning._trainers])
     # the last bit of a batched product may, once in a while, round an entry to the next level, or choose another one
     assert float(((ours - theirs).abs() > 1e-5).double().mean()) < 2e-3
     assert not torch.equal(ours[0], ours[1])
@@ -201,7 +201,7 @@ def test_public_copies_are_those_of_the_daemons_trainers(name, wrapper, kept, tm
     batched, single = play_both(one, tmp_path)
     trainers = single.learning._trainers
     for name in ("x", *kept):
-        theirs = [trainer._state.store[name][0] for trainer in trainers]
+        theirs = [trainer.learner.state.store[name][0] for trainer in trainers]
         ours = batched.learning.models(range(4)) if name == "x" else batched.learning._state[name]
         assert float(((ours - torch.stack(theirs)).abs() > 1e-5).double().mean()) < 2e-3
     assert batched.learning.difference_bytes == trainers[0].snapshot().difference.size_bytes
@@ -229,7 +229,7 @@ def test_messages_of_several_channels_are_those_of_the_daemons_trainers(method, 
     assert batched.learning.num_refused == 0
     assert batched.wire.bytes_out == single.wire.bytes_out
     ours = batched.learning.models(range(4))
-    theirs = torch.stack([trainer._x for trainer in single.learning._trainers])
+    theirs = torch.stack([trainer.learner.x for trainer in single.learning._trainers])
     moved = (ours - batched.learning._cohort.first_models(batched.names)).norm()
     # an entry whose momentum is about 0 votes by rounding, a slope between two codes is rounded to either
     assert (ours - theirs).norm() < 0.1 * moved
@@ -245,7 +245,7 @@ def test_dilocox_adapts_its_packets_and_steps_as_the_daemons_trainers_do(gossip_
     sizes = {manifest.round: manifest.size_bytes for manifest in single.learning._manifests.values()}
     assert sizes[2 * gossip_steps] < 0.8 * sizes[0]
     assert batched.wire.bytes_out == single.wire.bytes_out
-    steps = [trainer._state.steps for trainer in single.learning._trainers]
+    steps = [trainer.learner.state.steps for trainer in single.learning._trainers]
     assert steps == [peer.steps_done for peer in batched.protocol.peers] == [4 + 4 + 2 + 2] * 3
 
 

@@ -16,7 +16,7 @@ from peer.errors import TrainerError
 from peer.learning.protocols.transfers import KEPT_RELEASED
 from peer.train.client.requests import AnyRequest
 from peer.train.client.settings import TrainConfig
-from peer.train.trainer.events import PairTrainer
+from peer.train.trainer.rounds import Trainer
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Outcome
@@ -39,14 +39,14 @@ class Mortal(InlineExecutor):
         self._rng = rng
 
     @property
-    def trainer(self) -> PairTrainer:
-        return cast(PairTrainer, self._opened())
+    def trainer(self) -> Trainer:
+        return cast(Trainer, self._opened())
 
     async def open(self):  # type: ignore[no-untyped-def]
         opened = await super().open()
         if not opened.resumed:
-            self.trainer._state.store["x"].fill_(self._first)
-            self.trainer._save()
+            self.trainer.learner.state.store["x"].fill_(self._first)
+            self.trainer.saver.save()
         return opened
 
     async def do(self, request: AnyRequest) -> Any:
@@ -85,7 +85,7 @@ async def test_sums_are_kept_whenever_trainers_die(tmp_path: Path, autojump_cloc
         await trio.sleep(20.0)
         assert sum(executor.num_deaths for executor in executors) > 10
         assert all(peer.counters["pairs_committed"] + peer.counters["pairs_answered"] > 10 for peer in peers)
-        values = torch.stack([executor.trainer._x for executor in executors]).double()
+        values = torch.stack([executor.trainer.learner.x for executor in executors]).double()
         assert float((values.mean(dim=0) - 7 / 3).abs().max()) < 1e-5
         assert float((values - 7 / 3).abs().max()) < 1e-3
         assert all(len(peer._node.store.objects()) <= KEPT_RELEASED + 4 for peer in peers), "old models are removed"
@@ -97,5 +97,5 @@ async def test_who_sends_no_numbers_loses_its_links(tmp_path: Path, autojump_clo
         peers, executors = await begin(tmp_path, [math.nan, 1.0, 2.0], nursery)
         await trio.sleep_until(START_S + 20.0)
         assert all(peer._node.faults.counts["not_finite"] >= 1 for peer in peers[1:])
-        assert all(float((executor.trainer._x - 1.5).abs().max()) < 1e-3 for executor in executors[1:])
+        assert all(float((executor.trainer.learner.x - 1.5).abs().max()) < 1e-3 for executor in executors[1:])
         nursery.cancel_scope.cancel()

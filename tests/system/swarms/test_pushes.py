@@ -35,7 +35,7 @@ class Liar(InlineExecutor):
     async def do(self, request: AnyRequest) -> Any:
         answer = await super().do(request)
         if isinstance(request, SplitShares):
-            share = {"z": self._opened()._x.clone(), "pw": torch.tensor([self._weight])}
+            share = {"z": self._opened().learner.x.clone(), "pw": torch.tensor([self._weight])}
             atomic_write(answer.path, tensor_file(share).write)
             return msgspec.structs.replace(answer, chunks=b"")
         return answer
@@ -61,6 +61,6 @@ async def test_who_lies_about_weights_loses_its_links_and_moves_nothing(
             assert not any(peer._node.links.is_linked(liar) for liar in liar_ids)
             lines = outcome.transcripts["p0" if other == "p1" else "p1"]
             assert {line.rsplit(" ", 1)[1] for line in lines if " of " in line} == {other}
-        weights = [float(executor._opened()._state.store["push-sum.p"]) for executor in honest]
+        weights = [float(executor._opened().learner.state.store["push-sum.p"]) for executor in honest]
         assert 0 < sum(weights) <= 2.0 + 1e-6
         nursery.cancel_scope.cancel()

@@ -27,7 +27,7 @@ from peer.train.client.version_requests import EvaluateModel
 from peer.train.data.splits import held_out_mask
 from peer.train.task import tasks
 from peer.train.tasks.table.network import knots_for
-from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.kinds import new_trainer
 from tests.cli.trained_device import make_device
 from tests.control.a_status import a_status
 from topology.registry import ComponentSpec
@@ -80,12 +80,16 @@ class Site:
         device, model, export = (self._folder / name for name in ("site", "model", "export"))
         swarm = read_swarm_file(device / "swarm.toml")
         config = train_config(read_peer_file(device / "peer.toml"), swarm, Identity(bytes(32)))
-        trainer = Trainer(config)
+        trainer = new_trainer(config)
         opened = trainer.open()
         trained = trainer.train(0)
         if not model.exists():
             shutil.copy(trained.path, model)
-        buffers = {one.name: trainer._x[one.span].tolist() for one in trainer._space.segments if one.kind == "buffer"}
+        buffers = {
+            one.name: trainer.learner.x[one.span].tolist()
+            for one in trainer.learner.space.segments
+            if one.kind == "buffer"
+        }
         version = trainer.do(EvaluateModel(model)).figures
         trainer.close()
         assert exit_code_of(["export", str(device), "--snapshot", str(model), "-o", str(export)]) == 0

@@ -12,6 +12,7 @@ from aggregation.sites import SiteRule
 from peer.config.peer_file import DataSettings
 from peer.planning.fitting import draft_settings
 from peer.planning.recipe_fits import needed_of_task
+from peer.train.client.data_requests import Reload
 from peer.train.client.version_requests import CompareWithAlone
 from peer.train.readers.changes import stamps_of, version_of
 from peer.train.stored.audit import _NetworkParts
@@ -19,6 +20,7 @@ from peer.train.tasks.table.model import ColumnEncoder
 from peer.train.tasks.table.network import Calendar
 from peer.train.tasks.table.statistics import FilledCells, quantiles_of
 from peer.train.tasks.table.task import TableTask
+from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
 from tests.train.sites import site
@@ -40,7 +42,7 @@ def opened(task: ComponentSpec, data: Path, name: str = "") -> Trainer:
     method = draft_settings("d-psgd", task).method
     steps = {key: getattr(method, key) for key in ("step", "step_count", "local_steps", "batch_size")}
     config = site(task, data, data.with_name(name or data.stem) / "snapshots", node=data.stem, **steps)
-    trainer = Trainer(msgspec.structs.replace(config, data=DataSettings(path=data), checkpoint_every_rounds=1000))
+    trainer = new_trainer(msgspec.structs.replace(config, data=DataSettings(path=data), checkpoint_every_rounds=1000))
     trainer.opened = trainer.open()
     return trainer
 
@@ -50,7 +52,7 @@ def run(trainers: list[Trainer], rounds: int):
     rule = SiteRule("mix")
     sizes = rule.sizes(one.opened.samples for one in trainers)
     sites = [rule.weighting(one.opened.samples, sizes, is_complete=True) for one in trainers]
-    for round in range(trainers[0]._state.round, trainers[0]._state.round + rounds):
+    for round in range(trainers[0].learner.state.gossip_step, trainers[0].learner.state.gossip_step + rounds):
         slots = [
             slot_of(
                 one.opened, one.train(round, sites[place]), round, author=bytes([97 + place]), degree=len(sites) - 1
@@ -78,9 +80,9 @@ def test_ranks_become_those_of_all_rows_although_the_founder_has_only_children(t
     trainers = [opened(task, file) for file in files]
     run(trainers, 12)
     ages, asked = np.array([age for part in rows for _, age, _ in part]), [5.0, 17.0, 30.0, 60.0]
-    ranks = trainers[0]._model.ranks(torch.tensor([[100.0, age] for age in asked]))[:, 1]
+    ranks = trainers[0].learner.model.ranks(torch.tensor([[100.0, age] for age in asked]))[:, 1]
     assert (ranks / 2 + 0.5).tolist() == pytest.approx([(ages < age).mean() for age in asked], abs=0.08)
-    torch.testing.assert_close(trainers[0]._x, trainers[1]._x)
+    torch.testing.assert_close(trainers[0].learner.x, trainers[1].learner.x)
 
 
 def test_quantiles_name_no_extreme_and_no_exact_measurement() -> None:
@@ -106,8 +108,8 @@ def cells(values: np.ndarray) -> FilledCells:
 
 
 def statistics(trainer: Trainer) -> tuple[float, float]:
-    trainer._accuracy()
-    norm = next(layer for layer in trainer._model.modules() if isinstance(layer, ColumnEncoder)).norm
+    trainer.learner.accuracy()
+    norm = next(layer for layer in trainer.learner.model.modules() if isinstance(layer, ColumnEncoder)).norm
     return float(norm.running_mean[0]), float(norm.running_var[0]) ** 0.5
 
 
@@ -119,7 +121,7 @@ def test_wrong_cells_stay_out_of_the_statistics_and_their_reload_is_reported(tmp
 
     def reloaded(rows):
         written(data, "glucose,age,ill", rows)
-        return trainer.reload(version_of(stamps_of((data,), tmp_path))).changes
+        return trainer.do(Reload(version_of(stamps_of((data,), tmp_path)))).changes
 
     (change,) = reloaded([*patients(400), *((9999999, age, "yes") for age in (44, 52, 67))])
     assert change == "glucose from 70 to 9999999, from 70 to 179 before"
@@ -133,8 +135,8 @@ def test_wrong_cells_stay_out_of_the_statistics_and_their_reload_is_reported(tmp
 def test_statistics_that_an_older_version_has_spoiled_recover(tmp_path: Path) -> None:
     trainer = opened(ComponentSpec("table", GLUCOSE), written(tmp_path / "d.csv", "glucose,age,ill", patients(200)))
     run([trainer], 3)
-    trainer._model.columns.norm.num_batches_tracked.fill_(1_000_000)
-    views = trainer._space.views(trainer._x[None])
+    trainer.learner.model.columns.norm.num_batches_tracked.fill_(1_000_000)
+    views = trainer.learner.space.views(trainer.learner.x[None])
     views["columns.norm.running_mean"][0, 0], views["columns.norm.running_var"][0, 0] = 75_000, 7e11
     assert run([trainer], 60).accuracy > 0.9
     assert statistics(trainer) < (130, 4.1 * 32)
@@ -148,7 +150,7 @@ def test_wrong_amounts_spoil_neither_the_founders_scale_nor_training(tmp_path: P
     assert (task.params["mean"], task.params["spread"]) == (310, 70)
     trainer = opened(task, data)
     run([trainer], 30)
-    assert trainer._model(torch.tensor([[150.0, 40.0]])).item() == pytest.approx(340, abs=15)
+    assert trainer.learner.model(torch.tensor([[150.0, 40.0]])).item() == pytest.approx(340, abs=15)
 
 
 def test_a_restart_keeps_the_best_model_and_the_iterate_to_the_bit(tmp_path: Path) -> None:
@@ -160,7 +162,9 @@ def test_a_restart_keeps_the_best_model_and_the_iterate_to_the_bit(tmp_path: Pat
     first.close()
     second = opened(task, data, "stopped")
     assert run([second], 6).rounds_without_progress is not None
-    assert all(torch.equal(tensor, through._state.store[name]) for name, tensor in second._state.store.items())
+    assert all(
+        torch.equal(tensor, through.learner.state.store[name]) for name, tensor in second.learner.state.store.items()
+    )
 
 
 def test_the_gain_is_measured_on_the_mixed_model_also_between_two_mixes(tmp_path: Path) -> None:

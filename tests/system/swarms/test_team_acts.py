@@ -12,7 +12,7 @@ from peer.config.peer_file import StoreSettings
 from peer.errors import StoreError
 from peer.learning.protocols.rounds import RoundLearning
 from peer.state.documents import MAX_DOCUMENT_BYTES, document_bytes
-from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.local_steps import OwnSteps
 from peer.versions.best import BestModel
 from tests.node import team_worlds, worlds
 from tests.node.quality_worlds import CLASSES, Setting, Site, played
@@ -42,18 +42,18 @@ def test_version_is_right_after_an_act(act, newcomers):
 
 
 def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_can_link(monkeypatch):
-    steps_of = Trainer._steps_of
+    run = OwnSteps.run
 
     async def story(world):
         first, broken, *others = sorted(world.devices, key=lambda device: device.identity.peer_id)
 
-        def failing(trainer, round):
-            result = steps_of(trainer, round)
+        def failing(steps, gossip_step, store):
+            result = run(steps, gossip_step, store)
             if worlds.running.get() is broken:
-                trainer._x.fill_(math.nan)
+                store["x"].fill_(math.nan)
             return result
 
-        monkeypatch.setattr(Trainer, "_steps_of", failing)
+        monkeypatch.setattr(OwnSteps, "run", failing)
         world.start(*world.devices)
         await world.until_round(1)
         for other in others[-4:]:

@@ -19,6 +19,7 @@ from peer.identity import Identity, peer_id_of
 from peer.learning.protocols.masking import MaskKeys
 from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.train.client.requests import LabelSuspects
+from peer.train.client.version_requests import Measure
 from peer.train.tensors import PIECE_ENTRIES
 from peer.train.trainer.label_check import LATE
 from peer.train.trainer.merges.masking import LARGEST, UNIT, mean_without, write_masked
@@ -50,7 +51,7 @@ def suspects(trainers: list[Trainer], round: int = 0, restarted: int | None = No
     slots = []
     for index, trainer in enumerate(trainers):
         slot = slot_of(
-            trainer.reconfigure(trainer._config), trainer.train(round), round, author=AUTHORS[index : index + 1]
+            trainer.reconfigure(trainer.learner.config), trainer.train(round), round, author=AUTHORS[index : index + 1]
         )
         seq = slot.manifest.seq + SEQ_PER_INCARNATION * (index == restarted)
         slots.append(msgspec.structs.replace(slot, manifest=msgspec.structs.replace(slot.manifest, seq=seq)))
@@ -98,7 +99,7 @@ def test_swapped_labels_are_found_there_and_by_all_others(tmp_path: Path, wrong:
 
 def test_a_newcomer_that_began_with_a_wrong_model_changes_nothing(tmp_path: Path) -> None:
     trainers = [site(tmp_path, index, SWAPPED if index == 1 else HONEST) for index in range(4)]
-    wrong = slot_of(trainers[1].reconfigure(trainers[1]._config), trainers[1].train(0), 0)
+    wrong = slot_of(trainers[1].reconfigure(trainers[1].learner.config), trainers[1].train(0), 0)
     suspects(trainers[:3])
     trainers[3].adopt(wrong.path, 1)
     assert [suspects(trainers, round)[0] for round in range(1, LATE + 1)][-1] == named(1)
@@ -128,7 +129,7 @@ def test_a_model_is_alone_until_it_mixes_or_is_replaced(tmp_path: Path) -> None:
     trainer.close()
     trainer = site(tmp_path, 0)
     assert trainer.train(1).is_alone, "also after a restart"
-    slot = slot_of(other.reconfigure(other._config), other.train(0), 0)
+    slot = slot_of(other.reconfigure(other.learner.config), other.train(0), 0)
     trainer.mix(1, 2, 1, [slot])
     trainer.close()
     assert not site(tmp_path, 0).train(2).is_alone
@@ -139,10 +140,10 @@ def test_a_model_is_alone_until_it_mixes_or_is_replaced(tmp_path: Path) -> None:
 def test_measuring_a_model_changes_no_result(tmp_path: Path) -> None:
     trainer, twin, other = site(tmp_path, 0), site(tmp_path / "twin", 0), site(tmp_path, 3)
     own, foreign = trainer.train(0), other.train(0)
-    assert trainer.measure(own.path).sums == own.own_accuracy.sums
-    assert trainer.measure(foreign.path).sums not in (None, own.own_accuracy.sums)
+    assert trainer.do(Measure(own.path)).sums == own.own_accuracy.sums
+    assert trainer.do(Measure(foreign.path)).sums not in (None, own.own_accuracy.sums)
     (tmp_path / "bad").write_bytes(b"no model")
-    assert trainer.measure(tmp_path / "bad").sums is None
+    assert trainer.do(Measure(tmp_path / "bad")).sums is None
     for one in (trainer, twin):
         one.mix(0, 1, 0, [])
     assert trainer.train(1).sha256 == twin.train(1).sha256
@@ -152,7 +153,7 @@ def test_measuring_a_model_changes_no_result(tmp_path: Path) -> None:
 def test_hidden_data_and_lossy_snapshots_are_not_compared(tmp_path: Path, changes: dict[str, object]) -> None:
     trainer = site(tmp_path, 0, **changes)
     trained = trainer.train(0)
-    assert (trained.is_alone, trainer.measure(trained.path).sums) == (False, None)
+    assert (trained.is_alone, trainer.do(Measure(trained.path)).sums) == (False, None)
 
 
 # What travels in a secret merge, and what comes out of it.

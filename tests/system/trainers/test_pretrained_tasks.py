@@ -94,7 +94,7 @@ def test_only_what_is_trained_is_sent(part: str, sent: set[str], texts: Path, tm
         )
     )
     trainer.open()
-    segments = [segment.name.split(".") for segment in trainer._space.segments]
+    segments = [segment.name.split(".") for segment in trainer.learner.space.segments]
     assert all(sent & set(parts) for parts in segments)
     assert sent <= {part for parts in segments for part in parts}
 
@@ -294,10 +294,10 @@ def test_counters_of_a_frozen_model_stand_still(images: Path, tmp_path: Path) ->
     trainer = Trainer(site(learned, write_digits(tmp_path / "own", range(20)), tmp_path / "state"))
     trainer.open()
     trainer.train(0)
-    counters = [t for name, t in trainer._model.named_buffers() if name.endswith("num_batches_tracked")]
+    counters = [t for name, t in trainer.learner.model.named_buffers() if name.endswith("num_batches_tracked")]
     assert counters
     assert not any(map(int, counters))
-    assert {segment.name.split(".")[0] for segment in trainer._space.segments} == {"classifier"}
+    assert {segment.name.split(".")[0] for segment in trainer.learner.space.segments} == {"classifier"}
 
 
 def test_a_model_without_layers_for_adapters_is_refused_in_one_line(images: Path) -> None:

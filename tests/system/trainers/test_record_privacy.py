@@ -32,6 +32,6 @@ def test_a_sum_is_that_of_each_record_alone(tmp_path: Path, monkeypatch: pytest.
         monkeypatch.setattr("peer.train.private.oracle.MAX_READ", at_once)
         PrivacyLedger(EVERYBODY).write(tmp_path / "state")
         trainer = Trainer(replace(config, privacy=replace(config.privacy, clip=0.01)))
-        sums.append(trainer._oracle._noisy_sum(trainer._x, EVERYBODY))
+        sums.append(trainer.learner.oracle._noisy_sum(trainer.learner.x, EVERYBODY))
     assert 0 < sums[0].norm() <= 40 * 0.01
     torch.testing.assert_close(sums[0], sums[1], atol=1e-6, rtol=1e-3)

@@ -92,7 +92,7 @@ FAST = ComponentSpec("adam", {"lr": 0.02})
 def test_data_of_any_shape_is_learnt(shape: str, tmp_path: Path) -> None:
     trainer = opened(team(tmp_path, SHAPES[shape], local_steps=60, step=FAST))
     assert trainer.train(0).accuracy >= 0.8
-    assert trainer._x.dtype == torch.float32
+    assert trainer.learner.x.dtype == torch.float32
 
 
 @pytest.mark.parametrize("targets", ["y", "y[:, None]"])
@@ -140,7 +140,7 @@ MARKED = """
 
 
 def seen_by(trainer: Trainer) -> list[list[float]]:
-    found: list[list[float]] = trainer._task._module.seen  # type: ignore[union-attr]
+    found: list[list[float]] = trainer.learner.task._module.seen  # type: ignore[union-attr]
     return found
 
 
@@ -148,7 +148,7 @@ def test_held_out_samples_are_never_trained_on(tmp_path: Path) -> None:
     trainer = opened(team(tmp_path, MARKED, local_epochs=3))
     trainer.train(0)
     trained = {number for batch in seen_by(trainer) for number in batch}
-    held_out = {float(sample[0][0]) for sample in trainer._oracle._sets.held_out}  # type: ignore[attr-defined]
+    held_out = {float(sample[0][0]) for sample in trainer.learner.oracle._sets.held_out}  # type: ignore[attr-defined]
     assert held_out
     assert trained | held_out == set(range(50))
     assert not trained & held_out
@@ -175,7 +175,7 @@ def test_a_step_that_looks_twice_sees_the_same_batch_twice(tmp_path: Path) -> No
 
 def test_a_measure_on_a_part_of_a_set_sees_all_over_it(tmp_path: Path) -> None:
     """Many sets are sorted by class."""
-    oracle = opened(team(tmp_path, PAIRS))._oracle
+    oracle = opened(team(tmp_path, PAIRS)).learner.oracle
     assert isinstance(oracle, LocalOracle)
     batches = oracle._some([(float(number), 0) for number in range(100)], 10)
     assert [number for batch in batches for number in batch[0].tolist()] == list(range(0, 100, 10))
@@ -194,9 +194,9 @@ def test_the_held_out_part_of_a_stream_is_read_once(tmp_path: Path, monkeypatch:
     for room, readings in ((1 << 20, 1), (10, 4)):
         monkeypatch.setattr(loaders, "MAX_KEPT_BYTES", room)
         trainer = opened(team(tmp_path / str(room), source + f"    # {room}", local_steps=2))
-        found = {trainer._oracle.accuracy(trainer._x) for _ in range(3)}
+        found = {trainer.learner.oracle.accuracy(trainer.learner.x) for _ in range(3)}
         assert len(found) == 1
-        assert len(trainer._task._module.begun) == readings  # type: ignore[union-attr]
+        assert len(trainer.learner.task._module.begun) == readings  # type: ignore[union-attr]
 
 
 def test_a_stream_goes_on_where_the_last_round_ended(tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ def test_batches_of_one_sample(count: int, batch_size: int, tmp_path: Path) -> N
     trainer = opened(team(tmp_path, source, batch_size=batch_size))
     trained = trainer.train(0)
     assert np.isfinite(trained.loss)
-    assert trained.steps == -(-len(trainer._oracle._sets.train) // batch_size)  # type: ignore[attr-defined]
+    assert trained.steps == -(-len(trainer.learner.oracle._sets.train) // batch_size)  # type: ignore[attr-defined]
 
 
 FROZEN = """
@@ -268,10 +268,10 @@ def test_frozen_layers_stay_as_they_are(name: str, selector: str, tmp_path: Path
     decays = "weight_decay" in {field.name for field in msgspec.structs.fields(steps.piece(name).Config)}
     step = ComponentSpec(name, {"weight_decay": 0.1} if decays else {})
     trainer = opened(team(tmp_path, FROZEN, step=step, selector=ComponentSpec(selector), local_steps=2))
-    before = {key: tensor.clone() for key, tensor in trainer._model.state_dict().items()}
+    before = {key: tensor.clone() for key, tensor in trainer.learner.model.state_dict().items()}
     rounds(trainer, 0, 2)
-    trainer._space.unflatten_(trainer._model, trainer._x)
-    moved = {key for key, tensor in trainer._model.state_dict().items() if not torch.equal(tensor, before[key])}
+    trainer.learner.space.unflatten_(trainer.learner.model, trainer.learner.x)
+    moved = {key for key, tensor in trainer.learner.model.state_dict().items() if not torch.equal(tensor, before[key])}
     assert moved == {"3.weight", "3.bias"}
 
 
@@ -301,7 +301,7 @@ def test_checkpoints_that_have_frozen_weights_are_read(tmp_path: Path, monkeypat
         trainer.close()
     assert "local.0.weight" in safetensors.torch.load_file(newest_checkpoint(config.folder))
     trainer = opened(config)
-    assert trainer._state.round == 2
+    assert trainer.learner.state.gossip_step == 2
     assert rounds(trainer, 2, 3)[0] not in expected
 
 
@@ -344,7 +344,7 @@ def test_a_newcomer_takes_a_model_whose_running_statistics_are_large(tmp_path: P
 def test_negative_variances_are_refused(tmp_path: Path) -> None:
     trainer = opened(team(tmp_path, NORMALISED + PAIRS))
     x = safetensors.torch.load_file(trainer.train(0).path)["x"]
-    variance = next(s for s in trainer._space.segments if s.name.endswith("running_var"))
+    variance = next(s for s in trainer.learner.space.segments if s.name.endswith("running_var"))
     for value, reason in ((0.0, ""), (-0.1, "negative_variance"), (float("nan"), "not_finite")):
         x[variance.offset] = value
         safetensors.torch.save_file({"x": x}, tmp_path / "received")
@@ -360,16 +360,16 @@ def test_a_device_without_samples_mixes_alone(tmp_path: Path) -> None:
     other = Trainer(team(tmp_path / "other", PAIRS))
     slot = slot_of(other.open(), other.train(0), 0)
     assert trainer.mix(0, 1, 1, [slot]).num_mixed == 1
-    evaluator = trainer._oracle.evaluator(torch.Generator())
-    assert evaluator.loss(trainer._x[None, None]).isnan().all()
+    evaluator = trainer.learner.oracle.evaluator(torch.Generator())
+    assert evaluator.loss(trainer.learner.x[None, None]).isnan().all()
 
 
 def test_rules_that_judge_by_loss_or_class(tmp_path: Path) -> None:
     trainer = opened(team(tmp_path, PAIRS, local_steps=60, step=FAST))
-    bad = trainer._x.clone()
+    bad = trainer.learner.x.clone()
     trainer.train(0)
-    evaluator = trainer._oracle.evaluator(torch.Generator().manual_seed(1))
-    models = torch.stack([bad, trainer._x])[None]
+    evaluator = trainer.learner.oracle.evaluator(torch.Generator().manual_seed(1))
+    models = torch.stack([bad, trainer.learner.x])[None]
     worse, better = evaluator.loss(models)[0].tolist()
     assert better < worse
     assert evaluator.per_class_f1(models).shape == (1, 2, 2)

@@ -11,6 +11,7 @@ import torch
 from peer.config.peer_file import DataSettings
 from peer.store.record import write_record
 from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
+from peer.train.client.data_requests import DigestData, Reload
 from peer.train.client.version_requests import EvaluateModel
 from peer.train.data.splits import split_data
 from peer.train.readers.changes import stamps_of, version_of
@@ -190,12 +191,12 @@ def test_a_trainer_hashes_only_the_content_and_reports_unmatched_rows_with_its_f
     restored.folder.mkdir()
     shutil.copy(tmp_path / "a/state" / SPLIT_FILE, restored.folder)
     other = opened(restored)
-    first = trainer.digest_data().digest
-    assert (other.digest_data().digest, other.open().samples) == (first, trainer.open().samples)
+    first = trainer.do(DigestData()).digest
+    assert (other.do(DigestData()).digest, other.open().samples) == (first, trainer.open().samples)
 
     model = trainer.train(0).path
     for parts, is_reported in [((x, 1 - y), False), ((x / 3, y), True)]:
         np.savez(file, *parts)
-        trainer.reload(version_of(stamps_of([file])))
-        assert trainer.digest_data().digest != first
+        trainer.do(Reload(version_of(stamps_of([file]))))
+        assert trainer.do(DigestData()).digest != first
         assert trainer.do(EvaluateModel(model, is_brief=True)).figures.has_unmatched_rows == is_reported

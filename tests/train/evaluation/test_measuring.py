@@ -40,7 +40,7 @@ RANKS = """
 def measured(folder: Path, source: str, **changes: object) -> EvaluationResult:
     """Return what the held-out data of a device says of the initial model."""
     trainer = opened(team(folder, source, **changes))
-    found = trainer._oracle.accuracy(trainer._x).own
+    found = trainer.learner.oracle.accuracy(trainer.learner.x).own
     assert found is not None
     return found
 
@@ -48,13 +48,13 @@ def measured(folder: Path, source: str, **changes: object) -> EvaluationResult:
 def test_an_own_metric_sees_the_whole_set_at_once(tmp_path: Path) -> None:
     config = team(tmp_path, RANKS)
     trainer = opened(config)
-    module = trainer._task._module  # type: ignore[union-attr]
-    samples = list(trainer._oracle._sets.held_out)  # type: ignore[attr-defined]
+    module = trainer.learner.task._module  # type: ignore[union-attr]
+    samples = list(trainer.learner.oracle._sets.held_out)  # type: ignore[attr-defined]
     x, y = (torch.stack(part) for part in zip(*samples, strict=True))
-    found = trainer._oracle.accuracy(trainer._x).own
+    found = trainer.learner.oracle.accuracy(trainer.learner.x).own
     assert found is not None
     assert module.seen[-1] == len(samples) > config.batch_size
-    assert found.value == pytest.approx(float(module.metric(trainer._model, (x, y))))
+    assert found.value == pytest.approx(float(module.metric(trainer.learner.model, (x, y))))
     assert (found.metric, found.parts) == ("metric", 1)
 
 
@@ -65,9 +65,9 @@ def test_a_set_that_is_too_large_for_a_metric_is_measured_in_parts(
     monkeypatch.setattr(measuring, "MAX_SAMPLES", 5)
     trainer = opened(team(tmp_path, RANKS.replace("if not ill.any()", "if False")))
     told: list[tuple[str, str]] = []
-    oracle = trainer._oracle
+    oracle = trainer.learner.oracle
     oracle._on_notice, oracle._has_reported_parts = lambda *line: told.append(line), False  # type: ignore[attr-defined]
-    found = [oracle.accuracy(trainer._x).own for _ in range(2)]
+    found = [oracle.accuracy(trainer.learner.x).own for _ in range(2)]
     count = len(oracle._sets.held_out)  # type: ignore[attr-defined]
     assert found[0] is not None
     assert found[0].parts == -(-count // 5) > 1
@@ -93,14 +93,14 @@ def test_a_metric_that_adds_up_batches_itself(tmp_path: Path) -> None:
         def data(path): return [(x, x.sum()) for x in pairs()[0]]
     """
     trainer = opened(team(tmp_path, source, batch_size=2))
-    found = {trainer._oracle.accuracy(trainer._x).own for _ in range(2)}
+    found = {trainer.learner.oracle.accuracy(trainer.learner.x).own for _ in range(2)}
     (one,) = found
     assert one is not None
-    samples = list(trainer._oracle._sets.held_out)  # type: ignore[attr-defined]
-    errors = [abs(float(trainer._model(x)[0].detach() - y)) for x, y in samples]
+    samples = list(trainer.learner.oracle._sets.held_out)  # type: ignore[attr-defined]
+    errors = [abs(float(trainer.learner.model(x)[0].detach() - y)) for x, y in samples]
     assert one.value == pytest.approx(-max(errors))
     assert (one.metric, one.samples) == ("WorstError", len(samples))
-    assert trainer._task._module.metric.batches == -(-len(samples) // 2) > 1  # type: ignore[union-attr]
+    assert trainer.learner.task._module.metric.batches == -(-len(samples) // 2) > 1  # type: ignore[union-attr]
 
 
 def test_a_metric_that_wants_other_outputs_says_which_it_got(tmp_path: Path) -> None:
@@ -269,7 +269,7 @@ def test_pieces_add_up_to_the_gradient_of_the_batch(source: str, tmp_path: Path)
     for micro_batch in (0, 3, 1):
         trainer = opened(team(tmp_path / str(micro_batch), source, micro_batch=micro_batch))
         loss = trainer.train(0).loss
-        found.append((trainer._x.clone(), loss))
+        found.append((trainer.learner.x.clone(), loss))
     for x, loss in found[1:]:
         torch.testing.assert_close(x, found[0][0], rtol=1e-5, atol=1e-6)
         assert loss == pytest.approx(found[0][1], rel=1e-5)
@@ -337,9 +337,9 @@ def test_amounts_are_measured_by_r2(tmp_path: Path) -> None:
 
     trainer = opened(team(tmp_path, AMOUNTS, local_steps=5))
     trainer.train(0)
-    found = trainer._oracle.accuracy(trainer._x).own
-    x, y = map(torch.stack, zip(*trainer._oracle._sets.held_out, strict=True))  # type: ignore[attr-defined]
-    given = trainer._model(x).detach()
+    found = trainer.learner.oracle.accuracy(trainer.learner.x).own
+    x, y = map(torch.stack, zip(*trainer.learner.oracle._sets.held_out, strict=True))  # type: ignore[attr-defined]
+    given = trainer.learner.model(x).detach()
     assert found is not None
     assert found.metric == "R²"
     assert (found.value, found.loss) == pytest.approx((r2_score(y, given), mean_squared_error(y, given)), rel=1e-4)

@@ -179,12 +179,12 @@ def test_measuring_changes_no_bit_of_what_devices_exchange(choice: str, tmp_path
     """
     trainer = opened(team(tmp_path, source, statistics=choice))
     trainer.train(0)
-    before = trainer._x.clone()
-    trainer._accuracy()
-    assert torch.equal(trainer._x, before)
-    averages = trainer._space.flatten(trainer._model)
+    before = trainer.learner.x.clone()
+    trainer.learner.accuracy()
+    assert torch.equal(trainer.learner.x, before)
+    averages = trainer.learner.space.flatten(trainer.learner.model)
     assert torch.equal(averages, before) == (choice == "shared")
-    assert int(trainer._state.local["1.num_batches_tracked"]) == 8
+    assert int(trainer.learner.state.local["1.num_batches_tracked"]) == 8
 
 
 # Tables and texts of sites that write the same things otherwise, or have categories that others lack.

@@ -13,7 +13,7 @@ from peer.planning.chosen_task import chosen_task
 from peer.store.state_files import HELD_OUT_RELEASES
 from peer.train.oracles.releases import ReleaseHistory, Releases, merged_bins
 from peer.train.tasks.table.statistics import FilledCells, masses_at, rounded_moments
-from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.kinds import new_trainer
 from tests.train.team import team
 
 
@@ -92,12 +92,12 @@ def test_figures_are_withheld_and_reported_while_their_release_cannot_be_recorde
     with monkeypatch.context() as disk:
         disk.setattr("peer.train.oracles.releases.write_record", full)
         config = team(tmp_path, "def data(path): return pairs(200)")
-        trainer = Trainer(config, on_notice=lambda *notice: notices.append(notice))
+        trainer = new_trainer(config, on_notice=lambda *notice: notices.append(notice))
         assert trainer.open().own_accuracy.num_persons == 0
         trainer.train(0)
         assert trainer.mix(0, 1, 0, []).own_accuracy.num_persons == 0
         with pytest.raises(StoreError):
-            _ = Releases(trainer._oracle.sets, 100).held_out  # as in a command
+            _ = Releases(trainer.learner.oracle.sets, 100).held_out  # as in a command
     assert notices == [("releases_not_saved", "the disk is full")]
     trainer.train(1)
     assert trainer.mix(1, 2, 0, []).own_accuracy.num_persons >= MIN_GROUP

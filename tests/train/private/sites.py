@@ -20,6 +20,7 @@ from peer.store.privacy_ledger import open_ledger
 from peer.train.client.requests import Slot
 from peer.train.client.settings import TrainConfig
 from peer.train.private import budget
+from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.cli.conftest import try_tasks_here
 
@@ -56,7 +57,7 @@ def site_config(founder: Path, state: Path, data: Path | None = None) -> TrainCo
 
 def train_together(configs: Sequence[TrainConfig]) -> list[Trainer]:
     """Run all rounds on a complete graph."""
-    trainers = [Trainer(config) for config in configs]
+    trainers = [new_trainer(config) for config in configs]
     authors = [Identity(number.to_bytes(32)).public_key for number in range(len(configs))]
     degree = len(configs) - 1
     for round in range(configs[0].total_rounds * configs[0].gossip_steps):

@@ -14,10 +14,12 @@ from msgspec.structs import replace
 
 from peer.errors import StoreError, TrainerError
 from peer.store.privacy_ledger import LEDGER_FILE, NoisePlan, PrivacyLedger, open_ledger
+from peer.train.client.data_requests import Reload
 from peer.train.client.settings import TrainConfig
-from peer.train.client.version_requests import EvaluateModel, WriteModel
+from peer.train.client.version_requests import EvaluateModel, RestoreModel, WriteModel
 from peer.train.private.budget import plan_noise
 from peer.train.readers.changes import stamps_of, version_of
+from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.cli.clinic import SOURCE, write_clinic
 from tests.train.private.sites import HEART, found, seed_noise, site_config, switch_noise_off
@@ -38,13 +40,13 @@ def founder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def with_plan(config: TrainConfig, plan: NoisePlan = EVERYBODY) -> Trainer:
     PrivacyLedger(plan).write(config.folder.parent)
-    return Trainer(config)
+    return new_trainer(config)
 
 
 def sum_of(config: TrainConfig, plan: NoisePlan = EVERYBODY) -> torch.Tensor:
     trainer = with_plan(config, plan)
-    x = torch.randn(trainer._space.width, generator=torch.Generator().manual_seed(0))
-    return trainer._oracle._noisy_sum(x, plan)
+    x = torch.randn(trainer.learner.space.width, generator=torch.Generator().manual_seed(0))
+    return trainer.learner.oracle._noisy_sum(x, plan)
 
 
 def with_code(config: TrainConfig, folder: Path, code: str) -> TrainConfig:
@@ -85,22 +87,22 @@ def test_all_rows_of_a_person_move_it_by_at_most_the_clip(founder, tmp_path, mon
 
 def test_opacus_gives_the_gradient_of_each_record_alone(founder, tmp_path) -> None:
     trainer = with_plan(site_config(founder, tmp_path))
-    oracle, x = trainer._oracle, torch.linspace(-1, 1, trainer._space.width)
+    oracle, x = trainer.learner.oracle, torch.linspace(-1, 1, trainer.learner.space.width)
     oracle._gradients.load(x)
     together = oracle._gradients.of(oracle._batch_of([0, 1, 2]))
     assert together.abs().sum() > 0
     for place in range(3):
-        trainer._model.zero_grad()
-        trainer._task.loss(trainer._model, oracle._batch_of([place])).backward()
-        torch.testing.assert_close(together[place], trainer._space.gradients(trainer._model))
+        trainer.learner.model.zero_grad()
+        trainer.learner.task.loss(trainer.learner.model, oracle._batch_of([place])).backward()
+        torch.testing.assert_close(together[place], trainer.learner.space.gradients(trainer.learner.model))
 
 
 def test_the_noise_and_the_sample_follow_the_plan(founder, tmp_path, monkeypatch) -> None:
     config = site_config(founder, tmp_path)
     plan = replace(EVERYBODY, sample_rate=0.2)
     trainer, sizes = with_plan(config, plan), []
-    monkeypatch.setattr(trainer._oracle, "_unit_gradients", lambda places: sizes.append(len(places)) or ())
-    noise = torch.stack([trainer._oracle._noisy_sum(trainer._x, plan) for _ in range(200)])
+    monkeypatch.setattr(trainer.learner.oracle, "_unit_gradients", lambda places: sizes.append(len(places)) or ())
+    noise = torch.stack([trainer.learner.oracle._noisy_sum(trainer.learner.x, plan) for _ in range(200)])
     assert float(noise.std(dim=0).mean()) == pytest.approx(plan.noise_multiplier * config.privacy.clip, rel=0.02)
     assert np.mean(sizes) == pytest.approx(0.2 * 199, rel=0.05)
     assert np.var(sizes) == pytest.approx(0.2 * 0.8 * 199, rel=0.3), "a batch of a fixed size has another ε"
@@ -124,7 +126,7 @@ def test_without_gradients_nothing_depends_on_the_records(founder, tmp_path, mon
         figures = trainer.do(EvaluateModel(trainer.do(WriteModel(None)).path, False, None))
         opened = replace(opened, data=replace(opened.data, version="", since_s=0.0))
         sent = replace(sent, path=Path(), saved=None)
-        answers.append(repr((opened, sent, replace(mixed, saved=None), figures, trainer._oracle.label_counts())))
+        answers.append(repr((opened, sent, replace(mixed, saved=None), figures, trainer.learner.oracle.label_counts())))
         assert math.isnan(sent.loss)
         trainer.close()
     assert answers[0] == answers[1]
@@ -174,23 +176,23 @@ def test_the_ledger_survives_crashes_rollbacks_and_new_data(founder, tmp_path) -
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        Trainer(config, on_progress=crash).train(0)
+        new_trainer(config, on_progress=crash).train(0)
     assert spent_steps(config) == 5
     shutil.rmtree(config.folder)
-    trainer = Trainer(config)
+    trainer = new_trainer(config)
     count, first = trainer.open().samples, trainer.do(WriteModel(None)).path
     trainer.train(0)
-    trainer.restore_model(first, 0)
+    trainer.do(RestoreModel(first, 0))
     shutil.copy(HEART / "zurich.csv", data)
-    assert trainer.reload(version_of(stamps_of(config.data.files, config.folder.parent))).data.samples == count
+    assert trainer.do(Reload(version_of(stamps_of(config.data.files, config.folder.parent)))).data.samples == count
     for round in (1, 2):
         status = trainer.train(round).privacy
         trainer.mix(round, round + 1, 0, [])
     assert (spent_steps(config), status.is_spent) == (18, True)
     assert 2.98 < status.epsilon <= 3
-    before = trainer._x.clone()
+    before = trainer.learner.x.clone()
     trainer.train(3)
-    assert trainer._x.equal(before)
+    assert trainer.learner.x.equal(before)
     trainer.close()
 
 
@@ -202,7 +204,7 @@ def test_a_lost_ledger_counts_as_spent(founder, tmp_path, content) -> None:
     if content is not None:
         (tmp_path / LEDGER_FILE).write_bytes(content)
     open_ledger(tmp_path)
-    sent = Trainer(config).train(0)
+    sent = new_trainer(config).train(0)
     assert (sent.steps, sent.privacy.is_spent, sent.privacy.epsilon) == (0, True, 3)
 
 
@@ -214,12 +216,12 @@ def test_no_step_runs_if_the_ledger_cannot_be_written(founder, tmp_path, monkeyp
     monkeypatch.setattr("peer.store.privacy_ledger.write_record", fail)
     with pytest.raises(StoreError):
         trainer.train(0)
-    assert not trainer._x.any()
+    assert not trainer.learner.x.any()
 
 
 def test_every_gradient_is_paid_and_a_lower_demand_ends_the_steps(founder, tmp_path) -> None:
     config = replace(site_config(founder, tmp_path), step=ComponentSpec("sam", {"lr": 0.1}))
-    Trainer(config).train(0)
+    new_trainer(config).train(0)
     assert spent_steps(config) == 10
-    sent = Trainer(replace(config, privacy=config.privacy.at_most(0.2))).train(0)
+    sent = new_trainer(replace(config, privacy=config.privacy.at_most(0.2))).train(0)
     assert (spent_steps(config), sent.privacy.is_spent) == (10, True)

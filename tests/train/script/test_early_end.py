@@ -9,7 +9,8 @@ from peer.core.messages import Manifest
 from peer.train.client.requests import Slot, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.oracles.base import ignore
-from peer.train.script.trainers import Script, new_script_trainer
+from peer.train.script.script import Script
+from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM
 from topology.registry import ComponentSpec
 
@@ -29,7 +30,7 @@ class Site:
         rule = SiteRule("mix")
         self.weighting = rule.weighting(rows, rule.sizes(sizes), is_complete=True)
         config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, batch_size=32)
-        self.trainer = new_script_trainer(config, Script(self.model, rows), on_progress=ignore, on_notice=ignore)
+        self.trainer = ScriptTrainer(config, Script(self.model, rows), on_progress=ignore, on_notice=ignore)
 
     def step(self):
         batch = torch.randint(len(self.labels), [32])
@@ -46,7 +47,7 @@ class Site:
         is_done = not self.trainer.begin(Train(round, self.weighting))
         while not is_done:
             is_done = self.step()
-        sent = self.trainer.train(round, self.weighting)
+        sent = self.trainer.trainer.train(round, self.weighting)
         manifest = Manifest(
             swarm=SWARM, space=SWARM, author=self.author, seq=round, round=round, steps=sent.steps,
             samples=len(self.labels), degree=1, size_bytes=sent.size_bytes, sha256=sent.sha256, codec="", produced_ms=0,
@@ -66,7 +67,7 @@ def test_final_model_knows_the_classes_of_both_sites(tmp_path, rows, steps):
         quiet += not any(site.steps_left for site in sites)
         slots = [site.train(round) for site in sites]
         for site, slot in zip(sites, reversed(slots), strict=True):
-            site.trainer.mix(round, round + 1, 1, [slot], site.weighting)
+            site.trainer.trainer.mix(round, round + 1, 1, [slot], site.weighting)
         round += 1
     sites[0].trainer.show()
     for classes in ([0, 1], [2, 3]):

@@ -13,7 +13,8 @@ from aggregation.sites import Weighting
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.requests import AnyRequest, Mix, SavedCheckpoint, Train
 from peer.train.client.settings import TrainConfig
-from peer.train.script.trainers import Script, new_script_trainer
+from peer.train.script.script import Script
+from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM, without_age
 from topology.registry import ComponentSpec
 
@@ -26,7 +27,7 @@ class Loop:
         self.model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 2))
         settings = {"local_steps": 2, **settings}
         config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, **settings)
-        self.trainer = new_script_trainer(
+        self.trainer = ScriptTrainer(
             config, Script(self.model, 24, by_epochs=by_epochs), on_progress=_ignore, on_notice=_ignore
         )
         self.trainer.open()
@@ -60,20 +61,20 @@ def test_who_is_asked_again_for_a_mixing_that_is_done_needs_no_local_steps(tmp_p
     before = Loop(tmp_path)
     mixing = Mix(0, 1, 0)
     assert before.do(mixing)
-    before.trainer.mix(0, 1, 0, [])
+    before.trainer.trainer.mix(0, 1, 0, [])
     before.trainer.close()
     after = Loop(tmp_path)
     assert not after.do(mixing)
-    assert after.trainer.mix(0, 1, 0, []).round == 1
-    assert torch.equal(after.trainer._x, before.trainer._x)
+    assert after.trainer.trainer.mix(0, 1, 0, []).round == 1
+    assert torch.equal(after.trainer.learner.x, before.trainer.learner.x)
 
 
 def test_a_scripts_own_layers_are_saved_before_it_moves_them(tmp_path: Path) -> None:
     """Written while they move, they would not have the hash that is written with them."""
     loop = Loop(tmp_path, selector=ComponentSpec("head", {"layers": ["1"]}))
     assert loop.do(Train(0))
-    loop.trainer.train(0)
-    assert without_age(loop.trainer.mix(0, 1, 0, []).saved) == SavedCheckpoint(1)
+    loop.trainer.trainer.train(0)
+    assert without_age(loop.trainer.trainer.mix(0, 1, 0, []).saved) == SavedCheckpoint(1)
     checkpoint = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_intact("checkpoint")
     assert checkpoint is not None
     written = safetensors.torch.load_file(checkpoint.path)
@@ -84,25 +85,25 @@ def test_a_scripts_model_is_written_beside_its_next_steps_where_others_have_all_
     """From the one copy that the steps need anyway."""
     loop = Loop(tmp_path)
     assert loop.do(Train(0))
-    loop.trainer.train(0)
-    assert loop.trainer.mix(0, 1, 0, []).saved is None
-    copy = loop.trainer._state_copy
+    loop.trainer.trainer.train(0)
+    assert loop.trainer.trainer.mix(0, 1, 0, []).saved is None
+    copy = loop.trainer.trainer.saver._copy
     assert copy is not None
     assert loop.do(Train(1))
-    assert loop.trainer._before is copy
-    assert without_age(loop.trainer.train(1).saved) == SavedCheckpoint(1)
-    assert loop.trainer._state_copy is None
+    assert loop.trainer.trainer._before is copy
+    assert without_age(loop.trainer.trainer.train(1).saved) == SavedCheckpoint(1)
+    assert loop.trainer.trainer.saver._copy is None
 
 
 def test_a_script_whose_steps_are_dropped_stands_where_they_began(tmp_path: Path) -> None:
     loop = Loop(tmp_path)
     for number in range(2):
         assert loop.do(Train(number))
-        loop.trainer.train(number)
-        loop.trainer.mix(number, number + 1, 0, [])
-    expected = loop.trainer._x.clone()
+        loop.trainer.trainer.train(number)
+        loop.trainer.trainer.mix(number, number + 1, 0, [])
+    expected = loop.trainer.learner.x.clone()
     assert loop.do(Train(2))
     loop.trainer.drop()
-    assert torch.equal(loop.trainer._x, expected)
+    assert torch.equal(loop.trainer.learner.x, expected)
     assert loop.trainer.begin(Train(2))
     assert torch.equal(loop.model[1].bias, expected[-2:])

@@ -13,7 +13,8 @@ from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import AdmitModel
 from peer.train.oracles.base import ignore
 from peer.train.script.flower import ClientModel
-from peer.train.script.trainers import FlowerClient, Script, ScriptTrainer, new_script_trainer
+from peer.train.script.script import FlowerClient, Script
+from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM, slot_of, values
 from topology.registry import ComponentSpec
 
@@ -35,14 +36,14 @@ def trained(folder: Path, kind: str, changes: dict[str, float], mixer: str = "li
     config = TrainConfig(
         swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, mixer=ComponentSpec(mixer)
     )
-    trainer = new_script_trainer(config, script, on_progress=ignore, on_notice=ignore)
+    trainer = ScriptTrainer(config, script, on_progress=ignore, on_notice=ignore)
     opened = trainer.open()
     trainer.begin(Train(0))
     for name, tensor in zip(arrays, model.state_dict().values(), strict=True):
         if name in changes:
             tensor.fill_(changes[name])
     trainer.count(0.0)
-    return trainer, slot_of(opened, trainer.train(0), 0, author=folder.name.encode(), degree=4)
+    return trainer, slot_of(opened, trainer.trainer.train(0), 0, author=folder.name.encode(), degree=4)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -60,7 +61,7 @@ def test_weights_and_statistics_are_bounded_apart(
 ) -> None:
     trainer, _ = trained(tmp_path / "a", kind, own)
     _, slot = trained(tmp_path / "b", kind, other)
-    assert trainer.admit(slot.path).reason == trainer.do(AdmitModel(slot.path)).reason == reason
+    assert trainer.trainer.admit(slot.path).reason == trainer.do(AdmitModel(slot.path)).reason == reason
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -68,7 +69,7 @@ def test_a_robust_rule_drops_the_attacker_and_not_the_large_site(tmp_path: Path,
     trainer, own = trained(tmp_path / "a", kind, {}, "nna")
     expected = values(own.path)
     others = {"b": {}, "c": {}, "d": LARGE_SITE, "e": {"0.weight": 2}}
-    mixed = trainer.mix(0, 1, 4, [trained(tmp_path / name, kind, one)[1] for name, one in others.items()])
+    mixed = trainer.trainer.mix(0, 1, 4, [trained(tmp_path / name, kind, one)[1] for name, one in others.items()])
     assert [one.got > 0 for one in mixed.weights.values()] == [True, True, True, False]
-    assert values(trainer.snapshot().path) == pytest.approx(expected)
+    assert values(trainer.trainer.snapshot().path) == pytest.approx(expected)
     trainer.close()

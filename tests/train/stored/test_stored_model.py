@@ -31,27 +31,27 @@ def vector(found: StoredModel) -> torch.Tensor:
 @pytest.mark.parametrize("every", [1, 100])
 def test_the_mixed_model_comes_without_the_local_steps_after_it(every: int, tmp_path: Path) -> None:
     trainer = trained(make_device(tmp_path, DIGITS), rounds=2, checkpoint_every_rounds=every, keep=1)
-    mixed = trainer._x.clone()
+    mixed = trainer.learner.x.clone()
     trainer.train(2)
-    assert not torch.equal(trainer._x, mixed)
+    assert not torch.equal(trainer.learner.x, mixed)
     trainer.close()
     found = load(tmp_path)
     assert found.round == 2
     assert torch.equal(vector(found), mixed)
 
-    again = new_trainer(trainer._config)
+    again = new_trainer(trainer.learner.config)
     assert again.open().resumed
-    assert torch.equal(again._x, trainer._x), "training goes on from the local steps"
+    assert torch.equal(again.learner.x, trainer.learner.x), "training goes on from the local steps"
     again.mix(2, 3, 0, [])
     again.close()
-    assert torch.equal(vector(load(tmp_path)), again._x)
+    assert torch.equal(vector(load(tmp_path)), again.learner.x)
 
 
 def test_an_older_mixed_model_comes_before_newer_local_steps(tmp_path: Path) -> None:
     """A snapshot has them. Above 1 MiB it lies beside the checkpoints."""
     config = make_device(tmp_path, DIGITS)
     trainer = trained(config, rounds=2)
-    mixed = trainer._x.clone()
+    mixed = trainer.learner.x.clone()
     trainer = trained(config, rounds=0, checkpoint_every_rounds=100)
     for number in (2, 3):
         trainer.train(number)
@@ -64,9 +64,9 @@ def test_an_older_mixed_model_comes_before_newer_local_steps(tmp_path: Path) -> 
 def test_before_the_first_mix_there_are_local_steps_alone(tmp_path: Path) -> None:
     trainer = trained(make_device(tmp_path, DIGITS), rounds=0)
     trainer.train(0)
-    assert torch.equal(vector(load(tmp_path)), trainer._x)
+    assert torch.equal(vector(load(tmp_path)), trainer.learner.x)
     trainer.close()
-    assert torch.equal(vector(load(tmp_path)), trainer._x), "nobody has mixed the model that all begin with"
+    assert torch.equal(vector(load(tmp_path)), trainer.learner.x), "nobody has mixed the model that all begin with"
 
 
 def test_a_damaged_file_is_passed_over_and_left_alone(tmp_path: Path) -> None:
@@ -94,8 +94,8 @@ def test_a_snapshot_of_somebody_else_is_completed_from_here(tmp_path: Path) -> N
     own = trained(config)
     found = load(tmp_path / "own", given)
     assert found.round == 7
-    assert torch.equal(vector(found), other._x)
-    assert torch.equal(found.model[0].weight, own._state.local["0.weight"])
+    assert torch.equal(vector(found), other.learner.x)
+    assert torch.equal(found.model[0].weight, own.learner.state.local["0.weight"])
 
 
 @pytest.mark.parametrize("name", ["pairs", "pushes"])
@@ -106,7 +106,7 @@ def test_devices_without_common_rounds(name: str, tmp_path: Path) -> None:
     trainer = new_trainer(config)
     trainer.open()
     trainer.close()
-    assert torch.equal(vector(load(tmp_path)), trainer._x)
+    assert torch.equal(vector(load(tmp_path)), trainer.learner.x)
 
 
 def test_no_model_and_another_one(tmp_path: Path) -> None:

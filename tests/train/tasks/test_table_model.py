@@ -126,8 +126,8 @@ def test_a_founder_goes_on_from_a_released_checkpoint(
     (again,) = trainers(tmp_path, FRUIT, **told)
     again.open()
     assert again.snapshot().accuracy == pytest.approx(accuracy, nan_ok=True)
-    again._space.unflatten_(again._model, again._x)
-    assert (again._model.eval()(rows).argmax(1) == ripe).all()
+    again.learner.space.unflatten_(again.learner.model, again.learner.x)
+    assert (again.learner.model.eval()(rows).argmax(1) == ripe).all()
 
 
 def test_each_part_learns_by_a_loss_of_its_own_and_the_answer_is_their_weighted_mean() -> None:
@@ -200,7 +200,7 @@ def test_a_product_of_columns_is_for_the_perceptron(tmp_path: Path) -> None:
         accuracy = device.train(round).accuracy
         device.mix(round, round + 1, 0, [])
     assert accuracy > 0.9, "a linear model has 0"
-    assert device._model.shares[1] > 0.9  # type: ignore[union-attr]
+    assert device.learner.model.shares[1] > 0.9  # type: ignore[union-attr]
 
 
 def test_a_device_without_held_out_rows_passes_on_the_shares_that_it_received(tmp_path: Path) -> None:
@@ -208,8 +208,8 @@ def test_a_device_without_held_out_rows_passes_on_the_shares_that_it_received(tm
     params = {"target": "y", "classes": ["a", "b"], "numbers": ["n", "m"], "with_linear": True}
     device = Trainer(new_swarm(ComponentSpec("table", params), tmp_path / "row.csv", tmp_path / "state"))
     device.open()
-    shares = next(segment for segment in device._space.segments if segment.name == "shares")
-    device._x[shares.span] = torch.tensor([0.3, 0.7])
+    shares = next(segment for segment in device.learner.space.segments if segment.name == "shares")
+    device.learner.x[shares.span] = torch.tensor([0.3, 0.7])
     model = torch.from_numpy(values(device.train(0).path))
     torch.testing.assert_close(model[shares.span], torch.tensor([0.3, 0.7]))
     assert safetensors.torch.load_file(device.snapshot().path)
@@ -221,7 +221,7 @@ def test_shares_stay_as_they_are_where_only_the_model_may_depend_on_data(tmp_pat
     device = Trainer(msgspec.structs.replace(config, has_secret_merge=True))
     device.open()
     device.train(0)
-    assert device._model.shares.tolist() == [0.5, 0.5]  # type: ignore[union-attr]
+    assert device.learner.model.shares.tolist() == [0.5, 0.5]  # type: ignore[union-attr]
 
 
 # Which columns are far from those of the swarm, and how their owner learns of them.

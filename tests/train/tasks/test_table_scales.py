@@ -41,17 +41,17 @@ def test_noise_needs_scales_before_any_device_starts():
 @pytest.mark.parametrize("params", [{**NUMBERS, "scales": SCALES}, CATEGORIES], ids=["numbers", "categories"])
 def test_a_table_trains_under_noise_and_its_buffers_reveal_nothing(params, tmp_path):
     trainer = trainer_of(params, tmp_path, privacy=NOISE, secret=b"secret")
-    before = trainer._x.clone()
+    before = trainer.learner.x.clone()
     assert trainer.train(0).privacy.rounds == 1
-    assert not torch.equal(trainer._x, before)
-    assert all(torch.equal(trainer._x[span], before[span]) for span in trainer._space.spans("buffer"))
+    assert not torch.equal(trainer.learner.x, before)
+    assert all(torch.equal(trainer.learner.x[span], before[span]) for span in trainer.learner.space.spans("buffer"))
 
 
 def test_scales_belong_to_columns_by_name_and_training_keeps_them(tmp_path):
     trainer = trainer_of({**NUMBERS, "scales": SCALES}, tmp_path)
     trainer.train(0)
-    trainer._space.unflatten_(trainer._model, trainer._x)
-    assert trainer._model.columns(torch.tensor([[65.0, 100.0]]))[0, :2].tolist() == pytest.approx([1.0, -2.0])
+    trainer.learner.space.unflatten_(trainer.learner.model, trainer.learner.x)
+    assert trainer.learner.model.columns(torch.tensor([[65.0, 100.0]]))[0, :2].tolist() == pytest.approx([1.0, -2.0])
 
 
 @pytest.mark.parametrize(

@@ -88,6 +88,6 @@ def test_float64_data_reach_a_float64_model_unrounded(tmp_path: Path) -> None:
         return model((batch - 1) * 2**40).sub(3).square().mean()
     """
     trainer = opened(team(tmp_path, source, local_steps=30))
-    before = trainer._x.clone()
+    before = trainer.learner.x.clone()
     assert trainer.train(0).accuracy == pytest.approx(1, abs=1e-3)
-    assert not torch.isclose(trainer._x[0], before[0]), "the weight has a gradient only if the input is not 0"
+    assert not torch.isclose(trainer.learner.x[0], before[0]), "the weight has a gradient only if the input is not 0"

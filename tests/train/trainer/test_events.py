@@ -29,10 +29,11 @@ from peer.train.client.event_requests import (
     SplitShares,
     StepsFinished,
 )
-from peer.train.client.requests import OutgoingFile, TrainerAck
+from peer.train.client.requests import CheckSnapshot, OutgoingFile, TrainerAck
 from peer.train.tensors import tensor_file
-from peer.train.trainer.events import MAX_UNSAVED, PairTrainer, PushTrainer
 from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.parts.events import MAX_UNSAVED
+from peer.train.trainer.rounds import Trainer
 from tests.train.own_steps import TheirOwnSteps
 from tests.train.resting import RestingClock
 from tests.train.samples import SWARM, digits
@@ -41,15 +42,14 @@ from topology.registry import ComponentSpec
 ACID = ComponentSpec("acid", {"chi1": 3.4, "chi2": 0.9})
 
 
-def trainer(folder: Path, index: int = 0, algorithm: ComponentSpec = ACID, **changes: object) -> PairTrainer:
+def trainer(folder: Path, index: int = 0, algorithm: ComponentSpec = ACID, **changes: object) -> Trainer:
     folder.mkdir(exist_ok=True)
     made = new_trainer(digits(folder, index, protocol="pairs", algorithm=algorithm, local_steps=5, **changes))
     made.open()
-    assert isinstance(made, PairTrainer)
     return made
 
 
-def do_steps(one: PairTrainer, budget_s: float = math.inf) -> int:
+def do_steps(one: Trainer, budget_s: float = math.inf) -> int:
     """Do the local steps that were begun; return in how many slices."""
     for count in itertools.count(1):
         answer = one.do(ContinueSteps(budget_s))
@@ -59,22 +59,22 @@ def do_steps(one: PairTrainer, budget_s: float = math.inf) -> int:
     raise AssertionError
 
 
-def freeze(one: PairTrainer, name: str, at: float) -> Path:
+def freeze(one: Trainer, name: str, at: float) -> Path:
     frozen = one.do(FreezeState(name, at))
     assert isinstance(frozen, OutgoingFile)
     assert frozen.path.stat().st_size == frozen.size_bytes
     return frozen.path
 
 
-def exchange(one: PairTrainer, other: PairTrainer, name: str, at: float) -> None:
+def exchange(one: Trainer, other: Trainer, name: str, at: float) -> None:
     """Have both write their changes."""
     of_one, of_other = freeze(one, name, at), freeze(other, name, at)
     one.do(ComputeChange(name, of_other))
     other.do(ComputeChange(name, of_one))
 
 
-def x_of(one: PairTrainer) -> np.ndarray[Any, Any]:
-    return one._state.store["x"][0].numpy().copy()
+def x_of(one: Trainer) -> np.ndarray[Any, Any]:
+    return one.learner.state.store["x"][0].numpy().copy()
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def x_of(one: PairTrainer) -> np.ndarray[Any, Any]:
 def test_the_simulator_gives_the_same_to_the_bit(tmp_path: Path, algorithm: ComponentSpec) -> None:
     """Two peers that train while they exchange, twice at once, and commit at different times."""
     peers = [trainer(tmp_path / str(index), index, algorithm) for index in range(2)]
-    method = Composition(algorithm=algorithm, step=peers[0]._config.step).build()
+    method = Composition(algorithm=algorithm, step=peers[0].learner.config.step).build()
     planned = PlannedPairs(
         cast(Any, TheirOwnSteps(peers, 5)), method, swarm=SWARM, seed=7, names=["peer-0", "peer-1"], total_rounds=0
     )
@@ -183,10 +183,10 @@ def test_checkpoints_are_written_for_the_sake_of_many_changes(tmp_path: Path) ->
 )
 def test_what_a_partner_sends_is_looked_at(tmp_path: Path, vector: torch.Tensor, reason: str) -> None:
     one = trainer(tmp_path / "a")
-    assert one._space.width == 1210
+    assert one.learner.space.width == 1210
     path = tmp_path / "received"
     atomic_write(path, tensor_file({"x": vector}).write)
-    assert one.admit(path).reason == reason
+    assert one.do(CheckSnapshot(path)).reason == reason
 
 
 def test_an_algorithm_of_another_kind_is_refused(tmp_path: Path) -> None:
@@ -201,29 +201,28 @@ SHARE = b"s" * 32
 BACK = b"b" * 32
 
 
-def push_trainer(folder: Path, index: int = 0, algorithm: ComponentSpec = ComponentSpec("push-sum")) -> PushTrainer:  # noqa: B008  frozen
+def push_trainer(folder: Path, index: int = 0, algorithm: ComponentSpec = ComponentSpec("push-sum")) -> Trainer:  # noqa: B008  frozen
     folder.mkdir(exist_ok=True)
     made = new_trainer(digits(folder, index, protocol="pushes", algorithm=algorithm, local_steps=3))
     made.open()
-    assert isinstance(made, PushTrainer)
     return made
 
 
-def train(one: PushTrainer, round: int) -> None:
+def train(one: Trainer, round: int) -> None:
     one.do(BeginSteps(round, 0.0))
     one.do(ContinueSteps(math.inf))
     one.do(FinishSteps(0.0))
 
 
-def split(one: PushTrainer, count: int) -> Path:
+def split(one: Trainer, count: int) -> Path:
     frozen = one.do(SplitShares(count, 0.0))
     assert isinstance(frozen, OutgoingFile)
     return frozen.path
 
 
-def mass_of(one: PushTrainer) -> torch.Tensor:
+def mass_of(one: Trainer) -> torch.Tensor:
     """Return what push-sum conserves: p x and p, [D + 1] float64."""
-    store = one._state.store
+    store = one.learner.state.store
     p = store["push-sum.p"][0].double()
     return torch.cat([p * store["x"][0].double(), p])
 
@@ -235,11 +234,11 @@ def test_a_share_moves_mass_and_a_refund_brings_it_back(tmp_path: Path) -> None:
     before = mass_of(one) + mass_of(other)
     files = {SHARE: split(one, 2)}
     one.do(ApplyHandovers((Handover(1, num_given=2),), files))
-    assert float(one._state.store["push-sum.p"]) == pytest.approx(1 / 3)
+    assert float(one.learner.state.store["push-sum.p"]) == pytest.approx(1 / 3)
     other.do(ApplyHandovers((Handover(1, taken=(SHARE,)),), files))
     one.do(ApplyHandovers((Handover(2, returned=(SHARE,)),), files))
     assert float((mass_of(one) + mass_of(other) - before).abs().max()) < 1e-5
-    assert float(other._state.store["push-sum.p"]) == pytest.approx(4 / 3)
+    assert float(other.learner.state.store["push-sum.p"]) == pytest.approx(4 / 3)
 
 
 def test_handovers_outlive_the_trainer_and_are_done_once(tmp_path: Path) -> None:
@@ -252,7 +251,7 @@ def test_handovers_outlive_the_trainer_and_are_done_once(tmp_path: Path) -> None
     after = mass_of(one)
     assert float(after[-1]) == pytest.approx(1.5 / 4)
     again = push_trainer(tmp_path / "a")
-    assert float(again._state.store["push-sum.p"]) == 1.0, "there is no checkpoint yet"
+    assert float(again.learner.state.store["push-sum.p"]) == 1.0, "there is no checkpoint yet"
     again.do(ApplyHandovers(changes, files))
     assert torch.equal(mass_of(again), after)
     again.close()
@@ -278,9 +277,9 @@ def test_handovers_outlive_the_trainer_and_are_done_once(tmp_path: Path) -> None
 def test_the_share_of_another_peer_is_looked_at(tmp_path: Path, mass: float, weight: float, reason: str) -> None:
     one = push_trainer(tmp_path / "a")
     path = tmp_path / "received"
-    share = {"z": mass * one._x.clone(), "pw": torch.tensor([weight])}
+    share = {"z": mass * one.learner.x.clone(), "pw": torch.tensor([weight])}
     atomic_write(path, tensor_file(share).write)
-    assert one.admit(path).reason == reason
+    assert one.do(CheckSnapshot(path)).reason == reason
 
 
 def test_an_algorithm_that_gives_no_shares_is_refused(tmp_path: Path) -> None:

@@ -16,11 +16,12 @@ import torch
 from peer.errors import TrainerError
 from peer.train.client.event_requests import BeginSteps, ContinueSteps, CopyUpdated, KeepExchanges, UpdateCopy
 from peer.train.client.requests import SnapshotWritten
-from peer.train.trainer import slices
+from peer.train.oracles.base import ignore
 from peer.train.trainer.kinds import new_trainer
-from peer.train.trainer.rounds import STEP_S, Trainer
-from peer.train.trainer.stream import StreamTrainer
-from tests.train.samples import digits, slot_of, values
+from peer.train.trainer.local_steps import STEP_S
+from peer.train.trainer.parts import slices
+from peer.train.trainer.rounds import Trainer
+from tests.train.samples import changed, digits, slot_of, values
 from topology.registry import ComponentSpec
 
 ADAM = ComponentSpec("adam", {"lr": 0.01})
@@ -39,31 +40,32 @@ def test_the_mixing_is_added_to_what_was_learned_meanwhile(slices_s: tuple[float
     alone, _ = opened(tmp_path / "alone", overlap=0.0)
     for one in (trainer, alone):
         one.train(0)
-    published = trainer._x.clone()
+    published = trainer.learner.x.clone()
     trainer.do(BeginSteps(1, 0.0))
     for budget_s in slices_s:
         trainer.do(ContinueSteps(budget_s))
     trainer.mix(0, 1, 1, [slot])
-    mixed = trainer._x.clone()
+    mixed = trainer.learner.x.clone()
     assert not torch.equal(mixed, published)
     trainer.train(1)
     alone.mix(0, 1, 0, [])
     alone.train(1)
-    assert torch.equal(trainer._x, alone._x + 0.5 * (mixed - published))
-    assert torch.equal(trainer._state.store["adam.s"], alone._state.store["adam.s"])
+    assert torch.equal(trainer.learner.x, alone.learner.x + 0.5 * (mixed - published))
+    assert torch.equal(trainer.learner.state.store["adam.s"], alone.learner.state.store["adam.s"])
 
 
 def test_who_was_in_a_hurry_gets_all_steps_all_the_same(tmp_path: Path) -> None:
-    trainers = [opened(tmp_path / name)[0] for name in "ab"]
+    hurries = iter([False, True, True, False, True])
+    calm, _ = opened(tmp_path / "calm")
+    config = changed(calm.learner.config, folder=tmp_path / "hurried")
+    trainers = [new_trainer(config, is_hurried=lambda: next(hurries, False)), calm]
     for trainer in trainers:
         trainer.train(0)
         trainer.do(BeginSteps(1, 0.0))
         trainer.mix(0, 1, 0, [])
-    hurries = iter([False, True, True, False, True])
-    trainers[0].is_hurried = lambda: next(hurries, False)
     for trainer in trainers:
         trainer.train(1)
-    assert torch.equal(trainers[0]._x, trainers[1]._x)
+    assert torch.equal(trainers[0].learner.x, trainers[1].learner.x)
 
 
 def test_steps_of_another_round_are_forgotten(tmp_path: Path) -> None:
@@ -77,7 +79,7 @@ def test_steps_of_another_round_are_forgotten(tmp_path: Path) -> None:
     for one in (trainer, plain):
         one.mix(0, 5, 0, [])
         one.train(5)
-    assert torch.equal(trainer._x, plain._x)
+    assert torch.equal(trainer.learner.x, plain.learner.x)
 
 
 def test_a_trainer_that_stops_meanwhile_saves_the_mixed_model(tmp_path: Path) -> None:
@@ -86,10 +88,10 @@ def test_a_trainer_that_stops_meanwhile_saves_the_mixed_model(tmp_path: Path) ->
     trainer.do(BeginSteps(1, 0.0))
     trainer.do(ContinueSteps(0.0))
     trainer.mix(0, 1, 0, [])
-    expected = trainer._x.clone()
+    expected = trainer.learner.x.clone()
     trainer.close()
     again, _ = opened(tmp_path)
-    assert torch.equal(again._x, expected)
+    assert torch.equal(again.learner.x, expected)
 
 
 def test_a_device_without_local_steps_takes_the_mixed_model(tmp_path: Path) -> None:
@@ -97,31 +99,34 @@ def test_a_device_without_local_steps_takes_the_mixed_model(tmp_path: Path) -> N
     slot = slot_of(facts, other.train(0), 0)
     trainer, _ = opened(tmp_path / "own")
     trainer.train(0)
-    trainer._oracle.begin_round = lambda *_: 0
+    trainer.learner.oracle.begin_round = lambda *_: 0
     trainer.do(BeginSteps(1, 0.0))
     trainer.mix(0, 1, 1, [slot])
-    mixed = trainer._x.clone()
+    mixed = trainer.learner.x.clone()
     trainer.train(1)
-    assert torch.equal(trainer._x, mixed)
+    assert torch.equal(trainer.learner.x, mixed)
 
 
 def test_steps_that_were_interrupted_are_done_again(tmp_path: Path) -> None:
     """As new settings do; and nothing of them is left, not even in what is not exchanged."""
-    trainers = [opened(tmp_path / name)[0] for name in "ab"]
+    plain, _ = opened(tmp_path / "plain")
+    hooks = [ignore]
+    config = changed(plain.learner.config, folder=tmp_path / "interrupted")
+    interrupted = new_trainer(config, on_progress=lambda *progress: hooks[-1](*progress))
+    trainers = [interrupted, plain]
     for trainer in trainers:
         trainer.train(0)
-    interrupted, plain = trainers
     interrupted.do(BeginSteps(1, 0.0))
     interrupted.do(ContinueSteps(0.0))
-    interrupted._heartbeat = _interrupt
+    hooks.append(_interrupt)
     for trainer in trainers:
         trainer.mix(0, 1, 0, [])
     with pytest.raises(KeyError):
         interrupted.train(1)
-    interrupted._heartbeat = lambda *_: None
+    hooks.pop()
     for trainer in trainers:
         trainer.train(1)
-    assert torch.equal(interrupted._x, plain._x)
+    assert torch.equal(interrupted.learner.x, plain.learner.x)
 
 
 def _interrupt(stage: str, done: int, total: int) -> None:
@@ -139,7 +144,7 @@ def test_the_time_of_mixing_is_not_that_of_local_steps(tmp_path: Path, monkeypat
         times.append(times[-1] + 0.001)
         return times[-1]
 
-    trainer.clock = clock
+    trainer.learner.clock = clock
     monkeypatch.setattr(slices, "time", SimpleNamespace(monotonic=clock))
     trainer.open()
     trainer.train(0)
@@ -148,7 +153,7 @@ def test_the_time_of_mixing_is_not_that_of_local_steps(tmp_path: Path, monkeypat
     times.append(times[-1] + 100.0)
     trainer.mix(0, 1, 0, [])
     trainer.train(1)
-    assert 0 < 8 * float(trainer._state.store[STEP_S][0]) < 1
+    assert 0 < 8 * float(trainer.learner.state.store[STEP_S][0]) < 1
 
 
 # Public copies in the trainer: differences lead neighbours to the same bytes, whatever became of it in between.
@@ -165,15 +170,14 @@ every_codec = pytest.mark.parametrize("codec", CODECS.values(), ids=CODECS)
 
 def opened_with_copies(
     folder: Path, index: int = 0, codec: dict[str, object] | None = None, wrapper: str = "hat", **changes: object
-) -> StreamTrainer:
+) -> Trainer:
     algorithm = ComponentSpec("choco", {"codec": codec or CODECS["largest"], "wrapper": {"name": wrapper}})
     trainer = new_trainer(digits(folder / str(index), index, algorithm=algorithm, local_steps=5, **changes))
-    assert isinstance(trainer, StreamTrainer)
     trainer.initial = trainer.open().initial  # type: ignore[attr-defined]
     return trainer
 
 
-def follow(trainer: StreamTrainer, name: str, base: Path | None, *steps: Path) -> CopyUpdated:
+def follow(trainer: Trainer, name: str, base: Path | None, *steps: Path) -> CopyUpdated:
     answer = trainer.do(UpdateCopy(name, base, steps))
     assert isinstance(answer, CopyUpdated)
     return answer
@@ -209,11 +213,11 @@ def test_differences_lead_to_the_senders_copy_to_the_bit(codec: dict[str, object
 def test_the_copy_comes_closer_to_the_model(tmp_path: Path) -> None:
     sender = opened_with_copies(tmp_path)
     sender.train(0)
-    far = [float(np.linalg.norm(values(sender.snapshot().path) - sender._x.numpy()))]
+    far = [float(np.linalg.norm(values(sender.snapshot().path) - sender.learner.x.numpy()))]
     for round in range(1, 30):
         sender.mix(round - 1, round, 0, [])
-        sender._state.trained = True  # the model stands still
-        far.append(float(np.linalg.norm(values(sender.snapshot().path) - sender._x.numpy())))
+        sender.learner.state.trained = True  # the model stands still
+        far.append(float(np.linalg.norm(values(sender.snapshot().path) - sender.learner.x.numpy())))
     assert far == sorted(far, reverse=True)
     assert far[-1] < 0.01 * far[0]
 
@@ -245,7 +249,7 @@ def test_a_mixing_event_after_a_crash_moves_the_copy_as_it_was_sent(tmp_path: Pa
         difference = trainer.train(1).difference
         assert difference is not None
         assert difference.base == state
-    assert torch.equal(sender._x, revived._x)
+    assert torch.equal(sender.learner.x, revived.learner.x)
 
 
 def test_who_was_away_begins_anew_from_the_neighbours_copies(tmp_path: Path) -> None:
@@ -253,7 +257,7 @@ def test_who_was_away_begins_anew_from_the_neighbours_copies(tmp_path: Path) -> 
     slot = slot_of(neighbour.open(), neighbour.train(0), 0)
     state = sender.train(0).difference.state
     sender.mix(0, 9, 1, [slot])
-    np.testing.assert_allclose(sender._x.numpy(), values(slot.path), rtol=1e-6, atol=1e-7)
+    np.testing.assert_allclose(sender.learner.x.numpy(), values(slot.path), rtol=1e-6, atol=1e-7)
     difference = sender.train(9).difference
     assert difference is not None
     assert difference.base != state, "neighbours fetch the copy whole"

@@ -25,7 +25,6 @@ from peer.learning.trainer_setup import train_config
 from peer.train.client import protocol
 from peer.train.client.event_requests import ComputeChange, FreezeState
 from peer.train.client.requests import OutgoingFile, Slot, SnapshotWritten
-from peer.train.trainer.events import PairTrainer
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.pace import StepPacer
 from peer.train.trainer.privacy import epsilon
@@ -61,7 +60,9 @@ def vectors(slots: list[Slot]) -> np.ndarray[tuple[int, int], np.dtype[np.float3
 def test_the_mean_of_what_it_mixed_last_is_negated(tmp_path: Path) -> None:
     bad = attacker(tmp_path / "bad", ComponentSpec("sign-flip", {"factor": 3.0}))
     own = values(bad.train(0).path)
-    assert np.allclose(own, -3 * bad._x.numpy()), "it has heard nobody, and takes its own model for the honest mean"
+    assert np.allclose(own, -3 * bad.learner.x.numpy()), (
+        "it has heard nobody, and takes its own model for the honest mean"
+    )
     slots = heard(tmp_path, b"a", b"b", b"c")
     bad.mix(0, 1, 3, slots)
     assert np.allclose(values(bad.train(1).path), -3 * vectors(slots).mean(axis=0), atol=1e-6)
@@ -86,7 +87,7 @@ def test_its_own_learning_is_that_of_an_honest_peer(tmp_path: Path) -> None:
         one.train(0)
         one.mix(0, 1, 2, slots)
         outcomes.append(one.train(1))
-    assert torch.equal(honest._x, bad._x)
+    assert torch.equal(honest.learner.x, bad.learner.x)
     assert outcomes[0].accuracy == outcomes[1].accuracy
     assert outcomes[0].sha256 != outcomes[1].sha256
 
@@ -94,10 +95,10 @@ def test_its_own_learning_is_that_of_an_honest_peer(tmp_path: Path) -> None:
 def test_flipped_labels_leave_the_share_of_the_data_as_it_is(tmp_path: Path) -> None:
     honest, bad = Trainer(digits(tmp_path / "honest")), attacker(tmp_path / "bad", ComponentSpec("label-flip"))
     honest.open()
-    assert torch.equal(honest._oracle._data.inputs, bad._oracle._data.inputs)
-    assert torch.equal(9 - honest._oracle._data.targets, bad._oracle._data.targets)
-    assert torch.equal(honest._oracle._test.targets, bad._oracle._test.targets)
-    assert torch.equal(torch.from_numpy(values(bad.train(0).path)), bad._x)
+    assert torch.equal(honest.learner.oracle._data.inputs, bad.learner.oracle._data.inputs)
+    assert torch.equal(9 - honest.learner.oracle._data.targets, bad.learner.oracle._data.targets)
+    assert torch.equal(honest.learner.oracle._test.targets, bad.learner.oracle._test.targets)
+    assert torch.equal(torch.from_numpy(values(bad.train(0).path)), bad.learner.x)
 
 
 def test_labels_of_own_data_are_not_flipped_silently(tmp_path: Path) -> None:
@@ -117,12 +118,11 @@ def test_a_sampled_peer_attacks_with_what_it_averages(tmp_path: Path) -> None:
 def test_partners_in_pairs_are_attacked(tmp_path: Path) -> None:
     settings = {"protocol": "pairs", "algorithm": ComponentSpec("ad-psgd")}
     bad = attacker(tmp_path / "bad", ComponentSpec("sign-flip", {"factor": 2.0}), **settings)
-    assert isinstance(bad, PairTrainer)
     theirs = heard(tmp_path, b"a")[0].path
     for name in ("first", "second"):
         sent = bad.do(FreezeState(name, 0.0))
         assert isinstance(sent, OutgoingFile)
-        known = bad._x.numpy() if name == "first" else values(theirs)
+        known = bad.learner.x.numpy() if name == "first" else values(theirs)
         assert np.allclose(values(sent.path), -2 * known, atol=1e-6)
         bad.do(ComputeChange(name, theirs))
 
@@ -245,7 +245,7 @@ def test_a_lost_count_goes_on_after_the_rounds_that_were_trained(tmp_path: Path)
 
 def test_what_cannot_be_counted_is_not_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trainer = opened(tmp_path)
-    before = trainer._x.clone()
+    before = trainer.learner.x.clone()
 
     def full(*_: object) -> None:
         raise StoreError("the disk is full")
@@ -254,26 +254,26 @@ def test_what_cannot_be_counted_is_not_sent(tmp_path: Path, monkeypatch: pytest.
         patch.setattr("peer.train.trainer.privacy.write_record", full)
         with pytest.raises(StoreError):
             trainer.train(0)
-    assert torch.equal(trainer._x, before)
+    assert torch.equal(trainer.learner.x, before)
     assert trainer.train(0).sha256 == opened(tmp_path).train(0).sha256
 
 
 def test_a_round_that_diverged_is_hidden_as_others_are(tmp_path: Path) -> None:
     trainer = opened(tmp_path)
-    before = trainer._x.clone()
-    steps = trainer._local_steps
+    before = trainer.learner.x.clone()
+    steps = trainer.steps.run
 
     def diverging(round: int, store: Store) -> tuple[float, int]:
         found = steps(round, store)
         store["x"].fill_(math.inf)
         return found
 
-    trainer._local_steps = diverging  # type: ignore[method-assign]
+    trainer.steps.run = diverging  # type: ignore[method-assign]
     trained = trainer.train(0)
     assert math.isnan(trained.loss)
     assert trained.privacy is not None
     assert trained.privacy.rounds == 1
-    assert float((trainer._x - before).std()) == pytest.approx(1.0, abs=0.1)
+    assert float((trainer.learner.x - before).std()) == pytest.approx(1.0, abs=0.1)
 
 
 def test_own_data_has_no_say_in_mixing(tmp_path: Path) -> None:
@@ -294,11 +294,11 @@ def test_running_statistics_are_not_learned_but_brought_along(tmp_path: Path) ->
     start.write_bytes(safetensors.torch.save(known))
     params |= {"start": str(start), "start_sha256": hashlib.sha256(start.read_bytes()).hexdigest()}
     trainer = opened(tmp_path / "state", task=ComponentSpec("table", params), data=DataSettings(path=rows))
-    before = trainer._x.clone()
+    before = trainer.learner.x.clone()
     trainer.train(0)
-    moved = trainer._x != before
+    moved = trainer.learner.x != before
     assert moved.any()
-    assert not any(moved[span].any() for span in trainer._space.untrained)
+    assert not any(moved[span].any() for span in trainer.learner.space.untrained)
 
 
 def test_each_device_has_a_secret_of_its_own() -> None:

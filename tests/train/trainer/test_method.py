@@ -72,10 +72,10 @@ def pair(folder: Path, **changes: object) -> tuple[Trainer, Slot]:
 def test_the_outer_optimizer_acts_on_the_progress_of_the_round(tmp_path: Path) -> None:
     plain, slot = pair(tmp_path / "plain")
     halved, same = pair(tmp_path / "half", outer=ComponentSpec("half"))
-    start = halved._state.store["outer.phi"][0].clone()
+    start = halved.learner.state.store["outer.phi"][0].clone()
     plain.mix(0, 1, 1, [slot])
     halved.mix(0, 1, 1, [same])
-    torch.testing.assert_close(halved._x, start + 0.5 * (plain._x - start))
+    torch.testing.assert_close(halved.learner.x, start + 0.5 * (plain.learner.x - start))
 
 
 def test_an_outer_optimizer_resumes_where_it_was(tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_an_outer_optimizer_resumes_where_it_was(tmp_path: Path) -> None:
 def test_who_is_catching_up_makes_no_momentum_of_the_jump(tmp_path: Path) -> None:
     trainer, slot = pair(tmp_path, outer=ComponentSpec("half"))
     trainer.mix(0, 9, 1, [slot])
-    assert torch.equal(trainer._state.store["outer.phi"], trainer._state.store["x"])
+    assert torch.equal(trainer.learner.state.store["outer.phi"], trainer.learner.state.store["x"])
 
 
 def test_the_algorithm_hears_when_its_neighbours_change(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_the_algorithm_hears_when_its_neighbours_change(tmp_path: Path) -> None:
     for round, slots in enumerate([[slot], [slot], [], [], [slot]]):
         trainer.train(round)
         trainer.mix(round, round + 1, 1, slots)
-        changes.append(int(trainer._state.store.get("watches.changes", torch.zeros(1))))
+        changes.append(int(trainer.learner.state.store.get("watches.changes", torch.zeros(1))))
     assert changes == [0, 0, 1, 1, 2]
 
 
@@ -132,11 +132,11 @@ def test_a_selector_says_what_is_trained_and_exchanged(tmp_path: Path) -> None:
     """The rest of the model keeps its first values."""
     trainer = Trainer(digits(tmp_path, selector=ComponentSpec("regex", {"include": "2[.].*"})))
     width = trainer.open().width
-    before = {name: tensor.clone() for name, tensor in trainer._state.local.items()}
+    before = {name: tensor.clone() for name, tensor in trainer.learner.state.local.items()}
     assert width == 16 * 10 + 10
     assert sorted(before) == ["0.bias", "0.weight"]
     trainer.train(0)
-    assert all(torch.equal(trainer._state.local[name], tensor) for name, tensor in before.items())
+    assert all(torch.equal(trainer.learner.state.local[name], tensor) for name, tensor in before.items())
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from peer.train.oracles.base import Batches
 from peer.train.task import tasks
 from peer.train.tensors import distances, norm
 from peer.train.trainer import checkpoint
+from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import digits, manifest_of, rogue, slot_of, values, without_age
 from topology.registry import ComponentSpec
@@ -60,14 +61,14 @@ def test_peers_begin_alike_and_then_train_differently(tmp_path: Path) -> None:
     """Same share, other name: other batches."""
     one = opened(digits(tmp_path / "one"))
     two = opened(digits(tmp_path / "two", node="other"))
-    assert torch.equal(one._x, two._x)
+    assert torch.equal(one.learner.x, two.learner.x)
     assert one.train(0).sha256 != two.train(0).sha256
 
 
 def test_seed_and_swarm_decide_the_first_model(tmp_path: Path) -> None:
-    first = opened(digits(tmp_path / "a"))._x
-    assert not torch.equal(first, opened(digits(tmp_path / "b", seed=8))._x)
-    assert not torch.equal(first, opened(digits(tmp_path / "c", swarm=b"t" * 32))._x)
+    first = opened(digits(tmp_path / "a")).learner.x
+    assert not torch.equal(first, opened(digits(tmp_path / "b", seed=8)).learner.x)
+    assert not torch.equal(first, opened(digits(tmp_path / "c", swarm=b"t" * 32)).learner.x)
 
 
 def test_the_callers_random_numbers_are_left_alone(tmp_path: Path) -> None:
@@ -85,7 +86,7 @@ def test_buffers_and_counters_survive_a_stop(tmp_path: Path) -> None:
     for number in range(3):
         expected.append(whole.train(number).sha256)
         whole.mix(number, number + 1, 0, [])
-    assert whole._state.local["1.num_batches_tracked"] == 6
+    assert whole.learner.state.local["1.num_batches_tracked"] == 6
 
     found = []
     for number in range(3):
@@ -94,7 +95,7 @@ def test_buffers_and_counters_survive_a_stop(tmp_path: Path) -> None:
         part.mix(number, number + 1, 0, [])
         part.close()
     assert found == expected
-    assert part._state.local["1.num_batches_tracked"] == 6
+    assert part.learner.state.local["1.num_batches_tracked"] == 6
 
 
 def test_resumed_model_has_the_usual_memory_alignment(tmp_path: Path) -> None:
@@ -103,7 +104,9 @@ def test_resumed_model_has_the_usual_memory_alignment(tmp_path: Path) -> None:
     trainer.mix(0, 1, 0, [])
     trainer.close()
     for one in (trainer, opened(digits(tmp_path))):
-        assert {name: t.data_ptr() % 64 for name, t in one._state.store.items()} == dict.fromkeys(one._state.store, 0)
+        assert {name: t.data_ptr() % 64 for name, t in one.learner.state.store.items()} == dict.fromkeys(
+            one.learner.state.store, 0
+        )
 
 
 class StopError(Exception):
@@ -126,17 +129,17 @@ def test_an_interrupted_round_is_as_if_it_had_not_begun(
     trainer.open()
     trainer.train(0)
     trainer.mix(0, 1, 0, [])
-    before = trainer._state.copy()
+    before = trainer.learner.state.copy()
     allowed[0] = 5
     with pytest.raises(StopError):
         trainer.train(1)
-    assert trainer._state.steps == 10
-    assert torch.equal(trainer._x, before.store["x"][0])
-    assert torch.equal(trainer._state.local["1.num_batches_tracked"], before.local["1.num_batches_tracked"])
+    assert trainer.learner.state.steps == 10
+    assert torch.equal(trainer.learner.x, before.store["x"][0])
+    assert torch.equal(trainer.learner.state.local["1.num_batches_tracked"], before.local["1.num_batches_tracked"])
     trainer.close()
     allowed[0] = math.inf
     resumed = opened(config)
-    assert resumed._state.round == 1
+    assert resumed.learner.state.gossip_step == 1
     assert resumed.train(1).sha256 == trainer.train(1).sha256
 
 
@@ -146,7 +149,7 @@ def test_the_copy_of_a_large_state_is_a_file_and_changes_no_bit(
     def files_after_rounds(name: str, *, is_file: bool) -> dict[str, bytes]:
         trainer = opened(digits(tmp_path / name, step=ComponentSpec("adam"), local_steps=2))
         trainer.train(0)
-        assert (trainer._reusable_buffer is None) == is_file
+        assert (trainer.saver._outdated is None) == is_file
         trainer.mix(0, 1, 0, [])
         trainer.train(1)
         trainer.close()
@@ -172,7 +175,7 @@ def test_the_copy_of_a_large_state_is_a_file_and_changes_no_bit(
 
 def test_the_checkpoint_of_a_large_state_is_also_its_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def stop_in_round_1(stage: str, done: int, total: int) -> None:
-        if stage == "training" and done and trainer._state.round == 1:
+        if stage == "training" and done and trainer.learner.state.gossip_step == 1:
             raise StopError
 
     monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1)
@@ -182,15 +185,15 @@ def test_the_checkpoint_of_a_large_state_is_also_its_copy(tmp_path: Path, monkey
     trainer.train(0)
     monkeypatch.setattr(checkpoint, "copy_to_file", lambda *_: pytest.fail("the state was written twice"))
     trainer.mix(0, 1, 0, [])
-    assert trainer._state_copy is not None
-    assert trainer._state_copy.is_mapped
-    before = trainer._state.store.copied()
+    assert trainer.saver._copy is not None
+    assert trainer.saver._copy.is_mapped
+    before = trainer.learner.state.store.copied()
     with pytest.raises(StopError):
         trainer.train(1)
     for one in (trainer, opened(config)):
-        assert one._state.round == 1
-        assert one._state.store.keys() == before.keys()
-        assert all(torch.equal(one._state.store[name], tensor) for name, tensor in before.items())
+        assert one.learner.state.gossip_step == 1
+        assert one.learner.state.store.keys() == before.keys()
+        assert all(torch.equal(one.learner.state.store[name], tensor) for name, tensor in before.items())
 
 
 def test_a_large_state_without_room_for_a_checkpoint_reports_that(
@@ -214,7 +217,7 @@ def test_slow_check_of_a_model_sends_heartbeats(tmp_path: Path, monkeypatch: pyt
         assert said_so.wait(GUARD_S)
         return "", 1.0
 
-    monkeypatch.setattr(trainer._format, "look", long_look)
+    monkeypatch.setattr(trainer.learner.format, "look", long_look)
     assert trainer.admit(path).reason == ""
 
 
@@ -236,13 +239,13 @@ def test_trainer_that_skipped_rounds_takes_the_neighbours_model(tmp_path: Path) 
     own, theirs = trainer.train(0), teacher.train(0)
     slot = slot_of(taught, theirs, 0)
     trainer.mix(0, 50, 1, [slot])
-    np.testing.assert_allclose(trainer._x.numpy(), values(theirs.path), atol=1e-6)
+    np.testing.assert_allclose(trainer.learner.x.numpy(), values(theirs.path), atol=1e-6)
 
     stayed = Trainer(digits(tmp_path / "stayed"))
     stayed.open()
     stayed.train(0)
     stayed.mix(0, 1, 1, [slot])
-    np.testing.assert_allclose(stayed._x.numpy(), (values(own.path) + values(theirs.path)) / 2, atol=1e-6)
+    np.testing.assert_allclose(stayed.learner.x.numpy(), (values(own.path) + values(theirs.path)) / 2, atol=1e-6)
     assert state.space == taught.space
 
 
@@ -255,10 +258,10 @@ def test_after_a_crash_an_old_checkpoint_gives_way_to_what_the_neighbours_have(t
     again = opened(digits(tmp_path / "state"))
     again.mix(5, 6, 1, [])  # nobody was heard
     again.mix(6, 7, 1, [slot])
-    np.testing.assert_allclose(again._x.numpy(), values(slot.path), atol=1e-6)
+    np.testing.assert_allclose(again.learner.x.numpy(), values(slot.path), atol=1e-6)
     own = values(again.train(7).path)
     again.mix(7, 8, 1, [slot])
-    np.testing.assert_allclose(again._x.numpy(), (own + values(slot.path)) / 2, atol=1e-6)
+    np.testing.assert_allclose(again.learner.x.numpy(), (own + values(slot.path)) / 2, atol=1e-6)
 
 
 def test_repeated_mix_request_leaves_the_model_unchanged(tmp_path: Path) -> None:
@@ -273,8 +276,8 @@ def test_repeated_mix_request_leaves_the_model_unchanged(tmp_path: Path) -> None
     again = opened(digits(tmp_path / "state"))
     mixed = again.mix(0, 1, 1, [slot])
     assert (mixed.round, mixed.num_mixed) == (1, 1)
-    assert again._state.steps == trainer._state.steps, "the local steps were done twice"
-    assert torch.equal(again._x, trainer._x), "the same models were mixed in twice"
+    assert again.learner.state.steps == trainer.learner.state.steps, "the local steps were done twice"
+    assert torch.equal(again.learner.x, trainer.learner.x), "the same models were mixed in twice"
 
 
 def test_a_file_that_changed_after_admission_is_not_mixed(tmp_path: Path) -> None:
@@ -293,7 +296,7 @@ def test_only_the_newest_files_are_kept(tmp_path: Path) -> None:
     for number in range(5):
         newest = trainer.train(number).path
         trainer.mix(number, number + 1, 0, [])
-    trainer._checkpoints.wait()  # the last checkpoint is written, and older ones are removed, by a thread
+    trainer.saver.writer.wait()  # the last checkpoint is written, and older ones are removed, by a thread
     assert newest.exists()
     assert len(list(tmp_path.glob("snapshot-*.safetensors"))) == 2
     assert len(list(tmp_path.glob("checkpoint-*.safetensors"))) == 2
@@ -311,7 +314,7 @@ def test_checkpoints_come_when_they_are_due(tmp_path: Path) -> None:
 
 def test_checkpoints_are_a_minute_apart_but_for_the_last(tmp_path: Path) -> None:
     trainer, now = opened(digits(tmp_path, checkpoint_every_s=60.0, total_rounds=7)), 0.0
-    trainer._checkpoints.clock = lambda: now
+    trainer.saver.writer.clock = lambda: now
     saved = []
     for number in range(7):
         saved.append(trainer.mix(number, number + 1, 0, []).saved)
@@ -322,9 +325,9 @@ def test_checkpoints_are_a_minute_apart_but_for_the_last(tmp_path: Path) -> None
 def test_the_age_of_a_checkpoint_is_that_of_its_file(tmp_path: Path) -> None:
     """It is told after the local steps beside which it was written, or by the next trainer."""
     trainer, now = opened(digits(tmp_path)), 100.0
-    trainer._checkpoints.clock = lambda: now
+    trainer.saver.writer.clock = lambda: now
     trainer.mix(0, 1, 0, [])
-    trainer._checkpoints.wait()
+    trainer.saver.writer.wait()
     now += 50.0
     assert trainer.train(1).saved == SavedCheckpoint(1, age_s=50.0)
     (newest,) = tmp_path.glob("checkpoint-*.safetensors")
@@ -474,21 +477,21 @@ def test_with_too_few_for_the_guarantee_of_its_rule_a_peer_keeps_its_own_model(t
         slots.append(slot_of(state, other.train(0), 0, author=author))
     for number, heard in enumerate([slots[:1], slots, []]):
         trainer.train(number)
-        before = trainer._x.clone()
+        before = trainer.learner.x.clone()
         mixed = trainer.mix(number, number + 1, 2, heard)
         assert (mixed.num_mixed, mixed.heard_enough) == ([0, 2, 0][number], number != 0)
-        assert torch.equal(before, trainer._x) == (number != 1)
+        assert torch.equal(before, trainer.learner.x) == (number != 1)
 
 
 def test_a_model_under_masks_comes_back_as_it_was(tmp_path: Path) -> None:
-    trainer = opened(digits(tmp_path))
+    trainer = new_trainer(digits(tmp_path))
     trainer.train(0)
     masks = Masks(added=(b"a" * 32, b"b" * 32), subtracted=(b"c" * 32,))
     masked = trainer.do(Mask(masks))
     assert masked.path is not None
     mean = trainer.do(Unmask((masked.path, masked.path), Masks(2 * masks.subtracted, 2 * masks.added)))
     assert trainer.admit(mean.path).reason == ""
-    assert torch.allclose(torch.from_numpy(values(mean.path)), trainer._x, atol=1e-9)
+    assert torch.allclose(torch.from_numpy(values(mean.path)), trainer.learner.x, atol=1e-9)
 
 
 # Several exchanges per round, as one trainer sees them.
@@ -517,20 +520,20 @@ def test_rounds_are_the_same_whatever_the_number_of_exchanges(tmp_path: Path) ->
         for exchange in range(3 * round, 3 * round + 3):
             three.train(exchange)
             three.mix(exchange, exchange + 1, 0, [])
-    assert torch.equal(one._x, three._x)
+    assert torch.equal(one.learner.x, three.learner.x)
 
 
 def test_a_round_is_finished_once(tmp_path: Path) -> None:
     """The outer optimizer acts on the progress of the whole round, not of each exchange."""
     trainer = opened(stepping(tmp_path / "a", outer=ComponentSpec("slowmo", {"momentum": 0.0, "lr": 0.5})))
-    before = trainer._x.clone()
+    before = trainer.learner.x.clone()
     trainer.train(0)
-    trained = trainer._x.clone()
+    trained = trainer.learner.x.clone()
     for exchange in range(2):
         trainer.mix(exchange, exchange + 1, 0, [])
-        assert torch.equal(trainer._x, trained)
+        assert torch.equal(trainer.learner.x, trained)
     trainer.mix(2, 3, 0, [])
-    assert torch.allclose(trainer._x, before + 0.5 * (trained - before), atol=1e-6)
+    assert torch.allclose(trainer.learner.x, before + 0.5 * (trained - before), atol=1e-6)
 
 
 def test_a_trainer_that_was_stopped_between_two_exchanges_goes_on_there(tmp_path: Path) -> None:
@@ -544,8 +547,8 @@ def test_a_trainer_that_was_stopped_between_two_exchanges_goes_on_there(tmp_path
             trainer.mix(exchange, exchange + 1, 1, [other])
         parts.close()
         parts = opened(stepping(tmp_path / "parts"))
-    assert torch.equal(whole._x, parts._x)
-    assert whole._state.steps == parts._state.steps
+    assert torch.equal(whole.learner.x, parts.learner.x)
+    assert whole.learner.state.steps == parts.learner.state.steps
 
 
 def test_trainer_that_joins_within_a_round_trains_in_the_next(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ import torch
 from aggregation import codecs
 from aggregation.algorithms import registry as algorithms
 from aggregation.codecs import Codec
+from aggregation.codecs.models import SENT
 from aggregation.codecs.quantizers import IdentityCodec
-from aggregation.method import SENT
 from aggregation.neighbourhood import Ctx, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import MessageLayout, Store
@@ -55,12 +55,12 @@ def trained(folder: Path, codec: ComponentSpec | None, index: int = 0, **changes
 def test_what_is_written_is_read_and_mixed(codec: ComponentSpec, tmp_path: Path) -> None:
     """Two peers mix what the other's file decodes to with weight 1/2, entry by entry where it arrived."""
     (one, _), (two, slot) = trained(tmp_path, codec), trained(tmp_path, codec, 1)
-    own, theirs = one._x.clone(), two._x.clone()
+    own, theirs = one.learner.x.clone(), two.learner.x.clone()
     assert one.admit(slot.path, slot.manifest).reason == ""
-    read = one._format.read([slot.path], own)
+    read = one.learner.format.read([slot.path], own)
     decoded = read.models.slot(0, slice(None), own.device)[0].clone()
     error = float((decoded - theirs).norm() / theirs.norm())
-    if one._format.is_whole:
+    if one.learner.format.is_whole:
         assert read.arrived is None
         assert error < (0.2 if codec.params.get("bits") == 4 else 0.01)
     else:
@@ -70,23 +70,23 @@ def test_what_is_written_is_read_and_mixed(codec: ComponentSpec, tmp_path: Path)
         assert torch.equal(decoded[arrived], theirs[arrived])
         assert torch.equal(decoded[~arrived], own[~arrived])
     one.mix(0, 1, 1, [slot])
-    torch.testing.assert_close(one._x, (own + decoded) / 2, rtol=1e-5, atol=1e-7)
+    torch.testing.assert_close(one.learner.x, (own + decoded) / 2, rtol=1e-5, atol=1e-7)
 
 
 @every_codec
 def test_a_snapshot_is_a_safetensors_file_of_the_size_that_was_announced(codec: ComponentSpec, tmp_path: Path) -> None:
     trainer, slot = trained(tmp_path, codec)
     size_bytes = slot.path.stat().st_size
-    assert slot.manifest.size_bytes == size_bytes == trainer._format.size_bytes
+    assert slot.manifest.size_bytes == size_bytes == trainer.learner.format.size_bytes
     tensors = safetensors.numpy.load_file(slot.path) if codec.params.get("dtype") != "bfloat16" else {}
     assert all(np.isfinite(tensor).all() for tensor in tensors.values())
     if codec.name != "identity":
-        assert size_bytes < 0.85 * snapshot_size(trainer._space.width)
+        assert size_bytes < 0.85 * snapshot_size(trainer.learner.space.width)
 
 
 def test_a_byte_an_entry_is_a_quarter_of_the_bytes(tmp_path: Path) -> None:
     trainer, slot = trained(tmp_path, BYTE, task=ComponentSpec("digits-mlp", {"hidden": 512}))
-    assert slot.manifest.size_bytes < 0.26 * snapshot_size(trainer._space.width)
+    assert slot.manifest.size_bytes < 0.26 * snapshot_size(trainer.learner.space.width)
 
 
 def test_the_own_model_is_not_rounded(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ def test_the_own_model_is_not_rounded(tmp_path: Path) -> None:
         plain.train(round), coded.train(round)
         plain.mix(round, round + 1, 0, [])
         coded.mix(round, round + 1, 0, [])
-    assert torch.equal(plain._x, coded._x)
+    assert torch.equal(plain.learner.x, coded.learner.x)
 
 
 @every_codec
@@ -136,7 +136,7 @@ def resumed(folder: Path, codec: ComponentSpec, slot: Slot) -> list[bytes]:
         part = Trainer(digits(folder, 2, codec=codec, local_steps=2))
         part.open()
         part.mix(round, round + 1, 1, [slot])
-        part._checkpoints.wait()  # a thread writes the checkpoint
+        part.saver.writer.wait()  # a thread writes the checkpoint
     last = Trainer(digits(folder, 2, codec=codec, local_steps=2))
     last.open()
     return [*found, last.snapshot().sha256]
@@ -145,12 +145,12 @@ def resumed(folder: Path, codec: ComponentSpec, slot: Slot) -> list[bytes]:
 def test_what_was_not_sent_is_sent_later(tmp_path: Path) -> None:
     """With a tenth a round all entries that differ have been told after ten rounds, and then nothing differs."""
     trainer, _ = trained(tmp_path, PARTS)
-    store, width = trainer._state.store, trainer._space.width
+    store, width = trainer.learner.state.store, trainer.learner.space.width
     moved = store["x"].clone()
     told = torch.zeros(width, dtype=torch.bool)
     for _ in range(10):
-        told |= trainer._format.read([trainer.snapshot().path], torch.zeros(width)).arrived[0, 0]  # type: ignore[index]
-        trainer._format.note_sent(store, moved, trainer._outgoing()[1])
+        told |= trainer.learner.format.read([trainer.snapshot().path], torch.zeros(width)).arrived[0, 0]  # type: ignore[index]
+        trainer.learner.format.note_sent(store, moved, trainer.learner.outgoing()[1])
     assert bool((told | (store[SENT][0] == moved[0])).all())
     assert torch.equal(store[SENT], moved)
 
@@ -160,8 +160,10 @@ def test_one_begins_with_a_whole_model_and_not_with_a_part(tmp_path: Path) -> No
     newcomer = Trainer(digits(tmp_path / "new", 3, codec=BYTE))
     assert newcomer.open().is_whole
     newcomer.adopt(slot.path, 5)
-    decoded = newcomer._format.read([slot.path], newcomer._x).models.slot(0, slice(None), newcomer._x.device)[0]
-    assert torch.equal(newcomer._x, decoded)
+    decoded = newcomer.learner.format.read([slot.path], newcomer.learner.x).models.slot(
+        0, slice(None), newcomer.learner.x.device
+    )[0]
+    assert torch.equal(newcomer.learner.x, decoded)
     _, part = trained(tmp_path / "parts", PARTS)
     other = Trainer(digits(tmp_path / "other", 3, codec=PARTS))
     assert not other.open().is_whole
@@ -285,11 +287,11 @@ def test_a_codec_of_another_package_that_does_not_say_so_is_refused_by_the_train
 def test_the_ctx_of_a_snapshot_is_that_of_its_round(tmp_path: Path) -> None:
     """What is drawn for it differs from round to round, or the same entries would be sent for ever."""
     trainer, slot = trained(tmp_path, CODECS["at random"])
-    ctx: Ctx = trainer._outgoing()[1]
+    ctx: Ctx = trainer.learner.outgoing()[1]
     assert ctx.t.tolist() == [0]
-    first = trainer._format.read([slot.path], trainer._x).arrived
+    first = trainer.learner.format.read([slot.path], trainer.learner.x).arrived
     trainer.mix(0, 1, 0, [])
-    second = trainer._format.read([trainer.train(1).path], trainer._x).arrived
+    second = trainer.learner.format.read([trainer.train(1).path], trainer.learner.x).arrived
     assert first is not None
     assert second is not None
     assert not torch.equal(first, second)

@@ -15,7 +15,7 @@ DYLU = ComponentSpec("dylu", {"round_s": 6.0})
 
 
 def steps_per_round(trainer: Trainer, rounds: range) -> list[int]:
-    counts, before = [], trainer._state.steps
+    counts, before = [], trainer.learner.state.steps
     for round in rounds:
         now = trainer.train(round).steps
         counts.append(now - before)
@@ -28,7 +28,7 @@ def opened(config: TrainConfig, step_s: float = 0.0) -> Trainer:
     """Return a trainer whose clock says that each local step takes `step_s`."""
     trainer = Trainer(config, on_progress=lambda stage, done, total: done_steps.append(done) if done < total else None)
     done_steps: list[int] = []
-    trainer.clock = lambda: step_s * len(done_steps)
+    trainer.learner.clock = lambda: step_s * len(done_steps)
     trainer.open()
     done_steps.clear()
     return trainer
@@ -66,7 +66,7 @@ def test_a_rule_that_ignores_speed_keeps_the_clock_out_of_the_results(tmp_path: 
     for step_s in (1.0, 2.0):
         trainer = opened(counting(tmp_path / str(step_s), ComponentSpec("between", {"most": 3})), step_s)
         steps_per_round(trainer, range(2))
-        states.append(trainer._state.store)
+        states.append(trainer.learner.state.store)
     first, second = states
     assert first.keys() == second.keys()
     assert all(torch.equal(first[name], second[name]) for name in first)

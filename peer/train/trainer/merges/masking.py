@@ -1,10 +1,18 @@
-"""Masks a model for a secret merge, and removes the masks from the sum. Imports torch."""
+"""Masks a model for a secret merge, and removes the masks from the sum. Imports torch.
+
+A masked entry is an integer multiple of 2^-32, modulo 2^64. So masks cancel exactly, and the sum is the same in any
+order and on any device. The only errors of the mean are each model's rounding (at most 2^-33) and the last digit of
+float32. Entries must be below 2^23, and a sum may have up to 256 models. For a model of D entries:
+
+    file of D · 8 bytes, little endian  =  round(x · 2^32) + Σ keystream(added) − Σ keystream(subtracted)
+
+The keystreams are ChaCha20. Files are processed in pieces, so memory does not grow with the number of models.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -23,9 +31,10 @@ from peer.store.dag import chunk_bytes_for
 from peer.system.atomic import FileDigest, HashingWriter, atomic_write
 from peer.train.client.merge_requests import Mask, Masked, Unmask
 from peer.train.client.requests import Handlers, OutgoingFile
-from peer.train.oracles.base import ProgressHook
 from peer.train.tensors import PIECE_ENTRIES
 from peer.train.trainer.checkpoint import heartbeats
+from peer.train.trainer.part import Part
+from peer.train.trainer.rounds import Trainer
 
 ENTRY_BYTES: Final = 8
 UNIT: Final = 2.0**-32
@@ -34,31 +43,32 @@ LARGEST: Final = 2.0**63 * UNIT / MAX_GROUP
 Numbers = npt.NDArray[np.uint64]
 
 
-@dataclass(frozen=True, kw_only=True)
-class MaskedFiles:
-    """The files of a secret merge, in `folder`. A model is a vector [D] with `width` entries."""
+class MaskedFiles(Part):
+    """The files of a secret merge."""
 
-    folder: Path
-    width: int
-    heartbeat: ProgressHook
-    outgoing: Callable[[], Tensor]  # the local model
-    write_snapshot: Callable[[Tensor], OutgoingFile]
+    def __init__(self, trainer: Trainer) -> None:
+        self._learner = trainer.learner
+        self._writer = trainer.saver.writer
 
     def handlers(self) -> Handlers:
-        return {Mask: self.mask, Unmask: self.unmask}
+        return {Mask: self._mask, Unmask: self._unmask}
 
-    def mask(self, masks: Masks) -> Masked:
-        path = self.folder / "model-under-masks"
-        with heartbeats(self.heartbeat, "masking"):
-            written = write_masked(path, self.outgoing(), masks)
+    def _mask(self, masks: Masks) -> Masked:
+        learner = self._learner
+        path = learner.config.folder / "model-under-masks"
+        with heartbeats(learner.heartbeat, "masking"):
+            written = write_masked(path, learner.as_sent(*learner.outgoing())[0], masks)
         return Masked(None) if written is None else Masked(path, written.chunks)
 
-    def unmask(self, paths: Sequence[Path], masks: Masks) -> OutgoingFile:
+    def _unmask(self, paths: Sequence[Path], masks: Masks) -> OutgoingFile:
         """Write the mean of masked models as a snapshot."""
-        mean = torch.empty(self.width)
-        with heartbeats(self.heartbeat, "unmasking"):
+        learner, state = self._learner, self._learner.state
+        mean = torch.empty(learner.space.width)
+        with heartbeats(learner.heartbeat, "unmasking"):
             mean_without(paths, masks, mean)
-        return self.write_snapshot(mean)
+        content = learner.format.written(state.store, mean.unsqueeze(0), learner.ctx(state.gossip_step))
+        snapshot = self._writer.write_snapshot(content, state)
+        return OutgoingFile(snapshot.path, snapshot.header.size_bytes, snapshot.chunks)
 
 
 class _Streams:

@@ -1,53 +1,68 @@
-"""Writes, checks and merges the model files of a version. Imports torch. Each model is a vector [D]."""
+"""Writes, checks and merges the model files of a version, and continues from one. Imports torch.
+
+These files are exact, whichever codec the rounds use. Each model is a vector [D].
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Sequence
 from pathlib import Path
 
-from torch import Tensor
-
-from aggregation.param_space import ParamSpace
-from peer.train.client import version_requests
-from peer.train.client.requests import Handlers, OutgoingFile, SnapshotVerdict
-from peer.train.oracles.base import ProgressHook
+from aggregation.store import Store
+from peer.errors import TrainerError
+from peer.train.client.requests import Handlers, Mixed, OutgoingFile, SnapshotVerdict
+from peer.train.client.version_requests import AdmitModel, MergeModels, RestoreModel, WriteModel
 from peer.train.trainer.checkpoint import heartbeats
+from peer.train.trainer.part import Part
+from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import check_file, merged_model, write_model
 
 
-@dataclass(frozen=True, kw_only=True)
-class VersionFiles:
-    """The files of offers and merges, in `folder`. They are exact, whichever codec the rounds use."""
+class VersionFiles(Part):
+    """The files of offers, merges and versions."""
 
-    folder: Path
-    space: ParamSpace
-    heartbeat: ProgressHook
-    mixed: Tensor  # the local model, as the last mix left it
-    read_snapshot: Callable[[Path], Tensor]
-    norm_cap: Callable[[], float]
-    forge: Callable[[Tensor], Tensor] | None = None  # of a simulated attacker
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+        self._learner = trainer.learner
 
     def handlers(self) -> Handlers:
-        return {
-            version_requests.WriteModel: self.write,
-            version_requests.AdmitModel: self.admit,
-            version_requests.MergeModels: self.merge,
-        }
+        return {WriteModel: self._write, AdmitModel: self._admit, MergeModels: self._merge, RestoreModel: self._restore}
 
-    def write(self, snapshot: Path | None) -> OutgoingFile:
+    def _write(self, snapshot: Path | None) -> OutgoingFile:
         """Write this site's offer: the model in `snapshot`, or else the local one."""
-        with heartbeats(self.heartbeat, "writing"):
-            x = self.mixed if snapshot is None else self.read_snapshot(snapshot)
-            return write_model(self.folder, x if self.forge is None else self.forge(x))
+        learner = self._learner
+        with heartbeats(learner.heartbeat, "writing"):
+            x = learner.state.last_mix if snapshot is None else learner.read_mean([snapshot])
+            if learner.attacker is not None:
+                x = learner.attacker.sent("x", x[None], learner.ctx(learner.state.gossip_step))[0]
+            return write_model(learner.config.folder, x)
 
-    def admit(self, path: Path) -> SnapshotVerdict:
-        with heartbeats(self.heartbeat, "looking at a model"):
-            reason, norm = check_file(path, self.space)
-        return SnapshotVerdict(reason or ("norm_too_large" if norm > self.norm_cap() else ""))
+    def _admit(self, path: Path) -> SnapshotVerdict:
+        learner = self._learner
+        with heartbeats(learner.heartbeat, "looking at a model"):
+            reason, norm = check_file(path, learner.judged)
+        return SnapshotVerdict(reason or ("norm_too_large" if norm > learner.norm_cap else ""))
 
-    def merge(self, paths: Sequence[Path], weights: Sequence[float], is_robust: bool) -> OutgoingFile:
-        if self.forge is not None:
-            return self.write(None)
-        with heartbeats(self.heartbeat, "merging"):
-            return write_model(self.folder, merged_model(paths, self.space.width, weights, is_robust=is_robust))
+    def _merge(self, paths: Sequence[Path], weights: Sequence[float], is_robust: bool) -> OutgoingFile:
+        learner = self._learner
+        if learner.attacker is not None:
+            return self._write(None)
+        with heartbeats(learner.heartbeat, "merging"):
+            merged = merged_model(paths, learner.space.width, weights, is_robust=is_robust)
+            return write_model(learner.config.folder, merged)
+
+    def _restore(self, path: Path, round: int) -> Mixed:
+        """Continue from a version, as if it were the initial model. Rounds never go back."""
+        learner, saver = self._learner, self._trainer.saver
+        config, state = learner.config, learner.state
+        if reason := check_file(path, learner.space)[0]:
+            raise TrainerError(f"{path}: no model of this swarm ({reason.replace('_', ' ')})")
+        round = max(round, math.ceil((state.gossip_step + state.trained) / config.gossip_steps))
+        gossip_step = max(state.gossip_step, min(round, config.total_rounds or round) * config.gossip_steps)
+        saver.writer.wait()
+        state.store = Store(x=merged_model([path], learner.space.width).unsqueeze(0))
+        self._trainer.restart(gossip_step)
+        saver.save()
+        accuracy = learner.accuracy()
+        return Mixed(gossip_step, 1, accuracy, 0.0, saver.writer.status(), own_accuracy=learner.measured.own)

@@ -1,0 +1,111 @@
+"""Presents a script's loop and its `evaluate` to the method. Imports torch.
+
+Shapes: D exchanged parameters, M models.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from aggregation.neighbourhood import Ctx
+from aggregation.param_space import ParamSpace
+from aggregation.steps.gradient_step import Direction, Oracle
+from aggregation.store import Store
+from peer.errors import TrainerError
+from peer.evaluation.metrics import HELD_OUT, EvaluationResult
+from peer.train.oracles.base import Accuracy, Count, GradientOracle, ignore
+from peer.train.script.script import Script
+
+
+class ScriptLoop(GradientOracle):
+    """Presents a script's loop to the trainer as both the oracle and the local step (`aggregation.steps`)."""
+
+    def __init__(self, script: Script, space: ParamSpace, batch_size: int) -> None:
+        super().__init__(script.model, space, ignore)
+        self.num_samples, self.batch_size = script.samples, batch_size
+        self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
+        self._evaluate, self._metric = script.evaluate, script.metric
+        self._measure = None if script.client is None else script.client.measure
+        self.stretch = 1.0  # the factor of this round's progress
+        self.progress: Tensor | None = None  # of the last round with steps, bfloat16 [D]
+        self.has_exited = False  # the script's last lines may have changed its model and released its data
+
+    def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:  # noqa: ARG002
+        return self.num_steps
+
+    def rate(self, t: Tensor) -> Tensor:
+        """Return 1, because the script's learning rate is unknown. Algorithms that need it are rejected for scripts."""
+        return torch.ones(len(t), dtype=torch.float64)
+
+    def step(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx, direction: Direction | None = None) -> Tensor:  # noqa: ARG002
+        """Copy the script's model into `st["x"]` [1, D]. Return the mean loss, float64 [1]."""
+        if self.num_steps:
+            self._take_model(st["x"][0])
+        return self.sum_of_losses.cpu().double().reshape(1) / max(1, self.num_steps)
+
+    def _take_model(self, x: Tensor) -> None:
+        progress = -x
+        self._space.flatten(self._model, out=x)
+        progress += x
+        if self.stretch > 1:
+            for span in self._space.parameters:
+                x[span].add_(progress[span], alpha=self.stretch - 1)
+        self.progress = progress.mul_(self.stretch).bfloat16()
+
+    def begin_at(self, x: Tensor) -> None:
+        """Start a round with the model `x` [D]."""
+        self.num_steps, self.sum_of_losses = 0, torch.zeros(())
+        self._space.unflatten_(self._model, x)
+
+    def accuracy(self, x: Tensor) -> Accuracy:
+        try:
+            return Accuracy(None, self._result(x))
+        except Exception:
+            if not self.has_exited:
+                raise
+            self.stop_evaluating()
+            return Accuracy(None)
+
+    def _result(self, x: Tensor) -> EvaluationResult | None:
+        if self._measure is not None:
+            self._space.unflatten_(self._model, x)
+            return self._measure()
+        if self._evaluate is None:
+            return None
+        return EvaluationResult(data=HELD_OUT, samples=0, metric=self._metric, value=self.evaluated(x))
+
+    def evaluator(self, rng: torch.Generator) -> ScriptEvaluator:  # noqa: ARG002  the script chooses its samples
+        return ScriptEvaluator(self)
+
+    @torch.no_grad()
+    def evaluated(self, x: Tensor) -> float:
+        """Return the script's score for the model `x` [D]. Raises `TrainerError` if it has no `evaluate`."""
+        if self._measure is not None and (result := self._result(x)) and result.value is not None:
+            return result.value
+        if self._evaluate is None:
+            raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
+        self._space.unflatten_(self._model, x)
+        return self._evaluate(self._model)
+
+    def stop_evaluating(self) -> None:
+        self._evaluate = self._measure = None
+
+    def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:  # noqa: ARG002  the interface
+        raise TrainerError("the swarm's method needs gradients, which a script does not provide; choose another")
+
+
+class ScriptEvaluator:
+    """`aggregation.neighbourhood.Evaluator` for one node, based on the script's `evaluate`."""
+
+    def __init__(self, loop: ScriptLoop) -> None:
+        self._loop = loop
+
+    def loss(self, models: Tensor) -> Tensor:
+        """Return -log of each model's score: [1, M, D] -> [1, M]."""
+        return -torch.tensor([[self._loop.evaluated(x_D) for x_D in models[0]]], dtype=torch.float64).log()
+
+    def per_class_f1(self, models: Tensor) -> Tensor:  # noqa: ARG002  the interface
+        raise TrainerError("the swarm's method judges models class by class, which a script does not")

@@ -1,0 +1,41 @@
+"""Describes a training script to its trainer. Imports torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from peer.evaluation.metrics import ACCURACY, EvaluationResult
+from peer.train.client.app_requests import AppState
+from peer.train.script.files import ArrayTypes
+
+Evaluate = Callable[[nn.Module], float]
+"""Scores a model, and larger is better. It runs in evaluation mode, without gradients."""
+
+Measure = Callable[[], EvaluationResult | None]
+"""Evaluates the script's model as it is now."""
+
+
+class FlowerClient(NamedTuple):
+    """The further parts of a script that drives Flower. Its round is one step."""
+
+    measure: Measure  # replaces `evaluate`
+    bounds: Mapping[str, float]  # of the parameters that are counters or statistics
+    arrays: ArrayTypes = ()  # only for an app, whose sites have a common start
+    advance: Callable[[Any, int], AppState] | None = None  # answers `AdvanceApp`, for the session and the round
+
+
+class Script(NamedTuple):
+    """The arguments of `murmuration.join`. `metric` is the name of the value that `evaluate` returns."""
+
+    model: nn.Module
+    samples: int
+    evaluate: Evaluate | None = None
+    metric: str = ACCURACY
+    has_parts: bool = False  # its optimizer is saved, too
+    by_epochs: bool | None = None  # its loop ends after a number of epochs, not of steps; None: unknown
+    unfreezes: bool | None = None
+    original: nn.Module | None = None  # the script's model, if `model` is its replica on the CPU
+    client: FlowerClient | None = None

@@ -1,0 +1,231 @@
+"""Runs a trainer whose local steps are those of a team's training script. Imports torch.
+
+    begin(request)    load the model that the local steps of `request` start from; the script runs next
+    count(loss)       count an optimizer step, and return whether the trainer needs the model now
+    keep()            accept the script's steps; `do(request)` then answers as usual
+    end_loop()        note that the script takes no more steps; `begin` then skips them
+
+The trainer reads and writes the script's model in place, so the script's optimizer stays valid. Mixing does not change
+the optimizer's state, except for master weights (`peer.train.models.master_weights`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from itertools import chain
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from peer.train.client.app_requests import AppState
+from peer.train.client.event_requests import ContinueSteps
+from peer.train.client.requests import (
+    A,
+    AnyRequest,
+    Mix,
+    Train,
+    TrainerOpened,
+    TrainerRequest,
+    TrainFrom,
+)
+from peer.train.client.settings import TrainConfig
+from peer.train.models.layout import space_of, unfreezable_parameters
+from peer.train.models.statistics import BoundedSpace, bounds_in_module
+from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
+from peer.train.script.client_requests import ClientRequests
+from peer.train.script.early_end import EarlyEnd
+from peer.train.script.files import ScriptLayout
+from peer.train.script.loop import ScriptLoop
+from peer.train.script.median_statistics import MedianStatistics
+from peer.train.script.random_start import StartCheck
+from peer.train.script.script import Script
+from peer.train.script.steps import ScriptSteps
+from peer.train.trainer.kinds import STREAM, trainer_kind
+from peer.train.trainer.part import Part
+from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_method, load_extensions
+
+
+class ScriptTrainer:
+    """Holds the `Trainer` of a script, and tells the script when to run.
+
+    `on_checkpoint()` is called with each checkpoint. `is_hurried()` ends a slice of local steps early. `advance_app`
+    answers `AdvanceApp`. `Trainer` describes the other hooks.
+    """
+
+    def __init__(
+        self,
+        config: TrainConfig,
+        script: Script,
+        *,
+        on_progress: ProgressHook = ignore,
+        on_notice: NoticeHook = ignore,
+        on_checkpoint: Callable[[], None] = ignore,
+        is_hurried: Callable[[], bool] = lambda: False,
+        advance_app: Callable[[], AppState] = AppState,
+    ) -> None:
+        load_extensions(config, on_notice)
+        setup, self._loop = _script_setup(config, script)
+        kind = trainer_kind(config)
+        parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd]
+        parts.append(partial(StartCheck, script=script))
+        if script.client is not None:
+            parts.append(partial(ClientRequests, advance_app=advance_app))
+        self.trainer = Trainer(
+            config,
+            setup=setup,
+            steps=partial(ScriptSteps, script=script, loop=self._loop, on_checkpoint=on_checkpoint),
+            new_format=kind.new_format,
+            parts=parts,
+            on_progress=on_progress,
+            on_notice=on_notice,
+        )
+        self.learner = self.trainer.learner
+        self._steps = self.trainer.part(ScriptSteps)
+        self._script = script
+        self._is_hurried = is_hurried
+        self._slice_ends_at = 0.0
+
+    def open(self) -> TrainerOpened:
+        return self.trainer.open()
+
+    def reconfigure(self, config: TrainConfig) -> TrainerOpened:
+        return self.trainer.reconfigure(config)
+
+    def do(self, request: TrainerRequest[A]) -> A:
+        if isinstance(request, TrainFrom):  # `begin` has loaded the model
+            return cast(A, self.trainer.do(Train(request.round, request.site)))
+        return self.trainer.do(request)
+
+    def close(self) -> None:
+        self.trainer.close()
+
+    @property
+    def layout(self) -> ScriptLayout:
+        space = self.learner.space
+        tensors = tuple((one.shared_name, one.shape, one.kind) for one in space.segments)
+        client = self._script.client
+        return ScriptLayout(tensors, space.base, () if client is None else client.arrays)
+
+    @property
+    def has_loop_ended(self) -> bool:
+        return self._steps.has_loop_ended
+
+    @property
+    def has_new_steps(self) -> bool:
+        """Whether the script has taken steps in this round, and its last lines have left the model's layers intact."""
+        model, space = self.learner.model, self.learner.space
+        shapes = {name: tuple(one.shape) for name, one in chain(model.named_parameters(), model.named_buffers())}
+        return self._loop.num_steps > 0 and all(shapes.get(one.name) == one.shape for one in space.segments)
+
+    def begin(self, request: AnyRequest) -> bool:
+        """Load the model that the local steps of `request` start from. Return False if it needs no steps."""
+        match request:
+            case ContinueSteps(budget_s=budget_s):
+                return self._begin_slice(budget_s)
+            case TrainFrom(path=path, round=gossip_step, site=site):
+                self.trainer.start_from(path, gossip_step)
+            case Mix(next_round=next_step) if next_step == self.learner.state.gossip_step:
+                return False  # already mixed, see `Trainer.mix`
+            case Train(round=gossip_step, site=site) | Mix(round=gossip_step, site=site):
+                pass
+            case _:
+                return False
+        self.trainer.advance_to(gossip_step, site)
+        return self._begin_round(is_sampled=isinstance(request, TrainFrom))
+
+    def count(self, loss: Tensor | float) -> bool:
+        """Count an optimizer step, and return whether the trainer needs the model now. `on_progress` may raise."""
+        loop, steps = self._loop, self._steps
+        loop.num_steps += 1
+        # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
+        loop.sum_of_losses = loop.sum_of_losses + (loss.detach() if isinstance(loss, Tensor) else loss)
+        self.learner.on_step("training", loop.num_steps, steps.per_round)
+        if steps.are_done or steps.slices is None:
+            return steps.are_done
+        return time.monotonic() >= self._slice_ends_at or self._is_hurried()
+
+    def count_as(self, examples: int) -> None:
+        """For Flower: set the weight of this round's model."""
+        self.trainer.part(ClientRequests).count_as(examples)
+
+    def keep(self) -> None:
+        """Save the script's progress, so that exchanges can use its model."""
+        if (slices := self._steps.slices) is not None:
+            slices.paused = self.learner.space.flatten(self.learner.model, out=slices.paused)
+
+    def drop(self) -> None:
+        """Undo the script's steps of this round."""
+        self.trainer.interrupt()
+        self.trainer.undo_steps()
+
+    def show(self) -> None:
+        """Load the trainer's current model into the script's model."""
+        self.learner.space.unflatten_(self.learner.model, self.learner.x)
+
+    def end_loop(self) -> None:
+        self._steps.has_loop_ended = True
+
+    def note_exit(self, *, can_evaluate: bool) -> None:
+        """Note that the script has run its last lines. Errors of its `evaluate` no longer count."""
+        self._loop.has_exited = True
+        if not can_evaluate:
+            self._loop.stop_evaluating()
+
+    def checkpoint(self) -> None:
+        """Write a checkpoint now, unless that would lose local steps. Raises `StoreError`."""
+        if self._steps.slices is None:
+            self.close()
+
+    def _begin_round(self, *, is_sampled: bool) -> bool:
+        learner, state, steps = self.learner, self.learner.state, self._steps
+        if steps.has_loop_ended:
+            if not state.trained:
+                self.trainer.part(EarlyEnd).replace_steps(is_sampled=is_sampled)
+            state.begin(state.gossip_step, trained=True)
+        if state.trained:
+            return False
+        self.trainer.prepare_steps()
+        self._loop.begin_at(learner.x)
+        self._loop.stretch = max(1.0, min(learner.site.smallness, steps.common_steps / max(1, steps.per_round)))
+        return True
+
+    def _begin_slice(self, budget_s: float) -> bool:
+        slices = self._steps.slices
+        if slices is None or slices.result is not None:
+            return False
+        if self._steps.has_loop_ended:
+            self._loop.num_steps = 0
+            return False
+        self._slice_ends_at = time.monotonic() + budget_s
+        if slices.paused is None:
+            self._loop.begin_at(slices.store["x"][0])
+        else:
+            self.learner.space.unflatten_(self.learner.model, slices.paused)
+        return True
+
+
+def _script_setup(config: TrainConfig, script: Script) -> tuple[Setup, ScriptLoop]:
+    model, unfreezes = script.model, script.unfreezes
+    if unfreezes is None and config.layout == "written":
+        unfreezes = False
+    space = space_of(model, config, unfreezable_parameters(model, unfreezes))
+    loop = ScriptLoop(script, space, config.batch_size)
+    bounds = bounds_in_module(model, space) if script.client is None else script.client.bounds
+    setup = Setup(
+        device=next(model.parameters()).device,
+        task=None,
+        method=build_method(config),
+        attacker=build_attacker(config),
+        model=model,
+        space=space,
+        load_data=lambda *_: LoadedData(loop),
+        step=loop,
+        judged=BoundedSpace(space, bounds),
+        first_model=space.flatten(model, out=torch.empty(space.width)) if trainer_kind(config) is STREAM else None,
+        may_start_at_zero=script.client is not None,
+    )
+    return setup, loop

@@ -1,0 +1,147 @@
+"""Gives received models to the method's mixing rule, and judges their authors. Imports torch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from aggregation.algorithms import Algorithm
+from aggregation.contribution import slot_reputations
+from aggregation.neighbourhood import Ctx, Inbox, Meta
+from aggregation.seeding import derived_seed, peer_number
+from peer.core.messages import PeerId
+from peer.core.rounds.influence import ModelWeight
+from peer.identity import peer_id_of
+from peer.train.client.requests import LabelSuspects, Slot
+from peer.train.oracles.local import LocalOracle
+from peer.train.tensors import distances
+from peer.train.trainer.checkpoint import heartbeats
+from peer.train.trainer.label_check import LabelCheck
+from peer.train.trainer.learner import Learner
+from peer.train.trainer.part import MixInput
+from peer.train.trainer.snapshots import ReceivedMessages
+
+VIEW = "trainer.view"  # store key: a hash of the neighbours in the previous gossip step, int64 [1]
+
+
+class Mixing:
+    """The mixes of `learner`, for as long as its samples stay the same."""
+
+    def __init__(self, learner: Learner) -> None:
+        self._learner = learner
+        self._labels = _label_check(learner)
+
+    @property
+    def label_suspects(self) -> LabelSuspects:
+        return LabelSuspects() if self._labels is None else self._labels.suspects
+
+    def read(self, slots: Sequence[Slot]) -> ReceivedMessages:
+        learner = self._learner
+        received = learner.format.read([slot.path for slot in slots], learner.x)
+        if learner.attacker is not None:
+            for name, vectors in learner.message.unpack(received.models).items():
+                learner.attacker.observe(name, vectors, [slot.manifest.author for slot in slots])
+        return received
+
+    def disagreement(self, received: ReceivedMessages) -> float:
+        """Return the mean distance of the received models from the local one, relative to its norm."""
+        learner = self._learner
+        if not learner.message.has_model:
+            return 0.0
+        with heartbeats(learner.heartbeat, "comparing models"):
+            finite = [*filter(math.isfinite, distances(learner.x, received.models, learner.judged.parameters))]
+        distance = sum(finite) / len(finite) if finite else 0.0
+        return distance / max(learner.norm, torch.finfo(learner.x.dtype).tiny)
+
+    def apply(self, mix: MixInput, *, is_behind: bool) -> dict[PeerId, ModelWeight]:
+        """Apply the mixing rule, and return the weights. With too few models for its guarantee, there are none.
+
+        `is_behind`: the local model lacks rounds, so it gets no weight in a hop.
+        """
+        learner, slots = self._learner, mix.slots
+        ctx = learner.ctx(mix.gossip_step, mix.degree)
+        authors = [peer_id_of(slot.manifest.author) for slot in slots]
+        meta = _meta(authors, slots)
+        self._check_view([slot.manifest.author for slot in slots], ctx)
+        evaluator = None
+        if learner.config.disclosure.data_may_steer:  # an evaluator reads local data without noise
+            evaluator = learner.oracle.evaluator(ctx.rng(0, "samples to judge by"))
+        arrived = {} if mix.received.arrived is None else {"x": mix.received.arrived}
+        inbox = Inbox(meta, learner.message.unpack(mix.received.models), arrived, _hop_weights(slots, is_behind))
+        self._check_labels(inbox, slots, ctx)
+        is_last_step = (mix.gossip_step + 1) % learner.config.gossip_steps == 0
+        ends_round = is_last_step and not (learner.is_over(mix.gossip_step) or mix.has_more_hops)
+        given = learner.method.mix(
+            learner.state.store, inbox, replace(ctx, eval=evaluator), last=ends_round, catching_up=mix.catching_up
+        )
+        if not learner.method.has_enough_models(meta).all():
+            return {}
+        return dict(zip(authors, map(ModelWeight, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
+
+    def reputations(self, slots: Sequence[Slot]) -> dict[PeerId, float]:
+        """Return the contribution score of each author in `slots` that has one."""
+        learner = self._learner
+        if learner.method.ledger is None or not slots:
+            return {}
+        authors = [peer_id_of(slot.manifest.author) for slot in slots]
+        meta = Meta.single([peer_number(author) for author in authors])
+        found = slot_reputations(learner.state.store, meta)[0].tolist()
+        return {author: one for author, one in zip(authors, found, strict=True) if not math.isnan(one)}
+
+    def _check_view(self, authors: Sequence[bytes], ctx: Ctx) -> None:
+        """Call the algorithm's `on_view` if the neighbours differ from those of the previous gossip step."""
+        learner = self._learner
+        algorithm = learner.method.algorithm
+        if type(algorithm).on_view is Algorithm.on_view:
+            return
+        view = torch.tensor([derived_seed(0, b"".join(authors), "", 0, "view") >> 1])
+        before = learner.state.store.get(VIEW, view)
+        learner.state.store[VIEW] = view
+        if not torch.equal(before, view):
+            algorithm.on_view(learner.state.store, ctx)
+
+    def _check_labels(self, inbox: Inbox, slots: Sequence[Slot], ctx: Ctx) -> None:
+        learner = self._learner
+        if self._labels is None or not slots:
+            return
+        self._labels.look(
+            inbox.neighbourhood("x", learner.state.store["x"]),
+            [slot.manifest for slot in slots],
+            ctx.rng(0, "samples to compare labels by"),
+            are_sums=any(slot.is_sum for slot in slots),
+        )
+        if learner.device.type == "cpu":  # the module has borrowed a neighbour's model, and mixing needs that memory
+            learner.space.unflatten_(learner.model, learner.x)
+
+
+def _label_check(learner: Learner) -> LabelCheck | None:
+    """Return the check for wrong labels. It needs local data, models in the messages, and no privacy noise."""
+    oracle = learner.oracle
+    is_rare = any(channel.name == "x" for channel in learner.message.rare)  # NaN in most messages
+    has_models = learner.message.has_model and not is_rare and learner.config.disclosure.data_may_steer
+    return LabelCheck(oracle) if isinstance(oracle, LocalOracle) and has_models else None
+
+
+def _meta(authors: Sequence[PeerId], slots: Sequence[Slot]) -> Meta:
+    manifests = [slot.manifest for slot in slots]
+    return Meta.single(
+        [peer_number(author) for author in authors],
+        degree=[one.degree for one in manifests],
+        age=[slot.age_rounds for slot in slots],
+        steps=[one.steps for one in manifests],
+        samples=[one.samples for one in manifests],
+        origin_version=[one.seq for one in manifests],
+    )
+
+
+def _hop_weights(slots: Sequence[Slot], is_behind: bool) -> Tensor | None:
+    """Return the weights [1, K] of the sums in a hop, or None without hops."""
+    shares = [slot.summand.share for slot in slots if slot.summand is not None]
+    if not shares:
+        return None
+    total = sum(shares) if is_behind else 1.0
+    return torch.tensor([shares], dtype=torch.float64) / (total or 1.0)

@@ -1,0 +1,98 @@
+"""Decides when a trainer's state is saved, and keeps the copy that undoes failed local steps. Imports torch.
+
+Both need a copy of the state at the start of a round. So one copy serves both, and its memory is reused.
+"""
+
+from __future__ import annotations
+
+from torch import nn
+
+from peer.errors import StoreError
+from peer.train.client.requests import SavedCheckpoint
+from peer.train.local_task import LocalTask
+from peer.train.tensors import trim_heap
+from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
+from peer.train.trainer.learner import Learner
+from peer.train.trainer.migration import sort_inputs
+
+
+class StateSaver:
+    """Saves and restores the state of `learner`. Methods raise `StoreError` if the disk fails."""
+
+    def __init__(self, learner: Learner) -> None:
+        self.writer = CheckpointWriter(
+            learner.config, learner.space.space_hash, on_progress=learner.heartbeat, on_notice=learner.on_notice
+        )
+        self._learner = learner
+        self._copy: TrainerState | None = None  # of the current state, if one was made for a checkpoint
+        self._outdated: TrainerState | None = None  # a copy whose memory can be reused
+
+    def resume(self) -> bool:
+        """Load the newest valid checkpoint. Return whether there is one."""
+        learner = self._learner
+        snapshot = self.writer.newest()
+        if snapshot is None:
+            return False
+        has_sorted_inputs = load_checkpoint(snapshot, learner.state)
+        if not has_sorted_inputs and isinstance(learner.task, LocalTask) and learner.config.disclosure.data_may_steer:
+            places = learner.task.sorted_places(learner.config.task.params, learner.space)
+            if places is not None:
+                evaluator = learner.oracle.evaluator(learner.ctx(learner.state.gossip_step).rng(0, "order of inputs"))
+                sort_inputs(learner.state.store, places, evaluator.loss)
+        return True
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the newest checkpoint is from this point of this gossip step."""
+        state = self._learner.state
+        return self.writer.saved[:2] == (state.gossip_step, state.trained)
+
+    @property
+    def is_due(self) -> bool:
+        state = self._learner.state
+        return self.writer.is_due(state, is_over=self._learner.is_over(state.gossip_step))
+
+    def save(self) -> None:
+        """Write a checkpoint and wait for it."""
+        self.writer.begin(self._learner.state)
+        if (saved := self.writer.settled()) and saved.error:
+            raise StoreError(saved.error)
+
+    def start_saving(self) -> SavedCheckpoint | None:
+        """Start a checkpoint. Return its result if it is complete, or else None.
+
+        A thread writes the copy while the next local steps run. The copy lacks layers that a script trains but does not
+        exchange. With such layers, this waits for the write.
+        """
+        learner, state = self._learner, self._learner.state
+        has_local_parameters = any(isinstance(tensor, nn.Parameter) for tensor in state.local.values())
+        if learner.is_over(state.gossip_step) or state.trained or (has_local_parameters and not learner.has_own_model):
+            self.writer.begin(state)
+            return self.writer.settled()
+        self._copy = self.writer.begin_with_copy(state, self._copy or self._outdated)
+        self._outdated = None
+        return None
+
+    def copy_before_steps(self) -> TrainerState:
+        """Return a copy of the state, for `restore` or `release`."""
+        state = self._learner.state
+        before = self._copy or self.writer.copy(state, self._outdated)
+        self._copy = None
+        self._outdated = None
+        before.begin(state.gossip_step, trained=state.trained)
+        if before.is_mapped:  # the local steps of a large model need the most memory
+            trim_heap()
+        return before
+
+    def restore(self, before: TrainerState) -> None:
+        self.writer.wait()  # the checkpoint's thread may still read `before`
+        self._learner.state.restore(before)
+
+    def release(self, before: TrainerState) -> None:
+        """Let the next copy use the memory of `before`."""
+        if self._learner.state.store is not before.store and not before.is_mapped:
+            self._outdated = before
+
+    def forget_copy(self) -> None:
+        """Call this when the state changes other than by local steps or a mix."""
+        self._copy = None
