@@ -10,7 +10,7 @@ from netsim.virtual.event_queue import EventQueue
 from peer.core.membership.swim import RecordsWanted
 from peer.core.messages import Message, PeerId
 from peer.core.reconciliation import ReconciliationMessage
-from peer.core.rounds.exchange import DRIFT_ROUNDS
+from peer.core.rounds.delivery import MAX_DRIFT
 from peer.core.wire import SwimMessage
 from topology.graph import Digraph, Graph
 from topology.samplers import Sampler
@@ -153,7 +153,7 @@ class Directory:
         drawn = self._drawn.get(round)
         if drawn is None:
             slowest = max(min(self._asked[other] for other in self.members), round - MAX_DRAWN // len(self.members))
-            for old in [known for known in self._drawn if known < min(slowest, round - DRIFT_ROUNDS)]:
+            for old in [known for known in self._drawn if known < min(slowest, round - MAX_DRIFT)]:
                 del self._drawn[old]
             drawn = self._sampler.draw(self._listed(), seed=self._seed, round=round, graph=self.graph)
             self._drawn[round] = drawn

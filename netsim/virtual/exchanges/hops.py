@@ -52,7 +52,7 @@ class HopPeer(RoundPeer):
         protocol = self.protocol
         return HopCore(
             self._config,
-            first_gossip_step=self.round,
+            first_gossip_step=self._gossip_step,
             is_authentic=self._is_authentic,
             rng=self.rng,
             site=partial(protocol.weighting, self.index),
@@ -74,7 +74,7 @@ class HopPeer(RoundPeer):
     def _set_plan(self, core: HopCore) -> None:
         world, pace = self.world, self.protocol.pace
         members = world.directory.view(self.index)
-        self._hosts = {} if pace is None else pace.tempo(members, core.gossip_step).hosts
+        self._hosts = {} if pace is None else pace.tempo(members, core.round).hosts
         plan = self.protocol.family.plan(members, world.seed, self.name, self._hosts)
         core.set_plan(plan, world.queue.now)
         for other in plan.neighbours:
@@ -83,7 +83,7 @@ class HopPeer(RoundPeer):
     def _follow_speeds(self, core: HopCore, pace: Pace) -> Tempo:
         """Publish the local speeds, and follow a change of the leaves."""
         self._publish_speeds()
-        tempo = pace.tempo(self.world.directory.view(self.index), core.gossip_step)
+        tempo = pace.tempo(self.world.directory.view(self.index), core.round)
         if tempo.hosts != self._hosts:
             self._set_plan(core)
         return tempo
@@ -99,15 +99,13 @@ class HopPeer(RoundPeer):
     def _trained(self) -> None:
         core, pace, world = self.core, self.protocol.pace, self.world
         if isinstance(core, HopCore) and pace is not None and not core.hop:
-            self._meter.note_steps(
-                world.learning.num_steps(self.index, core.gossip_step), world.queue.now - self._began_at
-            )
+            self._meter.note_steps(world.learning.num_steps(self.index, core.round), world.queue.now - self._began_at)
             self._follow_speeds(core, pace)
         super()._trained()
 
     def _exchange(self, core: ExchangeCore, now: float) -> None:
         if core.hop == 0:  # so that the retries of one round do not change the jitter of later ones
-            self.rng.state = position(self.world.seed, self.name, self.life, core.gossip_step)
+            self.rng.state = position(self.world.seed, self.name, self.life, core.round)
         super()._exchange(core, now)
 
     def _mix(self, core: ExchangeCore, ready: RoundReady, now: float) -> None:

@@ -56,6 +56,7 @@ class RoundPeer(Peer[ExchangeCore]):
         "_began_at",
         "_config",
         "_degree",
+        "_gossip_step",
         "_held",
         "_interval_s",
         "_is_training",
@@ -86,7 +87,8 @@ class RoundPeer(Peer[ExchangeCore]):
         *,
         overlaps: bool = False,
     ) -> None:
-        super().__init__(protocol, index)  # `round` counts exchanges, not rounds of the method
+        super().__init__(protocol, index)
+        self._gossip_step = 0  # that the checkpoint begins
         self.merge: SimGroupMerge | SimSecretMerge | None = None
         self.steps_done = 0
         self._config = config
@@ -111,7 +113,9 @@ class RoundPeer(Peer[ExchangeCore]):
     # Start and stop -------------------------------------------------------------------------------------------------
 
     def make_core(self) -> ExchangeCore:
-        return ExchangeCore(self._config, first_gossip_step=self.round, is_authentic=self._is_authentic, rng=self.rng)
+        return ExchangeCore(
+            self._config, first_gossip_step=self._gossip_step, is_authentic=self._is_authentic, rng=self.rng
+        )
 
     def _is_authentic(self, manifest: Manifest, sender: PeerId) -> bool:
         return self.world.authors[sender] == manifest.author
@@ -242,7 +246,7 @@ class RoundPeer(Peer[ExchangeCore]):
         """End the local steps, and begin the exchange."""
         core, learning, now = self.core, self.world.learning, self.world.queue.now
         assert core is not None
-        round = core.gossip_step // self._config.gossip_steps
+        round = core.round
         if core.has_local_steps and (steps := learning.num_steps(self.index, round)):
             learning.train(self.index, round)
             self.steps_done += steps
@@ -341,10 +345,11 @@ class RoundPeer(Peer[ExchangeCore]):
         """Go on with the next hop or round, or publish the final model."""
         world = self.world
         core.mixed()
-        self.round = core.gossip_step
+        self._gossip_step = core.gossip_step
+        self.round = core.round
         self._trained_at = now  # for `late_by`, if the run stops before the next exchange begins
         if not ready.has_more_hops:
-            world.round_done(self.index, self.protocol.rounds_of(self.index))
+            world.round_done(self.index, self.round)
         if core.phase is Phase.TRAINING:
             next_at = max(now, self._began_at + self._interval_s) if core.has_local_steps else now
             self.later(next_at, self._begin_round)
@@ -372,7 +377,7 @@ class RoundPeer(Peer[ExchangeCore]):
         """Join the merge, if there is one and the rounds are over."""
         if self.merge is not None and self.core is not None and self.core.phase is Phase.DONE:
             members = sorted({*self.world.directory.members, self.index})
-            self.merge.begin([self.world.names[peer] for peer in members], self.round, self.world.queue.now)
+            self.merge.begin([self.world.names[peer] for peer in members], self._gossip_step, self.world.queue.now)
 
     def merged(self) -> None:
         """Publish the mean of the merge for late peers."""
@@ -540,11 +545,6 @@ class RoundProtocol(Peers[RoundPeer]):
         if shell.core is not None:
             for other in shell.core.neighbours:
                 self.world.wire.connect(peer, self.world.index_of[other], shell.rng.uniform(0.0, REDIAL_S))
-
-    def rounds_of(self, peer: int) -> int:
-        """Count rounds of the method, not exchanges."""
-        round = self.peers[peer].round // self._config.gossip_steps
-        return min(round, self.total_rounds) if self.total_rounds else round
 
 
 def config_of(world: WorldAccess, protocol: Rounds) -> ExchangeConfig:

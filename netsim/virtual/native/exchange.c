@@ -74,7 +74,7 @@ typedef struct { /* one neighbour, as a peer sees it */
     int8_t is_neighbour;   /* there is a feed, and it is told of snapshots */
     int8_t is_linked;      /* the core knows of a link */
     int8_t stands, dialed; /* the wire's link */
-    int8_t want_counts;
+    int8_t request_counts;
     int8_t num_uploads; /* to the neighbour */
 } edge;
 
@@ -483,7 +483,7 @@ static void publish(world *w, int32_t i) {
     EACH_EDGE(e, i) {
         if (!w->edges[e].is_neighbour) continue;
         w->edges[e].offer_attempts = 0;
-        if (w->edges[e].is_linked) w->edges[e].want_counts = 1, offer(w, p, e);
+        if (w->edges[e].is_linked) w->edges[e].request_counts = 1, offer(w, p, e);
     }
 }
 
@@ -495,7 +495,7 @@ static void hear_want(world *w, int32_t i, const event *z) {
         add(w, &w->said, (message){z->id, z->on, REFUSE, z->snapshot});
         return;
     }
-    if (!age && w->edges[z->on].is_neighbour && w->edges[z->on].want_counts) w->edges[z->on].offer_timer = INFINITY;
+    if (!age && w->edges[z->on].is_neighbour && w->edges[z->on].request_counts) w->edges[z->on].offer_timer = INFINITY;
     w->counts.models_served++;
     add(w, &w->said, (message){z->id, z->on, MODEL, z->snapshot});
 }
@@ -776,7 +776,7 @@ static void link_up(world *w, int32_t e) {
     int32_t i = owner(w, e);
     edge *f = w->edges + e;
     if (!w->peers[i].is_there) return;
-    f->is_linked = 1, f->want_counts = 0;
+    f->is_linked = 1, f->request_counts = 0;
     if (f->is_neighbour) count_links(w, i), offer_anew(w, w->peers + i, e);
     act(w, i);
 }
@@ -799,7 +799,7 @@ static void link_down(world *w, int32_t e, int64_t number) {
     if (f->breaks != number) return;
     f->breaks = 0;
     if (!w->peers[i].is_there) return;
-    f->is_linked = f->want_counts = 0;
+    f->is_linked = f->request_counts = 0;
     f->offer_timer = INFINITY;
     replace(w, &f->outside_offer, NONE);
     if (f->is_neighbour) {
@@ -883,7 +883,7 @@ static void forget(edge *f) {
     f->feed_timer = f->offer_timer = INFINITY;
     f->heard_seq = f->taken_seq = -1;
     f->first_id = f->last_id = f->attempts = f->offer_attempts = 0;
-    f->state = f->is_neighbour = f->is_linked = f->want_counts = f->num_uploads = 0;
+    f->state = f->is_neighbour = f->is_linked = f->request_counts = f->num_uploads = 0;
 }
 
 /* Peer i begins with the model in row i. Returns whether there is memory for it; `end_world` frees it. */
@@ -928,7 +928,7 @@ void take_neighbours(world *w, int32_t i) {
         count_links(w, i);
         EACH_EDGE(e, i) {
             if (!w->is_wanted[e] || had[e - w->first_edge[i]]) continue;
-            w->edges[e].want_counts = w->edges[e].offer_attempts = 0;
+            w->edges[e].request_counts = w->edges[e].offer_attempts = 0;
             if (w->edges[e].is_linked) offer_anew(w, p, e);
         }
     }

@@ -140,7 +140,7 @@ _NO_HISTORY = AuthorHistory()
 class NonNeighbours:
     """Remembers authors that are not neighbours at present.
 
-    Such an author may send offers because its member list differs briefly, or because it is in a later round of a
+    Such an author may send offers because its member list differs briefly, or because it is in a later step of a
     changing graph. A former neighbour may also return. Its newest offer is kept so that it is not lost, and its history
     so that it cannot replay offers. Both tables evict the entry that was updated least recently.
     """
@@ -192,8 +192,8 @@ _AFTER_PASS = _transitions_for(FeedInput.PASS)
 class SnapshotFeeds:
     """The feeds of all neighbours. `of` maps each author to its feed.
 
-    The exchange core drains `queue` (outgoing messages) and `events`, and keeps `linked` current. It calls
-    `handle_timer` for each feed that is due in `timers`, and then `grant_requests` once.
+    `delivery.SnapshotDelivery` drains `queue` (outgoing messages) and `events`, and keeps `linked` current. It
+    calls `handle_timer` for each feed that is due in `timers`, and then `grant_requests` once.
     """
 
     __slots__ = (
@@ -238,20 +238,20 @@ class SnapshotFeeds:
 
     # Neighbours ----------------------------------------------------------------------------------------------------
 
-    def open(self, peer: PeerId, now: float, oldest_gossip_step: int = 0) -> None:
-        """Start fetching from `peer`. Its offer as an outsider is requested if it is from `oldest_round` or later."""
+    def open(self, peer: PeerId, now: float, oldest: int = 0) -> None:
+        """Start fetching from `peer`. Its offer as an outsider is requested if it is from `oldest` or later."""
         history, offered = self._outsiders.pop(peer)
         feed = SnapshotFeed(peer, history.first_id or int(self._rng.uniform(1, 2**52)), history.seq, history.sha256)
         if history.first_id:
             feed.last_id = history.last_id  # continue the ids, because earlier requests may still be answered
         self.of[peer] = feed
-        if offered is not None and offered.round >= oldest_gossip_step:
+        if offered is not None and offered.round >= oldest:
             self._take_offer(feed, offered, now)
 
     def close(self, peer: PeerId, admitted: Manifest | None, gossip_step: int) -> None:
         """Stop fetching from `peer`. `admitted` is its snapshot in the inbox.
 
-        Its newest offer is kept if it is from `round` or later and was neither rejected nor given up.
+        Its newest offer is kept if it is from `gossip_step` or later and was neither rejected nor given up.
         """
         feed = self.of.pop(peer)
         self._leave(feed)
@@ -379,6 +379,10 @@ class SnapshotFeeds:
         self._timers.set(feed, now + timeout_s)
         self._counts.requests_sent += 1
         self.queue.append((feed.peer, FileRequest(feed.last_id, wanted.sha256)))
+
+    def is_fetching(self, peer: PeerId) -> bool:
+        feed = self.of.get(peer)
+        return feed is not None and feed.state is not _IDLE
 
     def awaited_until(self) -> float | None:
         """Return when the last open request times out, or None if no request is open."""

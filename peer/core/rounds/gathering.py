@@ -1,6 +1,7 @@
-"""The hops of one round: which sums a device requests, how long it waits for them, and how much each counts.
+"""The hops of one gossip step: which sums a device requests from whom, and how much each counts.
 
-`hops.HopCore` starts a `Gathering` in each round. It passes in the answers, and mixes when `closes_at` allows it.
+`hops.HopCore` starts a `Gathering` in each gossip step. It passes in the answers, and mixes when `closes_at` allows it.
+`stragglers.Stragglers` decides the quorum, and how long a source is awaited.
 
 With a quorum of 2/3 or less, no hop waits for one slow member. A group mixes as soon as it has a quorum of its models.
 A later hop asks both sources of the other half, and fetches the first sum on offer. Members can then get different
@@ -10,87 +11,47 @@ means. A higher quorum needs all models of a group, so the mean is exact.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-import msgspec
-
 from peer.core.messages import PeerId, SumOffer, SumRequest
-from peer.core.rounds.feeds import FeedState, SnapshotFeeds
-from peer.core.rounds.snapshots import MAX_CATCH_UP_ROUND, ExchangeConfig, MixSlot, SnapshotInbox, Summand
+from peer.core.rounds.delivery import SnapshotDelivery
+from peer.core.rounds.snapshots import ExchangeConfig, MixSlot, Summand
+from peer.core.rounds.stragglers import Stragglers
 from peer.core.timers import UniformSource
-from topology.families.hops import MAX_GROUP, HopPlan, Part
+from topology.families.hops import HopPlan, Part
 
 DIAL_S = 3.0  # a hop waits this long for the link to a new neighbour
 
 
-def is_exact(quorum: float) -> bool:
-    """Return whether even the largest group needs all its models for this quorum."""
-    num_mates = MAX_GROUP - 1
-    return math.ceil(quorum * num_mates) == num_mates
-
-
-class _Report(msgspec.Struct, frozen=True):
-    """The round in which a peer works."""
-
-    round: int
-    valid_until: float
-
-
 @dataclass
 class Sources:
-    """The peers that may send sums, over all rounds. It reads the core's `feeds`, `inbox` and `linked` peers.
+    """The peers that may send sums, over all gossip steps.
 
     `request(source, request, now)` sends a request, and prepares the feed of that source. `rows()` returns the known
     sizes of the sites.
     """
 
     config: ExchangeConfig
-    feeds: SnapshotFeeds
-    inbox: SnapshotInbox
-    linked: Set[PeerId]
+    delivery: SnapshotDelivery
+    stragglers: Stragglers
     request: Callable[[PeerId, SumRequest, float], None]
     rows: Callable[[], Mapping[PeerId, int]]
     rng: UniformSource
-    reports: dict[PeerId, _Report] = field(default_factory=dict)
-    latest: int = 0  # the highest round that was ever reported
-    idle: set[PeerId] = field(default_factory=set)  # were awaited in vain, and have been silent since
     dialed_until: Mapping[PeerId, float] = field(default_factory=dict)
-
-    def note_round(self, peer: PeerId, gossip_step: int, now: float) -> None:
-        if peer in self.linked:
-            if gossip_step > self.latest:
-                self.latest = gossip_step = min(gossip_step, MAX_CATCH_UP_ROUND)
-            self.reports[peer] = _Report(gossip_step, now + self.config.deadline_s)
-            self.idle.discard(peer)
-
-    def rounds(self, now: float) -> list[int]:
-        """Return the rounds of all valid reports."""
-        return [one.round for one in self.reports.values() if one.valid_until > now]
 
     def expect_links(self, neighbours: Iterable[PeerId], known: Iterable[PeerId], now: float) -> None:
         """Allow time to dial those `neighbours` that are not `known` from the last plan."""
         dialed_until = {peer: self.dialed_until.get(peer, -math.inf) for peer in known}
-        unlinked = (peer for peer in neighbours if peer not in self.linked)
+        unlinked = (peer for peer in neighbours if peer not in self.delivery.linked)
         self.dialed_until = {peer: dialed_until.get(peer, now + DIAL_S) for peer in unlinked}
 
     def link_up(self, peer: PeerId) -> None:
         self.dialed_until = {other: until for other, until in self.dialed_until.items() if other != peer}
 
-    def link_down(self, peer: PeerId) -> None:
-        self.reports.pop(peer, None)
-        self.idle.discard(peer)
-
-    def works(self, peer: PeerId) -> bool:
-        """Return whether a peer is linked, and has reported work since a round last waited for it in vain."""
-        return peer in self.reports and peer not in self.idle
-
-    def is_fetching(self, peer: PeerId) -> bool:
-        return peer in self.feeds.of and self.feeds.of[peer].state is not FeedState.IDLE
-
 
 class Gathering:
-    """Gathers the sums of `round`. `weight` is that of the local model.
+    """Gathers the sums of `gossip_step`. `weight` is that of the local model.
 
     A device that `catches_up` gathers the sums of all hops at once.
     """
@@ -112,9 +73,9 @@ class Gathering:
         self.failed: set[PeerId] = set()
         self._sources = sources
         self._config = sources.config
+        self._stragglers = sources.stragglers
         self._plan = plan
         self._catches_up = catches_up
-        self._began_at = now
         self._asked: dict[Part[PeerId], PeerId] = {}
         self._rivals: dict[PeerId, Part[PeerId]] = {}  # all that were asked for a part at once
         self._restart_repeats(now)
@@ -125,7 +86,7 @@ class Gathering:
         return source != sender and source in self.offers
 
     def note_offer(self, offer: SumOffer, sender: PeerId) -> bool:
-        """Record an answer, and return whether this round has requested it."""
+        """Record an answer, and return whether this gathering has requested it."""
         if sender in self._rivals:
             self._asked[self._rivals[sender]] = sender
         if is_requested := sender in self._asked.values():
@@ -141,7 +102,7 @@ class Gathering:
 
     def awaited(self, hop: int, now: float) -> list[PeerId]:
         """Return the sources for which `hop` waits beyond the deadline."""
-        if now < self._began_at + self._config.deadline_s:
+        if now < self._stragglers.deadline:
             return []
         asked = (self._asked.get(part) for _, part in self._due_parts(hop))
         return [peer for peer in asked if peer is not None and not self._has_arrived(peer)]
@@ -156,7 +117,7 @@ class Gathering:
 
     def closes_at(self, hop: int, now: float) -> float:
         """Send the requests that are due. Return when to ask again, or `now` if `hop` is over."""
-        config, due = self._config, self._due_parts(hop)
+        due = self._due_parts(hop)
         if not due:
             return now
         if now >= self._repeats_at:
@@ -168,11 +129,9 @@ class Gathering:
         if self._has_quorum(hop):
             return now
         if not self._asked:  # an isolated device must not run ahead
-            waits.append(self._began_at + config.deadline_s)
+            waits.append(self._stragglers.deadline)
         last_hop, _ = due[-1]
-        ends_at = self._began_at + config.max_wait_s + (last_hop + 1) * config.deadline_s
-        if ends_at <= now:  # a large model on a slow line would always be late
-            ends_at = self._sources.feeds.awaited_until() or now
+        ends_at = self._stragglers.hop_ends_at(last_hop, now)
         waits = [until for until in waits if until > now]
         return min(*waits, ends_at, self._repeats_at) if waits and now < ends_at else now
 
@@ -198,7 +157,7 @@ class Gathering:
         for source, weight in weights.items():
             offer = self.offers[source]
             share = weight / self.weight if self.weight else 1 / len(weights)
-            age_s = now - self._sources.inbox.entries[source].offered_at
+            age_s = now - self._sources.delivery.inbox.entries[source].offered_at
             slots.append(MixSlot(source, offer.manifest, 0, age_s, Summand(offer.hop, share)))
         return tuple(slots)
 
@@ -208,37 +167,25 @@ class Gathering:
         return [(number, part) for number, parts in enumerate(self._plan.hops[first:], first) for part in parts]
 
     def _has_quorum(self, hop: int) -> bool:
-        """Return whether a hop may end without some sums that are coming. An unknown site may be the largest one."""
-        quorum = self._config.quorum
-        if is_exact(quorum) or self._catches_up:
+        if self._catches_up or self._stragglers.are_hops_exact:
             return False
         expected = [self._asked[part] for part in self._plan.hops[hop] if part in self._asked]
-        late = [peer for peer in expected if not self._has_arrived(peer)]
-        if len(expected) - len(late) < max(1, math.ceil(quorum * len(expected))):
-            return False
-        if not self._config.counts_rows or not quorum:
-            return True
-        rows = self._sources.rows()
-        present = self.weight + sum(self.offers[peer].weight for peer in expected if peer not in late)
-        return present >= quorum * (present + sum(rows.get(peer, math.inf) for peer in late))
+        arrived = [peer for peer in expected if self._has_arrived(peer)]
+        late = [peer for peer in expected if peer not in arrived]
+        return bool(arrived) and self._stragglers.is_quorum(self.weight, arrived, late, self._rows_of)
+
+    def _rows_of(self, peer: PeerId) -> float:
+        return self.offers[peer].weight if self._has_arrived(peer) else self._sources.rows().get(peer, math.inf)
 
     def _has_arrived(self, peer: PeerId) -> bool:
-        offer, entry = self.offers.get(peer), self._sources.inbox.get(peer)
+        offer, entry = self.offers.get(peer), self._sources.delivery.inbox.get(peer)
         return offer is not None and entry is not None and entry.manifest == offer.manifest
 
     def _coming_until(self, peer: PeerId) -> float:
         """Return until when a sum of `peer` may still come."""
-        sources, config = self._sources, self._config
         if peer in self.offers:  # the feed has its own timeouts
-            return math.inf if sources.is_fetching(peer) else -math.inf
-        if peer not in sources.linked or peer in self.failed or peer in sources.idle:
-            return -math.inf
-        report = sources.reports.get(peer, _Report(self.gossip_step, -math.inf))
-        if report.round < self.gossip_step - max(1, config.max_age_rounds):  # it has to catch up first
-            return -math.inf
-        if not config.max_wait_s:
-            return math.inf
-        return max(self._began_at + config.deadline_s, report.valid_until)
+            return math.inf if self._sources.delivery.feeds.is_fetching(peer) else -math.inf
+        return -math.inf if peer in self.failed else self._stragglers.sum_offered_by(peer, self.gossip_step)
 
     def _waits_for(self, part: Part[PeerId], hop: int, now: float) -> float:
         """Request the sum of a part, unless it is coming. Return until when to wait for it."""
@@ -248,7 +195,7 @@ class Gathering:
             if (until := self._coming_until(source)) > now:
                 return until
             if math.isfinite(until):
-                self._sources.idle.add(source)
+                self._stragglers.give_up(source, self.gossip_step)
             self.failed.add(source)
             self.offers.pop(source, None)
             del self._asked[part]
@@ -257,7 +204,7 @@ class Gathering:
             return max(self._sources.dialed_until.get(peer, now) for peer in part.sources)
         self._asked[part] = source
         asked = [source]
-        if not is_exact(self._config.quorum) and len(part.sources) > 1:
+        if not self._stragglers.are_hops_exact and len(part.sources) > 1:
             asked += [peer for peer in part.sources if peer != source and self._coming_until(peer) > now]
             self._rivals |= dict.fromkeys(asked, part)
         for peer in asked:
@@ -266,8 +213,8 @@ class Gathering:
 
     def _best_source(self, peers: Iterable[PeerId], now: float) -> PeerId | None:
         """Return the first peer that may send a sum. One that has never reported work may still load its data."""
-        usable = (peer for peer in peers if peer in self._sources.linked and self._coming_until(peer) > now)
-        return min(usable, key=lambda peer: peer not in self._sources.reports, default=None)
+        usable = (peer for peer in peers if peer in self._sources.delivery.linked and self._coming_until(peer) > now)
+        return min(usable, key=lambda peer: peer not in self._stragglers.reports, default=None)
 
     def _restart_repeats(self, now: float) -> None:
         self._num_repeats = 0

@@ -1,10 +1,11 @@
-"""Rounds in which every member gets the mean of all models, in several hops (`topology.families.hops`).
+"""Gossip steps in which every member gets the mean of all models, in several hops (`topology.families.hops`).
 
     local steps ─▶ publish ─▶ gather ─▶ mix ─▶ publish ─▶ gather ─▶ mix ─▶ ... ─▶ next round
                    └─────── hop 0 ───────┘     └─────── hop 1 ───────┘
 
-A *sum* is the snapshot of one hop: the mean of some members' models, with their total weight. A swarm that is small
-enough for one hop exchanges as `ExchangeCore` does. In a larger one, a device requests the sum of each part:
+With hops, a round has one gossip step. A *sum* is the snapshot of one hop: the mean of some members' models, with their
+total weight. A swarm that is small enough for one hop exchanges as `ExchangeCore` does. In a larger one, a device
+requests the sum of each part:
 
     device ──SumRequest──▶ source      for all hops at once, after the local steps; repeated until it is answered
            ◀──SumOffer───              when the source has that sum; the file is fetched like any snapshot
@@ -32,14 +33,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from statistics import median_low
+from typing import Protocol
 
 from aggregation.sites import Weighting
 from peer.core.messages import (
     MAX_MISSING,
     MAX_TRANSFER_S,
     Arrival,
-    Digest,
     FileHeader,
+    FileRequest,
     Manifest,
     Message,
     NoSum,
@@ -52,13 +54,18 @@ from peer.core.messages import (
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.feeds import FeedState
 from peer.core.rounds.gathering import Gathering, Sources
-from peer.core.rounds.pace import SpeedMeter
 from peer.core.rounds.snapshots import ExchangeConfig, RoundReady
 from peer.core.rounds.sums import MAX_WEIGHT, LocalSums
 from peer.core.timers import UniformSource
 from topology.families.hops import HopPlan
 
 NEW_ROUNDS = 3  # a device with fewer rounds has no model worth keeping
+
+
+class TransferMeter(Protocol):
+    """Takes the time of each transfer, as if it had been alone on the local line."""
+
+    def note_transfer(self, took_s: float, *, is_upload: bool) -> None: ...
 
 
 class HopCore(ExchangeCore):
@@ -78,7 +85,7 @@ class HopCore(ExchangeCore):
         rng: UniformSource,
         site: Callable[[], Weighting],
         rows: Callable[[], Mapping[PeerId, int]] = dict,
-        meter: SpeedMeter | None = None,
+        meter: TransferMeter | None = None,
     ) -> None:
         config = replace(config, in_step=True)  # so that a complete graph gives all the same mean too
         super().__init__(config, first_gossip_step=first_gossip_step, is_authentic=is_authentic, rng=rng)
@@ -87,10 +94,10 @@ class HopCore(ExchangeCore):
         self._site = site
         self._meter = meter
         self._passed_over: PeerId | None = None
-        self._served_in = -1  # the last round whose local sum was offered to another member
+        self._served_in = -1  # the last gossip step whose local sum was offered to another member
         self._informed: set[PeerId] = set()  # the linked peers that get reports of work
         self._sums = LocalSums()
-        self._sources = Sources(config, self._feeds, self._inbox, self._linked, self._request, rows, rng)
+        self._sources = Sources(config, self.delivery, self.stragglers, self._request, rows, rng)
         self._gathering = Gathering(self._sources, self.plan, first_gossip_step, 0.0, 0.0)
 
     @property
@@ -107,7 +114,9 @@ class HopCore(ExchangeCore):
     def senders(self) -> tuple[PeerId, ...]:
         if not self.has_hops:
             return self.neighbours
-        return tuple(peer for peer in self._gathering.offers if peer in self._linked and peer in self.neighbours)
+        return tuple(
+            peer for peer in self._gathering.offers if peer in self.delivery.linked and peer in self.neighbours
+        )
 
     @property
     def num_kept(self) -> int:
@@ -126,13 +135,13 @@ class HopCore(ExchangeCore):
             self._follow_plan(now)
         elif self.phase is Phase.GATHERING and not self.has_hops:  # its neighbours no longer offer their models
             self._follow_plan(now)
-            self._gathering = Gathering(self._sources, self.plan, self.gossip_step, self._gathering.weight, now)
-            self._close_round_if_ready(now)
+            self._begin_gathering(self.gossip_step, self._gathering.weight, now)
+            self.close_if_ready(now)
 
-    def _reported_to(self) -> set[PeerId]:
+    def report_receivers(self) -> set[PeerId]:
         """Leave out spare links. A peer that got one report gets all, because an old one would look like a lag."""
-        partners = (*self.neighbours, *self._next_plan.neighbours, *self._sources.reports)
-        self._informed |= self._linked.intersection(partners) if self.has_hops else self._linked
+        partners = (*self.neighbours, *self._next_plan.neighbours, *self.stragglers.reports)
+        self._informed |= self.delivery.linked.intersection(partners) if self.has_hops else self.delivery.linked
         return self._informed
 
     def _follow_plan(self, now: float) -> None:
@@ -141,42 +150,39 @@ class HopCore(ExchangeCore):
         if not self.has_hops:
             self.set_neighbours(neighbours, now)
             return
-        self._offers.set_receivers((), self._linked, now, from_next=True)
-        if neighbours != self.neighbours:
-            self._replace_neighbours(neighbours, now, self.gossip_step)
+        self.delivery.set_receivers((), now, from_next=True)
+        self.delivery.set_neighbours(neighbours, self.gossip_step, self.gossip_step, now)
 
     def link_up(self, peer: PeerId, now: float) -> None:
         self._sources.link_up(peer)
         self._gathering.link_up(peer, now)
         super().link_up(peer, now)
-        self._close_round_if_ready(now)
+        self.close_if_ready(now)
 
     def link_down(self, peer: PeerId, now: float) -> None:
         self._sums.waiting.pop(peer, None)
         self._informed.discard(peer)
-        self._sources.link_down(peer)
         super().link_down(peer, now)
 
     def publish(self, manifest: Manifest, now: float, *, is_alone: bool = False) -> None:
         """Offer the result of the local steps or of the last hop, and gather the next one."""
-        if self.phase is not Phase.TRAINING:
-            raise ValueError(f"publish in phase {self.phase.value}")
+        self.require_phase(Phase.TRAINING, "publish")
         self._sums.make_room(self.num_kept)  # before a new plan changes that number
         if not self.hop:
             self._follow_plan(now)
             if self.plan.hosts:
                 self._choose_host()
             weight = self._site().counted(manifest.samples)
-            self._gathering = Gathering(self._sources, self.plan, self.gossip_step, weight, now)
+            self._begin_gathering(self.gossip_step, weight, now)
         weight = min(self._gathering.weight, MAX_WEIGHT)
         offer = SumOffer(manifest, self.hop, weight, tuple(sorted(self.missing)[:MAX_MISSING]))
         self.hop = self.plan.first_from(self.hop)
         self._sums.add(offer, self.hop)
         self._answer_requests()
         if self.has_hops:
-            self._offers.withdraw()  # sums displace the snapshots of the last complete graph
+            self.delivery.offers.withdraw()  # sums displace the snapshots of the last complete graph
             self.phase = Phase.GATHERING
-            self._close_round_if_ready(now)
+            self.close_if_ready(now)
         else:
             super().publish(manifest, now, is_alone=is_alone)
 
@@ -202,13 +208,15 @@ class HopCore(ExchangeCore):
         elif isinstance(message, SumOffer):
             self._receive_sum(message, sender, now)
         elif isinstance(message, NoSum):
-            self._sources.note_round(sender, message.own_round, now)
-            if message.round == self._gathering.gossip_step and sender in self._linked:
+            self.stragglers.note_report(sender, message.own_round, now)
+            if message.round == self._gathering.gossip_step and sender in self.delivery.linked:
                 self._gathering.failed.add(sender)
-            self._close_round_if_ready(now)
+            self.close_if_ready(now)
         elif isinstance(message, Arrival):
             if self._meter is not None and sender in self.plan.neighbours:
                 self._meter.note_transfer(message.took_s / self._num_sharing(sender), is_upload=True)
+        elif isinstance(message, FileRequest):
+            self.delivery.serve(message, sender, self._sums.manifest_of(message.sha256))
         elif isinstance(message, FileHeader):
             self._receive_file(message, sender, now)
         else:
@@ -219,19 +227,17 @@ class HopCore(ExchangeCore):
                 self._note_request(SumRequest(self.gossip_step, 0) if is_outdated else request, sender)
 
     def _receive_report(self, report: Working, sender: PeerId, now: float) -> None:
-        if self._stragglers is not None:
-            self._stragglers.note_working(sender, report.round, now)
-        self._sources.note_round(sender, report.round, now)
+        self.stragglers.note_report(sender, report.round, now)
         if (
             self.phase is Phase.GATHERING
             and self.has_hops
             and not 0 <= report.round - self.gossip_step <= bool(self.hop)
         ):
-            self._close_round_if_ready(now)
+            self.close_if_ready(now)
 
     def gossip_step_of(self, peer: PeerId) -> int:
-        report = self._sources.reports.get(peer) if self.has_hops else None  # a sum arrives only after a request
-        return super().gossip_step_of(peer) if report is None else report.round
+        report = self.stragglers.reports.get(peer) if self.has_hops else None  # a sum arrives only after a request
+        return super().gossip_step_of(peer) if report is None else report.gossip_step
 
     def is_awaited(self) -> bool:
         return bool(self._sums.waiting) or super().is_awaited()
@@ -245,14 +251,14 @@ class HopCore(ExchangeCore):
 
     def _note_request(self, request: SumRequest, sender: PeerId) -> None:
         self._sums.waiting.pop(sender, None)
-        if sender in self._linked:
+        if sender in self.delivery.linked:
             self._informed.add(sender)
         if (answer := self._answer(request, sender)) is not None:
-            self._queue.append((sender, answer))
+            self.delivery.send(sender, answer)
             if isinstance(answer, SumOffer):
-                self._counts.offers_sent += 1
+                self.delivery.counts.offers_sent += 1
                 self._served_in = max(self._served_in, answer.manifest.round)
-        elif sender in self._linked:
+        elif sender in self.delivery.linked:
             self._sums.waiting[sender] = request
 
     def _answer_requests(self) -> None:
@@ -270,75 +276,81 @@ class HopCore(ExchangeCore):
     def _choose_host(self) -> None:
         """Decide whether the host or the standby of this leaf goes without the model of this round."""
         host, standby = self.plan.hosts
-        self._passed_over = host if self._sources.works(standby) and not self._sources.works(host) else standby
+        self._passed_over = host if self.stragglers.works(standby) and not self.stragglers.works(host) else standby
 
-    def _kept(self, sha256: Digest, peer: PeerId) -> Manifest | None:
-        return super()._kept(sha256, peer) or self._sums.manifest_of(sha256)
-
-    # The rounds of other peers ---------------------------------------------------------------------------------------
+    # Catching up -----------------------------------------------------------------------------------------------------
 
     @property
     def _is_catching_up(self) -> bool:
         return self._gathering.gossip_step > self.gossip_step
 
-    def _round_to_catch_up(self, now: float) -> int | None:
-        """Return the round of the other peers, if they are so far ahead that this device must catch up."""
+    def _step_to_catch_up(self, now: float) -> int | None:
+        """Return the gossip step of the other peers, if they are so far ahead that this device must catch up."""
         current = max(self.gossip_step, self._gathering.gossip_step)
         has_served = self.hop > 0 or self._served_in == self.gossip_step
         may_be_next = has_served or self._is_catching_up  # others may end this round first
-        if self._sources.latest <= current + may_be_next:
+        if self.stragglers.latest <= current + may_be_next:
             return None
-        rounds = self._sources.rounds(now) or [self.gossip_step]
-        latest = max(rounds)
+        steps = self.stragglers.reported_steps(now) or [self.gossip_step]
+        latest = max(steps)
         is_new = current < NEW_ROUNDS and latest > 2 * (current + 1)  # most linked peers may be new too
-        ahead = latest if is_new else median_low(rounds)
+        ahead = latest if is_new else median_low(steps)
         return ahead if ahead > current + may_be_next else None
 
     def _catch_up_if_behind(self, now: float) -> None:
-        if (ahead := self._round_to_catch_up(now)) is not None:
-            self._gathering = Gathering(self._sources, self.plan, ahead, 0.0, now, catches_up=True)
+        if (ahead := self._step_to_catch_up(now)) is not None:
+            self._begin_gathering(ahead, 0.0, now)
             self._answer_requests()
 
-    def _following_round(self, now: float) -> int:
-        running = (gossip_step for gossip_step in self._sources.rounds(now) if not self._schedule.is_over(gossip_step))
-        return max(self._schedule.after(self._gathering.gossip_step), max(running, default=0))
+    def _following_step(self, now: float) -> int:
+        running = (
+            gossip_step for gossip_step in self.stragglers.reported_steps(now) if not self.schedule.is_over(gossip_step)
+        )
+        return max(self.schedule.after(self._gathering.gossip_step), max(running, default=0))
 
     # Gathering -------------------------------------------------------------------------------------------------------
 
+    def _begin_gathering(self, gossip_step: int, weight: float, now: float) -> None:
+        """Gather the sums of `gossip_step`. If that is a later one, this device catches up."""
+        self.stragglers.begin(weight, now)
+        catches_up = gossip_step > self.gossip_step
+        self._gathering = Gathering(self._sources, self.plan, gossip_step, weight, now, catches_up=catches_up)
+
     def _request(self, source: PeerId, request: SumRequest, now: float) -> None:
         if source not in self.neighbours:
-            self._replace_neighbours(tuple(sorted((*self.neighbours, source))), now, request.round)
-        self._queue.append((source, request))
+            neighbours = tuple(sorted((*self.neighbours, source)))
+            self.delivery.set_neighbours(neighbours, self.gossip_step, request.round, now)
+        self.delivery.send(source, request)
 
     def _receive_sum(self, offer: SumOffer, sender: PeerId, now: float) -> None:
         gathering, gossip_step = self._gathering, offer.manifest.round
         if gossip_step < gathering.gossip_step or gathering.is_surplus(sender):
             return
-        self._feeds.receive_offer(offer.manifest, sender, now)
+        self.delivery.feeds.receive_offer(offer.manifest, sender, now)
         if gathering.note_offer(offer, sender):
             if gossip_step > gathering.gossip_step:
-                self._sources.note_round(sender, gossip_step, now)
-            elif self._sources.is_fetching(sender):
+                self.stragglers.note_report(sender, gossip_step, now)
+            elif self.delivery.feeds.is_fetching(sender):
                 return
-            self._close_round_if_ready(now)
+            self.close_if_ready(now)
 
     def _receive_file(self, header: FileHeader, sender: PeerId, now: float) -> None:
-        feed = self._feeds.of.get(sender)
+        feed = self.delivery.feeds.of.get(sender)
         was_wanted = feed is not None and feed.state is FeedState.WANTED
         super().receive_message(header, sender, now)
         if self._meter is not None and feed is not None and was_wanted and feed.state is FeedState.CHECKING:
             took_s = min(now - feed.current_at, MAX_TRANSFER_S)
             self._meter.note_transfer(took_s / self._num_sharing(sender), is_upload=False)
-            self._queue.append((sender, Arrival(took_s)))
+            self.delivery.send(sender, Arrival(took_s))
 
     def _num_sharing(self, peer: PeerId) -> int:
         """Return the number of transfers that share the local line with one to or from `peer`."""
         hop = next((hop for hop in self.plan.hops if any(peer in part.sources for part in hop)), ())
         return max(1, sum(not part.is_optional for part in hop))
 
-    def _close_round_if_ready(self, now: float) -> None:
+    def close_if_ready(self, now: float) -> None:
         if not self.has_hops:
-            super()._close_round_if_ready(now)
+            super().close_if_ready(now)
         elif self.phase is Phase.GATHERING:
             self._catch_up_if_behind(now)
             self.closes_at = self._gathering.closes_at(self.hop, now)
@@ -354,10 +366,10 @@ class HopCore(ExchangeCore):
             next_gossip_step = self.gossip_step
         elif self._is_catching_up and not slots:  # the old model must not enter a later round
             gathering.gossip_step = self.gossip_step
-            next_gossip_step = self._schedule.after(self.gossip_step)
+            next_gossip_step = self.schedule.after(self.gossip_step)
         else:
-            next_gossip_step = self._following_round(now)
-        self._counts.rounds_skipped += max(0, next_gossip_step - self.gossip_step - 1)
-        self._begin_mixing(
+            next_gossip_step = self._following_step(now)
+        self.delivery.counts.rounds_skipped += max(0, next_gossip_step - self.gossip_step - 1)
+        self.begin_mixing(
             RoundReady(self.gossip_step, next_gossip_step, slots, num_due, len(slots) == num_due, has_more_hops)
         )

@@ -14,7 +14,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from statistics import median_high
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -110,6 +109,13 @@ class Tempo(NamedTuple):
     exchange_s: float
 
 
+class _Lines(NamedTuple):
+    """The part of a `Tempo` that follows from the members' lines."""
+
+    hosts: Mapping[PeerId, PeerId]
+    exchange_s: float
+
+
 class Pace:
     """The published speeds of all members. `max_growth` and `has_leaves` are the swarm's settings."""
 
@@ -118,36 +124,48 @@ class Pace:
         self._max_growth = max_growth
         self._has_leaves = has_leaves
         self._speeds: dict[PeerId, deque[Speeds]] = {}  # the newest last
-        self._last: tuple[int, Sequence[PeerId], Tempo] | None = None
+        self._members: Sequence[PeerId] = ()  # for which the following results are valid
+        self._lines: dict[int, _Lines] = {}  # of the last rounds that were asked for
+        self._steps_s: list[float] | None = None  # in rising order
 
     def note(self, member: PeerId, speeds: Speeds) -> None:
-        """Record the speeds that a member has published."""
+        """Record the speeds that a member has published. Only the results that they change are computed again."""
         if member not in self._speeds:
             self._speeds[member] = deque([Speeds()], maxlen=NOTICE_ROUNDS + 2)
         known = self._speeds[member]
-        if speeds != known[-1]:
-            if speeds.from_round == known[-1].from_round:
-                known.pop()
-            known.append(speeds)
-            self._last = None
+        if speeds == known[-1]:
+            return
+        if speeds.step_s != known[-1].step_s:
+            self._steps_s = None
+        before = {round: _line_in(known, round) for round in self._lines}
+        if speeds.from_round == known[-1].from_round:
+            known.pop()
+        known.append(speeds)
+        self._lines = {round: one for round, one in self._lines.items() if _line_in(known, round) == before[round]}
 
     def keep_only(self, members: Sequence[PeerId]) -> None:
         self._speeds = {member: self._speeds[member] for member in members if member in self._speeds}
 
     def tempo(self, members: Sequence[PeerId], round: int) -> Tempo:
-        if self._last is None or self._last[:2] != (round, members):
-            self._last = round, members, self._tempo(members, round)
-        return self._last[2]
+        if members is not self._members and members != self._members:
+            self._lines = {}
+            self._steps_s = None
+        self._members = members
+        if self._steps_s is None:
+            published_s = (self._speeds[member][-1].step_s for member in members if member in self._speeds)
+            self._steps_s = sorted(filter(None, published_s)) or [0.0]
+        if round not in self._lines:
+            self._lines = {other: one for other, one in self._lines.items() if abs(other - round) <= NOTICE_ROUNDS}
+            self._lines[round] = self._lines_in(members, round)
+        lines, steps_s = self._lines[round], self._steps_s
+        return Tempo(lines.hosts, steps_s[len(steps_s) // 2], steps_s[-1], lines.exchange_s)
 
-    def _tempo(self, members: Sequence[PeerId], round: int) -> Tempo:
-        known = {member: self._speeds[member] for member in members if member in self._speeds}
-        steps_s = [speeds[-1].step_s for speeds in known.values() if speeds[-1].step_s]
-        due = {member: [one for one in speeds if one.from_round <= round] for member, speeds in known.items()}
-        lines_s = {member: speeds[-1].transfer_s for member, speeds in due.items() if speeds and speeds[-1].transfer_s}
-        relayed = {member for member in lines_s if due[member][-1].is_relayed}
+    def _lines_in(self, members: Sequence[PeerId], round: int) -> _Lines:
+        lines = {member: _line_in(self._speeds.get(member, ()), round) for member in members}
+        lines_s = {member: transfer_s for member, (transfer_s, _) in lines.items() if transfer_s}
+        relayed = {member for member, (transfer_s, is_relayed) in lines.items() if transfer_s and is_relayed}
         hosts = self._family.hosts(len(members), lines_s, relayed) if self._has_leaves else {}
-        exchange_s = self._family.exchange_s(len(members), lines_s, hosts)
-        return Tempo(hosts, median_high(steps_s or [0.0]), max(steps_s, default=0.0), exchange_s)
+        return _Lines(hosts, self._family.exchange_s(len(members), lines_s, hosts))
 
     def paced(
         self, site: Weighting, tempo: Tempo, step_s: float, rows: Callable[[], Mapping[PeerId, int]]
@@ -167,3 +185,9 @@ class Pace:
         slowness = max(1.0, min(step_s / (PATIENCE * tempo.step_s), MAX_PULL * smallness, MAX_STRIDE))
         affordable = int(max(SHORT_S, tempo.exchange_s) / step_s)
         return msgspec.structs.replace(site, slowness=slowness, affordable=affordable)
+
+
+def _line_in(published: Sequence[Speeds], round: int) -> tuple[float, bool]:
+    """Return a member's `transfer_s` and `is_relayed` in a round."""
+    due = next((speeds for speeds in reversed(published) if speeds.from_round <= round), Speeds())
+    return due.transfer_s, due.is_relayed

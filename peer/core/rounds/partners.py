@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from peer.core.messages import PeerId
-from peer.core.rounds.exchange import DRIFT_ROUNDS, ExchangeCore, Phase
+from peer.core.rounds.delivery import MAX_DRIFT
+from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.timers import UnitTime
 from topology.clocks import PoissonClock
 from topology.graph import Graph
@@ -22,25 +23,25 @@ class Partners(NamedTuple):
 class PartnerSelector:
     """Chooses the partners when each round has a different graph.
 
-    `drawn(round)` samples them from the known members (`topology.samplers`). A membership change alters the samples and
+    `drawn(step)` samples them from the known members (`topology.samplers`). A membership change alters the samples and
     reaches each device in a different round. The device then samples the current round again, unless all awaited models
     have arrived or are in transit.
 
     Other devices may still be waiting in an earlier round. So the next model also goes to the receivers of up to
-    `DRIFT_ROUNDS` earlier exchanges that were resampled or skipped. The core repeats offers after a lost message or a
-    reconnection (`exchange.OwedOffers`).
+    `MAX_DRIFT` earlier gossip steps that were resampled or skipped. The core repeats offers after a lost message or a
+    reconnection (`delivery.OwedOffers`).
     """
 
     def __init__(self, drawn: Callable[[int], Partners]) -> None:
         self._drawn = drawn
-        self._round = -1  # the last round that began
-        self._first = 0  # first round whose receivers have had no offer
+        self._last = -1  # the last gossip step that began
+        self._first = 0  # the first gossip step whose receivers have had no offer
 
     def begin(self, core: ExchangeCore) -> Partners:
-        """Return the partners of the round that `core` begins."""
-        if core.gossip_step > self._round:
-            self._first = max(self._first, self._round + 1)
-            self._round = core.gossip_step
+        """Return the partners of the gossip step that `core` begins."""
+        if core.gossip_step > self._last:
+            self._first = max(self._first, self._last + 1)
+            self._last = core.gossip_step
         return Partners(self._drawn(core.gossip_step).senders, self._receivers(core))
 
     def change(self, core: ExchangeCore, near: Sequence[PeerId]) -> Partners | None:
@@ -52,19 +53,19 @@ class PartnerSelector:
             return Partners(core.neighbours, (*near, *core.linked()))
         self._first = 0
         if core.phase not in (Phase.TRAINING, Phase.GATHERING) or core.skips_exchange or core.is_merging:
-            self._round = -1
+            self._last = -1
             return None
-        self._round = core.gossip_step
+        self._last = core.gossip_step
         kept = tuple(peer for peer in core.neighbours if core.gets_model_of(peer))
         has_all = kept and kept == core.neighbours
         senders = kept if has_all else kept + self._drawn(core.gossip_step).senders
         return Partners(senders, core.receivers + self._receivers(core))
 
     def _receivers(self, core: ExchangeCore) -> tuple[PeerId, ...]:
-        """Return the receivers of the core's round, and those of earlier exchanges that have had no offer."""
-        recent = range(max(self._first, core.gossip_step - DRIFT_ROUNDS), core.gossip_step + 1)
-        rounds = (one for one in recent if not core.skips_exchange_in(one))
-        return tuple(dict.fromkeys(peer for one in rounds for peer in self._drawn(one).receivers))
+        """Return the receivers of the core's gossip step, and those of earlier ones that have had no offer."""
+        recent = range(max(self._first, core.gossip_step - MAX_DRIFT), core.gossip_step + 1)
+        steps = (one for one in recent if not core.schedule.skips_exchange(one))
+        return tuple(dict.fromkeys(peer for one in steps for peer in self._drawn(one).receivers))
 
 
 PURPOSE = "meetings"

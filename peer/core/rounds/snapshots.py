@@ -1,7 +1,7 @@
-"""The parts of the exchange core (`exchange.py`), except for fetching (`feeds.py`).
+"""The settings, events and stores of the exchange core (`exchange.py`).
 
 - `ExchangeConfig`, `ExchangeEvent` and `ExchangeCounts` are the core's settings, events and counters.
-- `ExchangeSchedule` maps exchanges to rounds of the method.
+- `ExchangeSchedule` maps gossip steps to rounds.
 - `SnapshotInbox` keeps the neighbours' newest snapshots until they are mixed.
 - `Offers` announces the local snapshots to the receivers.
 """
@@ -24,15 +24,13 @@ if TYPE_CHECKING:
 
 KEPT = 2  # default number of local snapshots that can be requested
 HURRIED_PART = 10  # a device that is alone skips the deadline in the first tenth of a limited number of rounds
-MAX_CATCH_UP_ROUND = (
-    2**52
-)  # a device never catches up beyond this round, so that later rounds still fit the wire format
+MAX_CATCH_UP_STEP = 2**52  # no device catches up further, so that later gossip steps still fit the wire format
 
 # Events are structs because there is one per snapshot, and a struct is built ten times faster than a dataclass.
 
 
 class Summand(msgspec.Struct, frozen=True):
-    """How a snapshot counts in a round with several hops (`hops.py`). After hop 0, it is a mean of several models."""
+    """How a snapshot counts if there are several hops (`hops.py`). After hop 0, it is a mean of several models."""
 
     hop: int
     share: float  # replaces the mixing weight
@@ -43,7 +41,7 @@ class MixSlot(msgspec.Struct, frozen=True):
 
     peer: PeerId
     manifest: Manifest
-    age_rounds: int  # local round minus the author's, at least 0, in rounds of the method
+    age_rounds: int  # local round minus the author's, at least 0
     age_s: float  # local time from its first offer until mixing
     summand: Summand | None = None
 
@@ -70,20 +68,20 @@ class ExchangeConfig:
     max_model_bytes: int
     codec: str = "f32"  # as the swarm file names it
     total_rounds: int = 0  # 0: unlimited
-    gossip_steps: int = 1  # exchanges per round of the method
-    exchanges: Callable[[int], bool] = always  # whether a round of the method has an exchange
-    merge_steps: int = 0  # extra exchanges after the last round, if `total_rounds` > 0
+    gossip_steps: int = 1  # per round
+    exchanges: Callable[[int], bool] = always  # whether a round has an exchange
+    merge_steps: int = 0  # extra gossip steps after the last round, if `total_rounds` > 0
     quorum: float = 1.0  # share of the linked neighbours that must be fresh, 0..1
     counts_rows: bool = False  # the quorum is also a share of the rows
-    deadline_s: float = 10.0  # for all exchanges of a round together
+    deadline_s: float = 10.0  # for all gossip steps of a round together
     max_wait_s: float = 0.0  # for neighbours that still work (`stragglers.py`); 0: only the deadline
     max_age_rounds: int = 2
-    in_step: bool = False  # mix a neighbour's snapshot of the local round, even if a newer one has arrived
+    in_step: bool = False  # mix a neighbour's snapshot of the local gossip step, even if a newer one has arrived
     max_requests: int = 8  # open at once, over all authors
     max_attempts: int = 4  # per snapshot
     request_timeout_s: float = 30.0  # plus the transfer time at `min_rate_bytes_s`
     min_rate_bytes_s: float = 4096.0  # the slowest rate that the content protocol allows
-    kept_snapshots: int = KEPT  # a receiver may lag by this number of rounds minus one
+    kept_snapshots: int = KEPT  # a receiver may lag by this number of gossip steps minus one
     offer_retry: Backoff = Backoff(base_s=1.0, cap_s=30.0)
     fetch_retry: Backoff = Backoff(base_s=0.2, cap_s=10.0)
 
@@ -92,16 +90,20 @@ class ExchangeConfig:
         """The time between two reports of work. A report is valid for `deadline_s`, so one may get lost."""
         return self.deadline_s / 3
 
+    def oldest_to_mix(self, gossip_step: int) -> int:
+        """Return the oldest gossip step whose snapshots are mixed in `gossip_step`."""
+        return (gossip_step // self.gossip_steps - self.max_age_rounds) * self.gossip_steps
+
 
 class RoundReady(msgspec.Struct, frozen=True):
-    """Event: mix `slots`, then call `mixed`."""
+    """Event: a gossip step or a hop has ended. Mix `slots`, then call `mixed`."""
 
     gossip_step: int
     next_gossip_step: int
     slots: tuple[MixSlot, ...]
     num_expected: int
     met_quorum: bool
-    has_more_hops: bool = False  # only a hop ends, and `next_round` is `round`
+    has_more_hops: bool = False  # only a hop ends, and `next_gossip_step` is `gossip_step`
 
     def followed_by(self, later: RoundReady) -> RoundReady:
         """Return the summary of this hop and the `later` ones."""
@@ -144,14 +146,14 @@ class ExchangeCounts:
 
 
 class ExchangeSchedule:
-    """Maps exchanges to rounds of the method. Every `round` argument counts exchanges.
+    """Maps gossip steps to rounds.
 
-    - With `gossip_steps` = Q, exchange t·Q + q is step q of round t. Only step 0 follows local steps. This applies W^Q
-      instead of W (DFedSAM-MGS, [Shi et al. 2023]). Each exchange gets 1/Q of the deadline, so that a dead neighbour
-      costs one deadline per round.
+    - With `gossip_steps` = Q, gossip step t·Q + q belongs to round t. Only the first follows local steps. This applies
+      W^Q instead of W (DFedSAM-MGS, [Shi et al. 2023]). Each gets 1/Q of the deadline, so that a dead neighbour costs
+      one deadline per round.
     - The device *rests* in a round for which `config.exchanges` is false.
-    - `merge_steps` exchanges without local steps follow the last round, regardless of the schedule. They bring all
-      models close to the mean ([Zhu et al. 2025]).
+    - `merge_steps` gossip steps without local steps follow the last round, regardless of the schedule. They bring
+      all models close to the mean ([Zhu et al. 2025]).
     - A device *catches up* if the lower median of the received rounds is more than `max_age_rounds` ahead. It continues
       after that median, like a logical clock [Lamport 1978]. A lying minority cannot move the median.
     """
@@ -167,13 +169,13 @@ class ExchangeSchedule:
         return 0 < self._total <= gossip_step
 
     def is_merging(self, gossip_step: int) -> bool:
-        """Return whether the exchange follows the last round."""
+        """Return whether the gossip step follows the last round."""
         return 0 < self._merge_from <= gossip_step
 
     def round_of(self, gossip_step: int) -> int:
-        """Return the round of the method for an exchange. While merging, that is `total_rounds`."""
-        exchanges = min(gossip_step, self._merge_from) if self._merge_from else gossip_step
-        return exchanges // self._config.gossip_steps
+        """Return the round of a gossip step. While merging, that is `total_rounds`."""
+        before_merge = min(gossip_step, self._merge_from) if self._merge_from else gossip_step
+        return before_merge // self._config.gossip_steps
 
     def has_local_steps(self, gossip_step: int) -> bool:
         return gossip_step % self._config.gossip_steps == 0 and not self.is_merging(gossip_step)
@@ -187,18 +189,18 @@ class ExchangeSchedule:
         return not total or self.round_of(gossip_step) * HURRIED_PART < total
 
     def missed(self, gossip_step: int, slots: Collection[MixSlot]) -> int:
-        """Return the number of exchanges to skip in order to catch up with `slots`, usually 0."""
-        rounds = [slot.manifest.round for slot in slots]
+        """Return the number of gossip steps to skip in order to catch up with `slots`, usually 0."""
+        received = [slot.manifest.round for slot in slots]
         steps = self._config.gossip_steps
         ahead = (gossip_step // steps + self._config.max_age_rounds + 1) * steps - 1
-        if not rounds or max(rounds) <= ahead:
+        if not received or max(received) <= ahead:
             return 0
-        rounds.sort()
-        median = min(rounds[(len(rounds) - 1) // 2], MAX_CATCH_UP_ROUND)
+        received.sort()
+        median = min(received[(len(received) - 1) // 2], MAX_CATCH_UP_STEP)
         return median - gossip_step if median > ahead else 0
 
     def after(self, gossip_step: int) -> int:
-        """Return the next exchange, or the total after the last one."""
+        """Return the next gossip step, or the total after the last one."""
         return min(gossip_step + 1, self._total) if self._total else gossip_step + 1
 
 
@@ -212,8 +214,8 @@ class InboxEntry(msgspec.Struct, frozen=True):
 class SnapshotInbox:
     """The newest admitted snapshot of each neighbour. Callers may read `entries` but must not change it.
 
-    With `in_step`, `due` keeps the snapshots of the current round that newer ones have replaced. Snapshots are pinned
-    during mixing, so that no file is deleted while the trainer reads it.
+    With `in_step`, `due` keeps the snapshots of the current gossip step that newer ones have replaced. Snapshots are
+    pinned during mixing, so that no file is deleted while the trainer reads it.
     """
 
     __slots__ = ("_mixed", "_pinned", "_waiting", "due", "entries")
@@ -225,14 +227,23 @@ class SnapshotInbox:
         self._pinned: dict[PeerId, Manifest] = {}  # `_mixed` by author, built on first use
         self._waiting: dict[Manifest, PeerId] = {}  # to drop after mixing
 
-    def put(self, author: PeerId, entry: InboxEntry) -> Manifest | None:
+    def put(self, author: PeerId, entry: InboxEntry) -> InboxEntry | None:
         """Store the author's newest snapshot and return the one that it replaces."""
-        old = self.entries.get(author)
+        replaced = self.entries.get(author)
+        assert replaced is None or replaced.manifest.seq < entry.manifest.seq
         self.entries[author] = entry
-        if old is None:
-            return None
-        assert old.manifest.seq < entry.manifest.seq
-        return old.manifest
+        return replaced
+
+    def keep_due(self, author: PeerId, entry: InboxEntry) -> InboxEntry | None:
+        """Keep a replaced snapshot for the next mix, and return the one that was kept before."""
+        replaced = self.due.get(author)
+        self.due[author] = entry
+        return replaced
+
+    def is_fresh(self, author: PeerId, gossip_step: int) -> bool:
+        """Return whether the author's newest snapshot is from `gossip_step` or a later one."""
+        entry = self.entries.get(author)
+        return entry is not None and entry.manifest.round >= gossip_step
 
     def remove(self, author: PeerId) -> None:
         self.entries.pop(author, None)
@@ -293,7 +304,7 @@ class OfferState:
     peer: PeerId
     after_seq: int  # only newer snapshots are offered to it
     is_linked: bool
-    want_counts: bool = False  # a `FileRequest` for the newest snapshot acknowledges the offer
+    request_counts: bool = False  # a `FileRequest` for the newest snapshot acknowledges the offer
     attempts: int = 0
     timer: float | None = None  # when to repeat the offer, or None if no offer is unacknowledged
 
@@ -304,7 +315,7 @@ class Offers:
     The newest `kept` snapshots can be requested, because a receiver may want one just after the next is published.
     Methods return the offers to send. The core calls `send_offer` for each receiver that is due in `timers`.
 
-    `BatchResult` always acknowledges an offer. `FileRequest` does so only if the link has been up since the snapshot
+    `OfferAck` always acknowledges an offer. `FileRequest` does so only if the link has been up since the snapshot
     was published. A `FileRequest` uses a separate stream, so one from before a reconnection can arrive after it. It
     would then stop an offer that the receiver has forgotten.
     """
@@ -339,7 +350,7 @@ class Offers:
         for receiver in self._receivers.values():
             receiver.attempts = 0
             if receiver.is_linked:
-                receiver.want_counts = True
+                receiver.request_counts = True
                 outgoing.append(self.send_offer(receiver, now))
         return outgoing
 
@@ -373,14 +384,14 @@ class Offers:
         if receiver is None:
             return []
         receiver.is_linked = True
-        receiver.want_counts = False
+        receiver.request_counts = False
         return self._begin(receiver, now)
 
     def link_down(self, peer: PeerId) -> None:
         receiver = self._receivers.get(peer)
         if receiver is not None:
             receiver.is_linked = False
-            receiver.want_counts = False
+            receiver.request_counts = False
             receiver.timer = None
 
     def _begin(self, receiver: OfferState, now: float) -> list[Outgoing]:
@@ -401,14 +412,14 @@ class Offers:
         if receiver is not None and self._published and self._published[0].seq == seq:
             receiver.timer = None
 
-    def wanted(self, peer: PeerId, sha256: bytes) -> Manifest | None:
+    def requested(self, peer: PeerId, sha256: bytes) -> Manifest | None:
         """Return the requested snapshot if it is still kept. The request may also acknowledge the offer."""
         published = self._published
         for manifest in published:
             if manifest.sha256 == sha256:
                 if manifest is published[0]:
                     receiver = self._receivers.get(peer)
-                    if receiver is not None and receiver.want_counts:
+                    if receiver is not None and receiver.request_counts:
                         receiver.timer = None
                 return manifest
         return None

@@ -1,107 +1,176 @@
-"""Decides which neighbours a round waits for, so that a large or slow site stays in the model.
+"""Decides the quorum and the wait, for gossip steps and for hops, so that a large or slow site stays in the model.
 
-    a device works on a round ──Working──▶ its neighbours      at the start, and three times in each `deadline_s`
+    a device works ──Working──▶ its neighbours      when a round begins, and three times in each `deadline_s`
 
-A round waits beyond its deadline, up to `max_wait_s`, for a neighbour whose snapshot is *coming*: the neighbour reports
-that it works, or its snapshot is being fetched. A device that waits in this way also reports work, so the whole swarm
-slows down to its slowest member.
+*Quorum.* A neighbour is *fresh* if its newest snapshot is from the local gossip step or a later one. Gathering ends
+when the share `quorum` of the linked neighbours is fresh. With `counts_rows`, it also needs that share of the rows.
+Otherwise many small sites could form the quorum, and run away from one large site. A device without a linked neighbour
+has no quorum, so that it does not run ahead while it is isolated.
 
-A neighbour whose trainer is dead reports nothing. It costs one deadline, and is then *idle*: no round waits for it
-until its next snapshot is coming.
+*Wait.* Without a quorum, gathering lasts until the deadline. It lasts up to `max_wait_s` for a neighbour whose snapshot
+is *coming*: the neighbour reports that it works, or its snapshot is being fetched. A device that waits in this way also
+reports work, so the whole swarm slows down to its slowest member. A device with nothing to mix also waits for its
+running downloads, because a large model on a slow line would otherwise always be late.
 
-With `counts_rows`, the quorum also needs its share of the rows. Otherwise many small sites could form the quorum, and
-run away from one large site.
+*Idleness.* A neighbour whose trainer is dead reports nothing. It costs one deadline, and is then *idle*: nothing waits
+for it until it works again.
+
+A check of the quorum costs O(neighbours).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Sequence
+
+import msgspec
 
 from peer.core.messages import PeerId
-from peer.core.rounds.feeds import FeedState, SnapshotFeed
-from peer.core.rounds.snapshots import ExchangeConfig, SnapshotInbox
+from peer.core.rounds.delivery import SnapshotDelivery
+from peer.core.rounds.snapshots import MAX_CATCH_UP_STEP, ExchangeConfig
+from topology.families.hops import MAX_GROUP
+
+MAX_MATES = MAX_GROUP - 1  # the most sums that one hop adds to the local one, apart from leaves
+
+RowsOf = Callable[[PeerId], float]
+"""Returns the rows behind a peer's snapshot. An unknown site has infinitely many, because it may be the largest one."""
+
+
+class Report(msgspec.Struct, frozen=True):
+    """The gossip step in which a peer works."""
+
+    gossip_step: int
+    valid_until: float
 
 
 class Stragglers:
-    """The quorum and the waiting time of `ExchangeCore`. It reads the core's `feeds`, `inbox` and `linked` peers."""
+    """The reports of work, the idle peers and the quorum of one core. Others may read its public attributes."""
 
-    def __init__(
-        self, config: ExchangeConfig, feeds: Mapping[PeerId, SnapshotFeed], inbox: SnapshotInbox, linked: Set[PeerId]
-    ) -> None:
+    def __init__(self, config: ExchangeConfig, delivery: SnapshotDelivery) -> None:
+        self.reports: dict[PeerId, Report] = {}  # the newest of each linked peer
+        self.latest = 0  # the highest gossip step that was ever reported
+        self.deadline = math.inf  # of the current gathering
+        self.are_hops_exact = math.ceil(config.quorum * MAX_MATES) == MAX_MATES  # each group needs all its models
         self._config = config
-        self._feeds, self._inbox, self._linked = feeds, inbox, linked
-        self._working: dict[PeerId, tuple[int, float]] = {}  # the round of each report, and when it expires
-        self._missed: set[PeerId] = set()  # neighbours that a round has waited for in vain
-        self._own_rows = 0
-        self._wait_ends_at = math.inf
+        self._delivery = delivery
+        self._idle: dict[PeerId, int] = {}  # the gossip step that each has missed
+        self._own_rows = 0.0
+        self._began_at = math.inf
 
-    def note_working(self, peer: PeerId, gossip_step: int, now: float) -> None:
-        """Record a report of work. It is valid for `deadline_s`."""
-        if peer in self._linked:
-            self._working[peer] = gossip_step, now + self._config.deadline_s
+    def begin(self, own_rows: float, now: float) -> None:
+        """Start to gather. All hops of a gossip step are one gathering."""
+        self._own_rows = own_rows
+        self._began_at = now
+        self.deadline = now + self._config.deadline_s / self._config.gossip_steps
+
+    # Reports and idleness --------------------------------------------------------------------------------------------
+
+    def note_report(self, peer: PeerId, gossip_step: int, now: float) -> None:
+        """Record that a peer works. That is valid for `deadline_s`."""
+        if peer not in self._delivery.linked:
+            return
+        gossip_step = min(gossip_step, MAX_CATCH_UP_STEP)
+        self.latest = max(self.latest, gossip_step)
+        self.reports[peer] = Report(gossip_step, now + self._config.deadline_s)
+        if peer in self._idle and gossip_step >= self._config.oldest_to_mix(self._idle[peer] + 1):
+            del self._idle[peer]
+
+    def give_up(self, peer: PeerId, gossip_step: int) -> None:
+        """Record that this device has waited for a peer in vain."""
+        self._idle[peer] = gossip_step
 
     def link_down(self, peer: PeerId) -> None:
-        self._working.pop(peer, None)
-        self._missed.discard(peer)
+        self.reports.pop(peer, None)
+        self._idle.pop(peer, None)
 
-    def begin(self, own_rows: int, now: float) -> None:
-        """Start to gather."""
-        self._own_rows = own_rows
-        self._wait_ends_at = now + self._config.max_wait_s
+    def works(self, peer: PeerId) -> bool:
+        """Return whether a peer is linked, has reported work, and is not idle."""
+        return peer in self.reports and peer not in self._idle
+
+    def reported_steps(self, now: float) -> list[int]:
+        """Return the gossip steps of all valid reports."""
+        return [report.gossip_step for report in self.reports.values() if report.valid_until > now]
+
+    # The quorum ------------------------------------------------------------------------------------------------------
 
     def has_quorum(self, gossip_step: int, now: float) -> bool:
         """Return whether enough of the linked neighbours are fresh. Idle ones do not count, unless all are idle."""
-        linked = self._neighbours()
-        expected = [peer for peer in linked if not self._is_idle(peer, gossip_step, now)] or linked
-        fresh = [peer for peer in expected if self._is_fresh(peer, gossip_step)]
+        linked = self._delivery.linked_neighbours()
+        if not linked:
+            return False
+        inbox = self._delivery.inbox
+        fresh = [peer for peer in linked if inbox.is_fresh(peer, gossip_step)]
+        late = [peer for peer in linked if not inbox.is_fresh(peer, gossip_step)]
+        if self._idle:
+            expected = [peer for peer in late if peer not in self._idle or self._coming_until(peer, gossip_step) > now]
+            late = expected if fresh or expected else late
+        return self.is_quorum(self._own_rows, fresh, late, self._offered_rows)
+
+    def is_quorum(self, own_rows: float, present: Sequence[PeerId], late: Sequence[PeerId], rows: RowsOf) -> bool:
+        """Return whether a gossip step or a hop may end with the snapshots of `present`, without those of `late`."""
         quorum = self._config.quorum
-        if len(fresh) < math.ceil(quorum * len(expected)):
+        if len(present) < math.ceil(quorum * (len(present) + len(late))):
             return False
-        if not self._config.counts_rows or not quorum or len(fresh) == len(expected):
+        if not self._config.counts_rows or not quorum or not late:
             return True
-        offers = {peer: offer for peer in expected if (offer := self._feeds[peer].newest) is not None}
-        if len(offers) < len(expected):  # a neighbour without an offer may be the largest one
-            return False
-        all_rows = self._own_rows + sum(offer.samples for offer in offers.values())
-        return self._own_rows + sum(offers[peer].samples for peer in fresh) >= quorum * all_rows
+        present_rows = own_rows + sum(map(rows, present))
+        return present_rows >= quorum * (present_rows + sum(map(rows, late)))
+
+    def _offered_rows(self, peer: PeerId) -> float:
+        offer = self._delivery.feeds.of[peer].newest
+        return math.inf if offer is None else offer.samples
+
+    # The wait of a gossip step ---------------------------------------------------------------------------------------
+
+    def waits_until(self, gossip_step: int, now: float, *, has_slots: bool) -> float:
+        """Return how long a gossip step without a quorum stays open after its deadline, unless new reports arrive."""
+        coming_by = max((self._coming_until(peer, gossip_step) for peer in self._late(gossip_step)), default=now)
+        fetched_by = None if has_slots else self._delivery.feeds.awaited_until()
+        return max(min(coming_by, self._began_at + self._config.max_wait_s), fetched_by or now)
 
     def awaited(self, gossip_step: int, now: float) -> list[PeerId]:
-        """Return the neighbours whose snapshot of `round` is missing, but coming."""
-        missing = (peer for peer in self._neighbours() if not self._is_fresh(peer, gossip_step))
-        return [peer for peer in missing if self._coming_until(peer, gossip_step) > now]
-
-    def waits_until(self, gossip_step: int, now: float) -> float:
-        """Return when to give up on the `awaited` neighbours, unless they report work again."""
-        ends = (self._coming_until(peer, gossip_step) for peer in self.awaited(gossip_step, now))
-        return min(self._wait_ends_at, max(ends, default=now))
+        """Return the neighbours for which a gossip step waits beyond its deadline."""
+        if not self._config.max_wait_s or now < self.deadline:
+            return []
+        return [peer for peer in self._late(gossip_step) if self._coming_until(peer, gossip_step) > now]
 
     def end(self, gossip_step: int, *, met_quorum: bool) -> None:
-        """End the round. If it has missed its quorum, the missing neighbours become idle."""
-        missing = {peer for peer in self._neighbours() if not self._is_fresh(peer, gossip_step)}
+        """End a gossip step. Fresh neighbours are no longer idle. Without a quorum, the others become idle."""
         if self._config.max_wait_s:
-            self._missed = self._missed & missing if met_quorum else missing
+            idle = (peer for peer in self._late(gossip_step) if peer in self._idle or not met_quorum)
+            self._idle = dict.fromkeys(idle, gossip_step)
 
-    def _neighbours(self) -> list[PeerId]:
-        return [peer for peer in self._feeds if peer in self._linked]
-
-    def _is_fresh(self, peer: PeerId, gossip_step: int) -> bool:
-        entry = self._inbox.get(peer)
-        return entry is not None and entry.manifest.round >= gossip_step
-
-    def _is_idle(self, peer: PeerId, gossip_step: int, now: float) -> bool:
-        return (
-            peer in self._missed
-            and not self._is_fresh(peer, gossip_step)
-            and self._coming_until(peer, gossip_step) <= now
-        )
+    def _late(self, gossip_step: int) -> list[PeerId]:
+        inbox = self._delivery.inbox
+        return [peer for peer in self._delivery.linked_neighbours() if not inbox.is_fresh(peer, gossip_step)]
 
     def _coming_until(self, peer: PeerId, gossip_step: int) -> float:
         """Return until when a snapshot of `peer` is coming. A neighbour that is far behind must catch up first."""
-        steps = self._config.gossip_steps
-        oldest = (gossip_step // steps - self._config.max_age_rounds) * steps
-        feed = self._feeds[peer]
-        if feed.state is not FeedState.IDLE and feed.newest is not None and feed.newest.round >= oldest:
+        oldest = self._config.oldest_to_mix(gossip_step)
+        feeds = self._delivery.feeds
+        offer = feeds.of[peer].newest
+        if feeds.is_fetching(peer) and offer is not None and offer.round >= oldest:
             return math.inf  # the feed has its own timeouts
-        working_on, until = self._working.get(peer, (oldest, -math.inf))
-        return until if working_on >= oldest else -math.inf
+        report = self.reports.get(peer)
+        return report.valid_until if report is not None and report.gossip_step >= oldest else -math.inf
+
+    # The wait of a hop -----------------------------------------------------------------------------------------------
+
+    def sum_offered_by(self, peer: PeerId, gossip_step: int) -> float:
+        """Return how long to wait until a source offers its sum. It is -inf if the source is not worth a request."""
+        config = self._config
+        if peer not in self._delivery.linked or peer in self._idle:
+            return -math.inf
+        report = self.reports.get(peer)
+        if report is not None and report.gossip_step < gossip_step - max(1, config.max_age_rounds):
+            return -math.inf  # it has to catch up first
+        if not config.max_wait_s:
+            return math.inf  # only `hop_ends_at` limits the wait
+        return self.deadline if report is None else max(self.deadline, report.valid_until)
+
+    def hop_ends_at(self, hop: int, now: float) -> float:
+        """Return the latest end of a hop. Each hop adds a deadline, because its sources may have waited themselves."""
+        ends_at = self._began_at + self._config.max_wait_s + (hop + 1) * self._config.deadline_s
+        if ends_at > now:
+            return ends_at
+        return self._delivery.feeds.awaited_until() or now

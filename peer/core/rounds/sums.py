@@ -30,7 +30,7 @@ class LocalSums:
         return next((one.manifest for one, _ in self._sums if one.manifest.sha256 == sha256), None)
 
     def answer(self, request: SumRequest, own_gossip_step: int, first_open: int) -> SumOffer | NoSum | None:
-        """Return the answer, or None if it has to wait. No further sum comes for a round before `first_open`."""
+        """Return the answer, or None if it has to wait. Gossip steps before `first_open` get no further sum."""
         for offer, last_hop in self._sums:
             if offer.hop <= request.hop <= last_hop and offer.manifest.round == request.round:
                 return offer

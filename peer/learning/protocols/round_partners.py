@@ -10,7 +10,8 @@ import trio
 from peer.core.messages import (
     PeerId,
 )
-from peer.core.rounds.exchange import DRIFT_ROUNDS, ExchangeCore, Phase
+from peer.core.rounds.delivery import MAX_DRIFT
+from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.partners import Partners, PartnerSelector
 from peer.core.rounds.snapshots import KEPT
 from peer.identity import public_key_of
@@ -29,7 +30,7 @@ log = structlog.get_logger()
 
 def kept_snapshots(sampler: ComponentSpec) -> int:
     """Return how many of its snapshots a device keeps for its neighbours in a swarm with this sampler."""
-    return DRIFT_ROUNDS if samplers.piece(sampler.name).changes else KEPT
+    return MAX_DRIFT if samplers.piece(sampler.name).changes else KEPT
 
 
 class RoundPartners:
@@ -42,7 +43,7 @@ class RoundPartners:
     draw in the same way as a new member.
     """
 
-    def __init__(self, node: Node, sampler: Sampler, seed: int, *, kept_snapshots: int = DRIFT_ROUNDS) -> None:
+    def __init__(self, node: Node, sampler: Sampler, seed: int, *, kept_snapshots: int = MAX_DRIFT) -> None:
         node.snapshot_cache.kept_own = max(node.snapshot_cache.kept_own, kept_snapshots)
         self._node = node
         self._sampler = sampler
@@ -116,7 +117,7 @@ class RoundPartners:
         if own not in members:
             return Partners((), ())
         if round not in self._drawn:
-            for old in [known for known in self._drawn if known < round - DRIFT_ROUNDS]:
+            for old in [known for known in self._drawn if known < round - MAX_DRIFT]:
                 del self._drawn[old]
             self._drawn[round] = self._sampler.draw(members, seed=self._seed, round=round, graph=graph)
         return Partners(self._drawn[round].senders(own), self._drawn[round].receivers(own))

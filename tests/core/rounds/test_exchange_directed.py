@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peer.core.messages import FileHeader, FileRefused, FileRequest, Manifest, Offer, OfferAck, PeerId
-from peer.core.rounds.exchange import DRIFT_ROUNDS, ExchangeCore, Phase
+from peer.core.rounds.delivery import MAX_DRIFT
+from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.snapshots import ModelDropped, RoundReady
 from tests.core.harness import Net, Peer, answer_to, core, events, manifest
 
@@ -235,7 +236,7 @@ def test_lost_offer_of_an_earlier_round_is_repeated_for_some_rounds() -> None:
     for now in (1.0, 3.0):
         one.handle_timer(now)
         assert one.messages_to_send(now) == [(A, Offer(manifest("me", seq=2, round=1)))]
-    for _ in range(DRIFT_ROUNDS):
+    for _ in range(MAX_DRIFT):
         assert one.owes_offer(A)
         next_round(one, B)
     assert not one.owes_offer(A)

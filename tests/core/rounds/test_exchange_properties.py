@@ -6,8 +6,6 @@ Whatever the core keeps count of is counted anew after every step, from nothing 
 
 from __future__ import annotations
 
-import math
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -131,7 +129,7 @@ class HostileNetwork(RuleBasedStateMachine):
     @invariant()
     def each_seq_is_admitted_in_growing_order_while_its_author_stays_a_neighbour(self) -> None:
         for peer in self.net.peers.values():
-            for feed in peer.core._feeds.of.values():
+            for feed in peer.core.delivery.feeds.of.values():
                 assert feed.current is None or feed.current.seq > feed.taken_seq
             newest: dict[PeerId, int] = {}
             for author, seq in peer.admitted:
@@ -141,7 +139,7 @@ class HostileNetwork(RuleBasedStateMachine):
     @invariant()
     def requests_under_way_and_files_are_bounded(self) -> None:
         for peer in self.net.peers.values():
-            feeds = peer.core._feeds.of.values()
+            feeds = peer.core.delivery.feeds.of.values()
             assert sum(feed.state is FeedState.WANTED for feed in feeds) <= MAX_REQUESTS
             assert len(peer.files) <= len(peer.core.neighbours)
 
@@ -153,43 +151,41 @@ class HostileNetwork(RuleBasedStateMachine):
             if peer.core.phase is Phase.GATHERING:
                 timer = peer.core.get_timer()
                 assert timer is not None
-                requests = [feed.timer for feed in peer.core._feeds.of.values() if feed.state is FeedState.WANTED]
+                requests = [
+                    feed.timer for feed in peer.core.delivery.feeds.of.values() if feed.state is FeedState.WANTED
+                ]
                 assert timer <= max([self.gathering_since[name] + DEADLINE_S, *requests])
 
     @invariant()
     def what_is_mixed_comes_from_the_senders_of_the_moment(self) -> None:
         for peer in self.net.peers.values():
             core = peer.core
-            assert set(core._inbox.entries) <= set(core.neighbours) == set(core._feeds.of)
+            assert set(core.delivery.inbox.entries) <= set(core.neighbours) == set(core.delivery.feeds.of)
 
     @invariant()
     def counts_are_what_counting_anew_gives(self) -> None:
         for peer in self.net.peers.values():
             core = peer.core
-            feeds = core._feeds.of
-            linked = [name for name in core.neighbours if name in core._linked]
-            fresh = [name for name in linked if (e := core.newest_of(name)) and e.manifest.round >= core.gossip_step]
-            assert (core._num_linked, core._num_fresh) == (len(linked), len(fresh))
-            met = bool(linked) and len(fresh) >= math.ceil(self.knobs["quorum"] * len(linked))
-            waits_for_nobody = core._is_left_out and bool(core._linked)
-            assert (met or waits_for_nobody) == (core._num_fresh >= core._num_needed)
-            assert core._feeds._num_wanted == sum(feed.state is FeedState.WANTED for feed in feeds.values())
+            feeds = core.delivery.feeds.of
+            assert core.delivery.feeds._num_wanted == sum(feed.state is FeedState.WANTED for feed in feeds.values())
             queued = [name for name, feed in feeds.items() if feed.state is FeedState.QUEUED]
-            assert sorted(core._feeds._queued or ()) == sorted(queued)
-            assert not queued or core._feeds._num_wanted == MAX_REQUESTS, "nobody queues while a request may be made"
+            assert sorted(core.delivery.feeds._queued or ()) == sorted(queued)
+            assert not queued or core.delivery.feeds._num_wanted == MAX_REQUESTS, (
+                "nobody queues while a request may be made"
+            )
 
     @invariant()
     def timer_is_the_earliest_of_all(self) -> None:
         for peer in self.net.peers.values():
             core = peer.core
-            owed = () if core._owed is None else core._owed.of.values()
-            timed = [*core._feeds.of.values(), *core._offers._receivers.values(), *owed]
+            owed = () if core.delivery._owed is None else core.delivery._owed.of.values()
+            timed = [*core.delivery.feeds.of.values(), *core.delivery.offers._receivers.values(), *owed]
             timers = [one.timer for one in timed if one.timer is not None]
             if core.phase is Phase.GATHERING:
                 assert core.closes_at is not None
                 timers.append(core.closes_at)
             assert core.get_timer() == min(timers, default=None)
-            assert len(core._timers.heap) <= max(ROOM, 2 * len(timed) + 1), "stale timers are bounded"
+            assert len(core.delivery._timers.heap) <= max(ROOM, 2 * len(timed) + 1), "stale timers are bounded"
 
     @invariant()
     def timers_lie_in_the_future_or_are_due_once(self) -> None:

@@ -6,7 +6,7 @@ from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from peer.core.messages import FileRequest
-from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.delivery import SnapshotDelivery
 from tests.netsim.virtual.worlds import event, world
 
 COUNT, ROUNDS, DEADLINE_S = 10, 15, 600.0
@@ -38,13 +38,13 @@ def uneven(sampler, seed=1, **tables):
 def test_a_peer_sends_one_model_in_each_exchange(sampler, tables, num_exchanges, monkeypatch):
     played = uneven(sampler, **tables)
     last_round = ROUNDS * played.scenario.method.gossip_steps
-    served, receive_want = [], ExchangeCore._receive_want
+    served, serve = [], SnapshotDelivery.serve
 
-    def count(core: ExchangeCore, want: FileRequest, sender) -> None:
-        served.extend(one.round for one in core._offers._published if one.sha256 == want.sha256)
-        receive_want(core, want, sender)
+    def count(delivery: SnapshotDelivery, want: FileRequest, sender) -> None:
+        served.extend(one.round for one in delivery.offers._published if one.sha256 == want.sha256)
+        serve(delivery, want, sender)
 
-    monkeypatch.setattr(ExchangeCore, "_receive_want", count)
+    monkeypatch.setattr(SnapshotDelivery, "serve", count)
     played.play()
     assert played.stop_reason == "rounds"
     num_served = sum(round < last_round for round in served)  # without the final models
