@@ -6,6 +6,7 @@ import dataclasses
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import get_args
 
 import msgspec
 import trio
@@ -17,6 +18,7 @@ from peer.config.sites import counts_rows, has_one_mean, hops_of, pace_of, site_
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import traits_in
 from peer.core.merge.group import GroupConfig
+from peer.core.merge.messages import GroupMessage
 from peer.core.messages import Manifest, PeerId
 from peer.core.modest.protocol import ModestCore
 from peer.core.pairs.protocol import MAX_LIVES, PairCore
@@ -33,16 +35,28 @@ from peer.core.step_throttle import StepThrottle
 from peer.core.timers import Backoff, UnitTime
 from peer.errors import ConfigError
 from peer.identity import is_authentic, peer_id_of, signed
-from peer.learning.pacer import Pacer
+from peer.learning.parts.endings import FinalModel, Freeze, GroupMerge, SecretMerge
+from peer.learning.parts.flower_app import AppEnding, AppServer, AppTurn
+from peer.learning.parts.newest_model import Adoption, NewestModel
+from peer.learning.parts.overlap import Overlap
+from peer.learning.parts.pace import PacedExchange, Pacer
+from peer.learning.parts.partners import PartnerExchange
+from peer.learning.parts.pause import RoundPause
+from peer.learning.parts.records import RoundLog, WeightRecord
+from peer.learning.parts.script_end import ScriptEnd
+from peer.learning.parts.stream import StreamExchange
 from peer.learning.protocols.events import MIN_EXCHANGES, EventSettings, PairRecord, PushRecord
-from peer.learning.protocols.flower_app import AppServer
+from peer.learning.protocols.hop_exchange import HopExchange
 from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.modest import ModestLearning
 from peer.learning.protocols.pairs import GraphFit, PairLearning
 from peer.learning.protocols.pushes import PushLearning
+from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_partners import RoundPartners, kept_snapshots
-from peer.learning.protocols.rounds import Freeze, RoundHooks, RoundLearning, RoundOptions
+from peer.learning.protocols.round_parts import Ending, RoundParts
+from peer.learning.protocols.rounds import RoundLearning, RoundOptions
 from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMergeOptions, SecretMergeShell, masked_bytes
+from peer.learning.protocols.snapshot_files import SnapshotWriter, WholeFiles
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import LearningLoop
 from peer.learning.sites import Sites
@@ -56,8 +70,9 @@ from peer.store.dag import Root, sign_root
 from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.store.snapshots import committed
 from peer.store.tensor_file import snapshot_size
+from peer.train.client.event_requests import KeepExchanges
 from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
-from topology.families.hops import HopPlan, Hops
+from topology.families.hops import HopPlan
 from topology.samplers import registry as samplers
 from topology.traits import Trait
 
@@ -249,45 +264,85 @@ class LearningFactory:
         return ModelTransfers(self._node, supervisor, size_bytes=opened.model_bytes, rng=self._rng)
 
     def _rounds(self, protocol: Rounds) -> RoundLearning:
-        def sign_snapshot(trained: SnapshotWritten, round: int, degree: int) -> Manifest:
-            return self._sign_snapshot(trained, round, degree, (learning.progress.opened or self._opened).samples)
-
-        swarm, config = self._swarm, protocol.config
-        hooks = RoundHooks(
-            make_exchange=partial(self._exchange, protocol),
-            describe=self._describe,
-            sign_snapshot=sign_snapshot,
-            on_round=self._on_round,
-            plan_hops=None if self._hops is None else partial(self._plan_hops, self._hops),
-            pacer=self._pacer,
-            newest=self._content.newest if self._peer.swarm.start_from == "newest" else None,
-            make_merge=partial(self._merge, protocol) if config.group else None,
-            on_adopted=partial(note_secret_mean, self._peer.store.folder, swarm) if config.secret else None,
-            make_app=partial(AppServer, self._parts, swarm) if has_flower_app(swarm) else None,
-        )
+        swarm = self._swarm
+        supervisor = TrainerSupervisor(self._executor, restart=self._restart, rng=self._rng)
+        writer = SnapshotWriter(self._node, supervisor, self._describe, partial(self._sign_snapshot, supervisor))
+        monitor = ProgressMonitor(patience_of(swarm), None if protocol.config.secret else self._plateau())
+        partners = self._partners()
         options = RoundOptions(
-            rounds=swarm.rounds,
-            gossip_steps=swarm.method.gossip_steps,
-            overlaps=config.overlap > 0,
-            is_secret=config.secret,
+            start_members=swarm.rounds.start_members,
             is_private=not Disclosure.for_swarm(swarm).data_may_steer,
             expects_others=self._expects_others(),
         )
-        learning: RoundLearning = RoundLearning(
+        return RoundLearning(
             self._node,
-            self._executor,
-            hooks,
+            supervisor,
+            writer,
+            partial(self._exchange, protocol, supervisor, partners),
+            self._round_parts(protocol, FinalModel(supervisor, writer), monitor, has_partners=partners is not None),
             options,
-            restart=self._restart,
-            rng=self._rng,
-            monitor=ProgressMonitor(patience_of(swarm), None if config.secret else self._plateau()),
-            partners=self._partners(),
+            monitor=monitor,
             sites=self._sites,
         )
-        return learning
 
-    def _plan_hops(self, family: Hops, hosts: Mapping[PeerId, PeerId]) -> HopPlan[PeerId]:
-        return family.plan(self._node.membership.learners(), self._swarm.seed, self._identity.peer_id, hosts)
+    def _round_parts(
+        self, protocol: Rounds, final: FinalModel, monitor: ProgressMonitor, *, has_partners: bool
+    ) -> RoundParts:
+        swarm = self._swarm
+        config = protocol.config
+        supervisor = final.supervisor
+        app = AppServer(self._parts, swarm, supervisor) if has_flower_app(swarm) else None
+        on_saved = partial(note_secret_mean, self._peer.store.folder, swarm) if config.secret else None
+        adoption = Adoption(self._node, supervisor, swarm.method.gossip_steps, on_saved)
+        pause = RoundPause(self._node, supervisor, swarm.rounds.interval_s, monitor)
+        script_end = ScriptEnd(
+            pause,
+            supervisor,
+            needs_last_round=config.group,
+            has_partners=has_partners,
+            is_final=lambda: app is not None and app.needs_no_more_mixing(),
+        )
+        weights = WeightRecord(supervisor.progress, script_end.has_ended_early)
+        observers = (weights, app, pause, RoundLog(supervisor.progress, self._on_round))
+        starts_from_newest = self._peer.swarm.start_from == "newest"
+        return RoundParts(
+            beginning=NewestModel(supervisor, self._content.newest, adoption) if starts_from_newest else None,
+            gate=script_end if app is None else AppTurn(script_end, app),
+            gather=Overlap(supervisor).gather if config.overlap > 0 else RoundExchange.gathered,
+            observers=[observer for observer in observers if observer is not None],
+            ending=self._ending(protocol, final, adoption, app),
+        )
+
+    def _ending(self, protocol: Rounds, final: FinalModel, adoption: Adoption, app: AppServer | None) -> Ending:
+        if not protocol.config.group:
+            return final if app is None else AppEnding(final, app)
+        group = GroupMerge(final, partial(self._merge, protocol), adoption, self._swarm.rounds.start_members)
+        return SecretMerge(final, group) if protocol.config.secret else group
+
+    async def _exchange(
+        self, protocol: Rounds, supervisor: TrainerSupervisor, partners: RoundPartners | None, opened: TrainerOpened
+    ) -> RoundExchange:
+        node = self._node
+        core = self._core(protocol, opened)
+        files = WholeFiles(node, supervisor)
+        exchange: RoundExchange
+        if isinstance(core, HopCore) and self._pacer is not None:
+            exchange = PacedExchange(node, core, self._sites, files, self._plan_hops, self._pacer)
+        elif isinstance(core, HopCore):
+            exchange = HopExchange(node, core, self._sites, files, partial(self._plan_hops, {}))
+        elif opened.initial:
+            await supervisor.retry_until_done(KeepExchanges(()))  # removes the copies from before a restart
+            exchange = StreamExchange(node, core, self._sites, supervisor, opened.initial)
+        elif partners is not None:
+            exchange = PartnerExchange(node, core, self._sites, supervisor, partners)
+        else:
+            exchange = RoundExchange(node, core, self._sites, files)
+        exchange.side_messages = get_args(GroupMessage)  # they may arrive before the local merge has begun
+        return exchange
+
+    def _plan_hops(self, hosts: Mapping[PeerId, PeerId]) -> HopPlan[PeerId]:
+        assert self._hops is not None
+        return self._hops.plan(self._node.membership.learners(), self._swarm.seed, self._identity.peer_id, hosts)
 
     def _expects_others(self) -> bool:
         """Return whether this device has met a member, or was given the address of one."""
@@ -348,7 +403,7 @@ class LearningFactory:
             )
         self._model = opened
 
-    def _exchange(self, protocol: Rounds, opened: TrainerOpened) -> ExchangeCore:
+    def _core(self, protocol: Rounds, opened: TrainerOpened) -> ExchangeCore:
         self._check_model(opened)
         rounds, timing = self._swarm.rounds, self._peer.net.timing
         meter = None if self._pacer is None else self._pacer.meter
@@ -397,7 +452,10 @@ class LearningFactory:
 
         return describe
 
-    def _sign_snapshot(self, trained: SnapshotWritten, round: int, degree: int, samples: int) -> Manifest:
+    def _sign_snapshot(
+        self, supervisor: TrainerSupervisor, trained: SnapshotWritten, round: int, degree: int
+    ) -> Manifest:
+        samples = (supervisor.progress.opened or self._opened).samples
         self._num_published += 1
         if self._opened.is_whole:
             method_round = round // self._swarm.method.gossip_steps

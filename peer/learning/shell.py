@@ -104,7 +104,7 @@ class CoreShell(ABC, Generic[C]):
 
     def __init__(self, node: Node, core: C) -> None:
         self.core = core
-        self._node = node
+        self.node = node
 
     @property
     def counters(self) -> Counter[str]:
@@ -116,7 +116,7 @@ class CoreShell(ABC, Generic[C]):
 
     def send(self, messages: Sequence[tuple[PeerId, Message]]) -> None:
         for peer, message in messages:
-            self._node.send_to_member(peer, message)
+            self.node.send_to_member(peer, message)
 
     def more_timers(self) -> Sequence[float | None]:
         """Return the times at which the shell itself needs `handle_timer`."""

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
 import structlog
 import trio
 
@@ -87,6 +88,22 @@ class LearningProgress:
     def wait_for(self, reason: Wait, detail: str = "") -> None:
         self.state, self.wait = "waiting", Waiting(reason, detail)
 
+    def note_trained(self, written: SnapshotWritten) -> None:
+        """Record the result of local steps."""
+        self.trained = written
+        self.accuracy = written.accuracy
+        if written.samples and self.opened is not None and not self.samples:  # the local steps had failed so far
+            self.opened = msgspec.structs.replace(self.opened, samples=written.samples)
+
+    def note_exchange(self, ready: RoundReady, mixed: Mixed) -> None:
+        """Record the end of a gossip step."""
+        has_failed = self.trained is not None and self.trained.samples == 0
+        if ready.next_gossip_step == ready.gossip_step + 1 and not has_failed:  # a device that catches up discards its local steps
+            self.has_contributed = True
+        self.ready = ready
+        self.note_mixed(mixed)
+        self.round_s = trio.current_time() - self.round_began
+
     def note_mixed(self, mixed: Mixed) -> None:
         """Record the figures of the model that a mix, a merge or a version has left."""
         self.mixed = mixed
@@ -133,7 +150,7 @@ class TrainerSupervisor:
     ) -> None:
         self.progress = LearningProgress()
         self._has_checkpoints = has_checkpoints
-        self._executor = executor
+        self.executor = executor
         self._restart = restart
         self._rng = rng
         self._is_open = False
@@ -163,16 +180,16 @@ class TrainerSupervisor:
         """
         while True:
             if self._makes_way:
-                self._executor.hurry()
+                self.executor.hurry()
             async with self._turn:
                 with trio.CancelScope() as self._calling:
                     if not self._is_open:
                         await self._open()
                     self._makes_way = makes_way
                     if makes_way and self._turn.statistics().tasks_waiting:
-                        self._executor.hurry()
+                        self.executor.hurry()
                     try:
-                        return await (self._executor.do(work) if isinstance(work, TrainerRequest) else work())
+                        return await (self.executor.do(work) if isinstance(work, TrainerRequest) else work())
                     except TrainerError as error:
                         self._is_open = False
                         self._note_crash(error)
@@ -223,16 +240,16 @@ class TrainerSupervisor:
     @property
     def has_script_ended(self) -> bool:
         """Whether the trainer is a script whose loop has ended, so that rounds have no local steps."""
-        return bool(getattr(self._executor, "has_loop_ended", False))  # only `ProcessExecutor` runs scripts
+        return bool(getattr(self.executor, "has_loop_ended", False))  # only `ProcessExecutor` runs scripts
 
     async def end_script(self) -> None:
         """Let a training script run its last lines, and log its output. Other calls may overlap."""
-        await self._executor.over()
+        await self.executor.over()
 
     def has_worked(self) -> bool:
         """Return whether a sound trainer is busy, and has shown progress since the previous call."""
         before = self._heartbeat
-        self._heartbeat = getattr(self._executor, "progress", object())  # only `ProcessExecutor` has heartbeats
+        self._heartbeat = getattr(self.executor, "progress", object())  # only `ProcessExecutor` has heartbeats
         is_busy = self.progress.state in ("training", "mixing")
         is_silent = self.progress.opened is not None and not self.progress.opened.has_heartbeats
         shows_progress = is_silent or self._heartbeat is not before
@@ -277,7 +294,7 @@ class TrainerSupervisor:
                 self.progress.num_breaks += self._is_open
                 self._is_open = False
                 with trio.CancelScope(shield=True):  # as in `aclose`
-                    await self._executor.aclose()  # also one that was just starting
+                    await self.executor.aclose()  # also one that was just starting
                 await until()
                 await self._open()
                 return True
@@ -293,7 +310,7 @@ class TrainerSupervisor:
             self._calling.cancel()
             await self._turn.acquire()  # never released, because tasks of the node may still call
             if not self.hands_over:
-                await self._executor.aclose()
+                await self.executor.aclose()
 
     async def _open(self) -> TrainerOpened:
         """Open the trainer, waiting longer after each crash."""
@@ -314,7 +331,7 @@ class TrainerSupervisor:
                 await trio.sleep(delay_s)
             self.progress.enter("starting")
             try:
-                opened = await self._executor.open()
+                opened = await self.executor.open()
             except TrainerError as error:
                 self._note_crash(error)
                 continue

@@ -6,7 +6,6 @@ virtual (`autojump_clock`), so files are read in the calling task.
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import math
 import random
@@ -24,17 +23,14 @@ import msgspec
 import trio
 
 from aggregation.sites import UNWEIGHTED, Weighting
-from peer.config.swarm_file import RoundSettings
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, Manifest
 from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.influence import ModelWeight
 from peer.core.rounds.snapshots import ExchangeConfig
-from peer.core.timers import Backoff
 from peer.errors import StoreError, TrainerError
 from peer.identity import Identity, is_authentic, peer_id_of, signed
-from peer.learning.protocols.rounds import RoundHooks, RoundLearning, RoundOptions
 from peer.learning.shell import LearningLoop
 from peer.net.link import LinkSettings
 from peer.net.links import Links
@@ -53,6 +49,7 @@ from peer.train.client.requests import (
 )
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.node.in_memory import new_node
+from tests.node.round_loops import round_loop
 from tests.waiting import until
 from topology.families.hops import Hops
 
@@ -181,11 +178,9 @@ class InProcessPeer:
         assert self.learning.exchange is not None
         return self.learning.exchange.core
 
-    def change_hooks(self, **hooks) -> None:
-        self.learning._hooks = dataclasses.replace(self.learning._hooks, **hooks)
-
-    def change_options(self, **options) -> None:
-        self.learning._options = dataclasses.replace(self.learning._options, **options)
+    def change_loop(self, **settings) -> None:
+        """Before the start, build the loop again with other arguments of `round_loop`."""
+        self.learning = self.learning.changed(**settings)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         with self.scope:
@@ -251,27 +246,21 @@ class MemorySwarm:
         rng = random.Random(identity.peer_id)
         hops = self.hops
         new_core = ExchangeCore if hops is None else partial(HopCore, site=Weighting)
-        return RoundLearning(
+        return round_loop(
             node,
             executor,
-            RoundHooks(
-                make_exchange=lambda opened: new_core(
-                    ExchangeConfig(SWARM, opened.space, **self._exchange),  # type: ignore[arg-type]
-                    first_gossip_step=opened.round,
-                    is_authentic=lambda manifest, sender: (
-                        peer_id_of(manifest.author) == sender and is_authentic(manifest)
-                    ),
-                    rng=rng,
-                ),
-                describe=describer(identity),
-                sign_snapshot=_signer(identity, incarnation),
-                plan_hops=hops and (lambda *_: hops.plan(node.membership.learners(), 0, identity.peer_id)),
+            make_core=lambda opened: new_core(
+                ExchangeConfig(SWARM, opened.space, **self._exchange),  # type: ignore[arg-type]
+                first_gossip_step=opened.round,
+                is_authentic=lambda manifest, sender: peer_id_of(manifest.author) == sender and is_authentic(manifest),
+                rng=rng,
             ),
-            RoundOptions(
-                rounds=RoundSettings(start_members=start_members, interval_s=interval_s),
-                expects_others=bool(self.peers),
-            ),
-            restart=Backoff(1.0, 8.0),
+            describe=describer(identity),
+            sign=_signer(identity, incarnation),
+            plan=hops and (lambda: hops.plan(node.membership.learners(), 0, identity.peer_id)),
+            start_members=start_members,
+            interval_s=interval_s,
+            expects_others=bool(self.peers),
             rng=rng,
         )
 
@@ -291,9 +280,7 @@ class MemorySwarm:
 
     async def until_round(self, round: int, *peers: InProcessPeer) -> None:
         waited_for = peers or tuple(self.peers.values())
-        await self.until(
-            lambda: all(p.learning.exchange is not None and p.exchange.gossip_step >= round for p in waited_for)
-        )
+        await self.until(lambda: all(p.learning.exchange is not None and p.exchange.gossip_step >= round for p in waited_for))
 
 
 def describer(identity: Identity) -> Callable[[SnapshotWritten, int], Describe]:

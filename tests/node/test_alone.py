@@ -83,7 +83,7 @@ async def test_a_restarted_device_that_has_not_met_its_members_yet_is_not_alone(
 async def test_a_founder_does_not_hurry_to_spend_its_privacy(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with memory_swarm(tmp_path, deadline_s=DEADLINE_S) as swarm:
         founder = improving(swarm, "a")
-        founder.change_options(is_private=True)
+        founder.change_loop(is_private=True)
         assert await rounds_in(2 * SLOW_S + 1, await swarm.start(founder)) == 2
 
 

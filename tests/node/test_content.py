@@ -333,7 +333,7 @@ async def test_learning_begins_where_the_swarm_is(tmp_path: Path, autojump_clock
             manifest = Manifest(SWARM, SPACE, b"a" * 32, 0, 14, 0, 0, 0, 4, bytes(32))
             return StartingSnapshot(beginning, 14) if await admit(beginning, manifest) else None
 
-        newcomer.change_hooks(newest=newest)
+        newcomer.change_loop(newest=newest)
         await swarm.start(newcomer)
         await swarm.until(lambda: newcomer.learning.progress.state == "done")
         assert newcomer.executor.calls[:3] == ["open", "admit", "adopt"], "and no waiting for four more members"
@@ -353,7 +353,7 @@ async def test_nobody_begins_with_a_part_of_a_model(tmp_path: Path, autojump_clo
             raise AssertionError("nothing is to be looked for")
 
         newcomer.executor.open = open_part  # type: ignore[method-assign]
-        newcomer.change_hooks(newest=newest)
+        newcomer.change_loop(newest=newest)
         await swarm.start(newcomer)
         await swarm.until(lambda: newcomer.learning.progress.state == "done")
         assert newcomer.executor.calls.count("train") == 3

@@ -9,8 +9,8 @@ from pathlib import Path
 import trio
 from trio.testing import MockClock
 
+from peer.learning.parts.endings import Freeze
 from peer.learning.protocols.merge import GroupMergeShell
-from peer.learning.protocols.rounds import Freeze
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import TrainerOpened
@@ -29,7 +29,7 @@ def merging(swarm: MemorySwarm, folder: Path, name: str, value: float) -> InProc
             peer.node, transfers, partial(freeze, transfers), record=folder / name / "merge", rng=rng
         )
 
-    peer.change_hooks(make_merge=make_merge)
+    peer.change_loop(make_merge=make_merge)
     return peer
 
 

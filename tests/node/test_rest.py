@@ -13,14 +13,14 @@ import trio
 from peer.core.progress import ProgressMonitor
 from peer.core.rounds.early_stopping import PlateauBackoff
 from peer.core.timers import Backoff
-from peer.learning.protocols.rounds import RoundPause
+from peer.learning.parts.pause import RoundPause
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from tests.node.harness import InProcessPeer, ScriptedExecutor, memory_swarm
 
 
 def may_rest(peer: InProcessPeer, *, max_s: float = 600.0) -> None:
     resting = PlateauBackoff(patience=6, interval_s=1.0, max_s=max_s)
-    peer.learning._pause = RoundPause(peer.node, peer.learning.supervisor, 1.0, ProgressMonitor(backoff=resting))
+    peer.change_loop(interval_s=1.0, backoff=resting)
 
 
 async def test_a_swarm_rests_in_step_and_a_newcomer_wakes_it(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
@@ -103,8 +103,7 @@ async def test_patience_counts_rounds_and_not_the_exchanges_in_them(
     async with memory_swarm(tmp_path, gossip_steps=4) as swarm:
         peer = swarm.make("a")
         resting = NotingResting()
-        peer.change_options(gossip_steps=4)
-        peer.learning._pause = RoundPause(peer.node, peer.learning.supervisor, 1.0, ProgressMonitor(backoff=resting))
+        peer.change_loop(interval_s=1.0, backoff=resting)
         await swarm.start(peer)
         await swarm.until_round(12)
         assert len(resting.told) == peer.exchange.gossip_step // 4

@@ -144,7 +144,7 @@ class PlateauBackoff:
 
     After `patience` rounds without progress, each pause is `GROWTH` times the last, up to `max_s`. Progress or a change
     of members, data or settings ends the pauses. A device that begins a round wakes its neighbours
-    (`peer.learning.protocols.rounds`), so the swarm stays in step. This is the Trickle timer of RFC 6206, applied to
+    (`peer.learning.parts.pause`), so the swarm stays in step. This is the Trickle timer of RFC 6206, applied to
     rounds.
 
     The `common` metric decides, so all devices agree. Early on, a falling local loss also counts, because it shows slow

@@ -126,8 +126,7 @@ class MergeShell(ABC, Generic[C]):
     def do(self, core: C, event: Any) -> None:
         """Handle one event of the core."""
 
-    # Calls of `peer.node.node.ProtocolShell`, which `RoundExchange` forwards
-    # ------------------------------------------------
+    # Calls of `SideShell`, which `RoundExchange` forwards -------------------------------------------------------------
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Drop messages until the core exists. The sender repeats them."""

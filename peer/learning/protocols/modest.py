@@ -100,30 +100,30 @@ class ModestExchange(CoreShell[ModestCore]):
         """Start the core through its method `enter`, with the initial or the saved model."""
         enter(sorted(self._members), model, trio.current_time())
         self._known.add(model.digest)
-        self._node.flush()
+        self.node.flush()
 
     def trained(self, round: int, model: ModelRef) -> None:
         """Report the result of `TrainModel`, which is already in `transfers`."""
         self._known.add(model.digest)
         self.core.trained(round, model, trio.current_time())
-        self._node.flush()
+        self.node.flush()
 
     def aggregated(self, round: int, model: ModelRef) -> None:
         """Report the result of `AggregateModels`, which is already in `transfers`."""
         self._known.add(model.digest)
         self.core.aggregated(round, model, trio.current_time())
-        self._node.flush()
+        self.node.flush()
 
     def offer_result(self) -> None:
         """Offer the final model on all links."""
         self.core.offer_result(sorted(self._linked))
-        self._node.flush()
+        self.node.flush()
 
     def leave(self) -> None:
         """Leave, so that members that wait for this device choose another one."""
         self.core.leave(trio.current_time())
         self._known.clear()  # releases nothing, because the daemon resumes from these models
-        self._node.flush()
+        self.node.flush()
 
     # Calls from the node --------------------------------------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class ModestExchange(CoreShell[ModestCore]):
 
     def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:  # noqa: ARG002  samples are drawn from all
         """Pass changes of the swarm's members to the core."""
-        before, self._members = self._members, frozenset(self._node.membership.learners())
+        before, self._members = self._members, frozenset(self.node.membership.learners())
         if self.core.is_member:
             self.core.add_members(sorted(self._members - before))
             self.core.suspect_members(sorted(before - self._members), now)
@@ -153,13 +153,13 @@ class ModestExchange(CoreShell[ModestCore]):
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         match message:
             case ModelHeader(ref=model, view=view):
-                self._node.send_to_member(sender, HeaderAck(model.digest))
+                self.node.send_to_member(sender, HeaderAck(model.digest))
                 self.core.receive_message(ViewDelta(view), sender, now)
                 self.core.correct_result(model, sender)
                 if self._has_room_for(sender) and self.core.wants(model, sender):
                     self._fetching[sender] += 1
                     self.core.fetch_begins(model, sender, now)
-                    self._node.nursery.start_soon(self._fetch, model, sender)
+                    self.node.nursery.start_soon(self._fetch, model, sender)
             case HeaderAck():
                 self._deliveries.seen(message, sender)
             case _:
@@ -180,7 +180,7 @@ class ModestExchange(CoreShell[ModestCore]):
 
     def do(self, event: ModestEvent, now: float) -> None:
         if isinstance(event, SendModel):
-            self._node.send_to_member(event.to, self._deliveries.begin(event, now))
+            self.node.send_to_member(event.to, self._deliveries.begin(event, now))
         else:
             self._ask(event)
 
@@ -206,7 +206,7 @@ class ModestExchange(CoreShell[ModestCore]):
             self.core.receive_model(model, (), sender, now)
         else:
             self.core.fetch_failed(model, sender, now)
-        self._node.flush()
+        self.node.flush()
 
     def _is_worth_checking(self, model: ModelRef, sender: PeerId) -> bool:
         if not self.core.wants(model, sender):

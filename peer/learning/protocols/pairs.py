@@ -183,7 +183,7 @@ class PairExchange(CoreShell[PairCore]):
         """Save, send, and update the trainer until cancelled."""
         async with trio.open_nursery() as nursery:
             self._note_written(self._written)
-            self._node.attach(self)
+            self.node.attach(self)
             nursery.start_soon(self._sender.run)
             nursery.start_soon(self._keep_up)
             task_status.started()
@@ -191,7 +191,7 @@ class PairExchange(CoreShell[PairCore]):
     # Calls from the node and events of the core ---------------------------------------------------------------------
 
     def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:  # noqa: ARG002  the graph has them
-        self.meetings.set_graph(self._node.graph, now)
+        self.meetings.set_graph(self.node.graph, now)
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Pass `Propose` and `Accept` to the core only after their vectors are fetched and admitted."""
@@ -201,7 +201,7 @@ class PairExchange(CoreShell[PairCore]):
             self._fetching.add((sender, type(message)))
             if isinstance(message, Accept):
                 self.core.answered(message, sender, now)
-            self._node.nursery.start_soon(self._fetch, message, sender)
+            self.node.nursery.start_soon(self._fetch, message, sender)
 
     def more_timers(self) -> tuple[float | None]:
         return (self.meetings.get_timer(),)
@@ -209,14 +209,14 @@ class PairExchange(CoreShell[PairCore]):
     def handle_timer(self, now: float) -> None:
         super().handle_timer(now)
         for peer in self.meetings.due(now):
-            if self._node.links.is_linked(peer):
+            if self.node.links.is_linked(peer):
                 self.core.meet(peer, now)
 
     def do(self, event: PairEvent, now: float) -> None:
         match event:
             case FreezeVectors():
                 self._open[event.id] = [event.theirs] if event.theirs else []
-                self._node.nursery.start_soon(self._freeze, event)
+                self.node.nursery.start_soon(self._freeze, event)
             case Committed():
                 self._changes.commit(ExchangeChange(self._changes.count + 1, name_of(event.id), self._pace.at(now)))
                 if event.is_fresh:
@@ -227,16 +227,16 @@ class PairExchange(CoreShell[PairCore]):
             case Aborted():
                 self._close(event.id)
             case PairMisbehaved(peer=peer, kind=kind):
-                self._node.punish(peer, kind)
+                self.node.punish(peer, kind)
 
     def send(self, messages: Sequence[tuple[PeerId, Message]]) -> None:
         self._sender.queue(messages)
 
     def begin_extra(self) -> None:
         """Start extra exchanges to catch up, in addition to those of the clocks."""
-        for peer in self._pace.extra_partners(self._node.linked_neighbours()):
+        for peer in self._pace.extra_partners(self.node.linked_neighbours()):
             self.core.meet(peer, trio.current_time())
-        self._node.flush()
+        self.node.flush()
 
     async def wait_for_exchange(self) -> None:
         """Wait until an exchange has ended and its result is saved."""
@@ -253,7 +253,7 @@ class PairExchange(CoreShell[PairCore]):
             frozen = await self._changes.ask(FreezeState(name, self._at()))
             own = await self._transfers.keep(frozen.path, unchanged, frozen.chunks)
             self._hold(event.id, own)
-            await self._node.offload(frozen.path.unlink)
+            await self.node.offload(frozen.path.unlink)
             is_ready = not event.theirs or await self._compare(event.id, event.theirs)
         except (TrainerError, StoreError) as error:
             log.info("exchange_abandoned", peer=event.peer, detail=str(error))
@@ -262,7 +262,7 @@ class PairExchange(CoreShell[PairCore]):
             self.core.frozen(event.id, own, trio.current_time())
         else:
             self.core.abandon(event.id, trio.current_time())
-        self._node.flush()
+        self.node.flush()
 
     async def _compare(self, key: ExchangeId, theirs: bytes) -> bool:
         """Have the trainer write the exchange's change, and return whether it did.
@@ -274,7 +274,7 @@ class PairExchange(CoreShell[PairCore]):
         answer = await self._changes.ask(ComputeChange(name_of(key), self._transfers.path(theirs)))
         if answer.path is None:
             return False
-        await self._node.offload(sync_file, answer.path)
+        await self.node.offload(sync_file, answer.path)
         return True
 
     async def _fetch(self, message: Propose | Accept, sender: PeerId) -> None:
@@ -290,7 +290,7 @@ class PairExchange(CoreShell[PairCore]):
             self.core.receive_message(message, sender, trio.current_time())
         else:
             self.core.decline(message, sender)
-        self._node.flush()
+        self.node.flush()
         self._delivering.remove(message.vectors)
         self._release([message.vectors])
 

@@ -98,7 +98,7 @@ class PushExchange(CoreShell[PushSumCore]):
         self._known = written.shares()  # the shares that `transfers` holds
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        self._node.attach(self)
+        self.node.attach(self)
         task_status.started()
         await self._sender.run()
 
@@ -109,7 +109,7 @@ class PushExchange(CoreShell[PushSumCore]):
         if not isinstance(message, Parcel):
             self.core.receive_message(message, sender, now)
         elif self.core.announce(message, sender):
-            self._node.nursery.start_soon(self._fetch, message, sender)
+            self.node.nursery.start_soon(self._fetch, message, sender)
 
     def do(self, event: MassEvent, now: float) -> None:
         match event:
@@ -124,7 +124,7 @@ class PushExchange(CoreShell[PushSumCore]):
             case ShareDelivered(receiver=peer):
                 self.last_met[peer] = now
             case MassMisbehaved(peer=peer, kind=kind):
-                self._node.punish(peer, kind)
+                self.node.punish(peer, kind)
 
     def send(self, messages: Sequence[tuple[PeerId, Message]]) -> None:
         self._sender.queue(messages)
@@ -141,8 +141,8 @@ class PushExchange(CoreShell[PushSumCore]):
     def drawn(self, turn: int) -> Sequence[PeerId]:
         """Return the receivers after round `turn`, and open links to the receivers of the next rounds."""
         if self._partners is None:
-            return self._budget.drawn(self._node.linked_neighbours(), turn)
-        return [peer for peer in self._partners.of(turn).receivers if self._node.links.is_linked(peer)]
+            return self._budget.drawn(self.node.linked_neighbours(), turn)
+        return [peer for peer in self._partners.of(turn).receivers if self.node.links.is_linked(peer)]
 
     async def give(self, turn: int) -> None:
         """Give shares of the current model, if the budget allows it. Raises as `TrainerChanges.ask` does."""
@@ -156,16 +156,16 @@ class PushExchange(CoreShell[PushSumCore]):
         for peer in receivers:
             number = self.core.give(peer, share, now)
             assert number is not None, "only this method gives parcels, so there is still room"
-            if not self._node.links.is_linked(peer):  # the link broke meanwhile
+            if not self.node.links.is_linked(peer):  # the link broke meanwhile
                 self.core.cancel(peer, number, now)
         self._budget.given(len(receivers))
         await self._change(Handover(self._changes.count + 1, self._at(), num_given=len(receivers)))
-        await self._node.offload(split.path.unlink)
+        await self.node.offload(split.path.unlink)
 
     async def _change(self, change: Handover) -> None:
         """Save a change, and have the trainer apply it."""
         self._changes.commit(change)
-        self._node.flush()
+        self.node.flush()
         await self._sender.write()
         await self._changes.settle()
         self._release_unused()
@@ -182,7 +182,7 @@ class PushExchange(CoreShell[PushSumCore]):
             self.core.receive_message(parcel, sender, trio.current_time())
         else:
             self.core.refuse(sender, parcel)
-        self._node.flush()
+        self.node.flush()
 
     def _release_unused(self) -> None:
         """Release the shares that the record no longer lists."""

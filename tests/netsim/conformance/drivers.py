@@ -31,16 +31,15 @@ from netsim.virtual.world import World
 from peer.config.components import codec_name
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import Rounds, mixes_in_step, protocols
-from peer.config.swarm_file import RoundSettings
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, Manifest, PeerId
 from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.snapshots import ExchangeConfig, ExchangeEvent, RoundReady
-from peer.core.timers import Backoff
 from peer.identity import Identity, is_authentic, peer_id_of, signed
+from peer.learning.parts.endings import Freeze
 from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.round_partners import RoundPartners
-from peer.learning.protocols.rounds import Freeze, RoundHooks, RoundLearning, RoundOptions
+from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.link import LinkSettings
@@ -65,6 +64,7 @@ from peer.train.trainer.kinds import new_trainer
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node.in_memory import new_node
+from tests.node.round_loops import round_loop
 from topology.samplers import registry as samplers
 
 START_S = 5.0
@@ -246,7 +246,7 @@ async def play_under_trio(setting: Setting, slower: float = 1.0) -> Outcome:
         while not all(learning.progress.state == "done" for learning in learnings):  # noqa: ASYNC110  # virtual time
             await trio.sleep(0.5)
         for learning, identity in zip(learnings, setting.identities, strict=True):
-            final = await learning._executor.do(WriteSnapshot())
+            final = await learning.supervisor.executor.do(WriteSnapshot())
             outcome.models[setting.nick[identity.peer_id]] = hashlib.sha256(final.path.read_bytes()).hexdigest()
         nursery.cancel_scope.cancel()
     return outcome
@@ -322,23 +322,17 @@ async def _start_peer(
         record = setting.folder / f"{nick}.last-exchange"
         return GroupMergeShell(node, transfers, partial(freeze, transfers), record=record, rng=rng)
 
-    learning = RoundLearning(
+    learning = round_loop(
         node,
         executor,
-        RoundHooks(
-            make_exchange=make_exchange,
-            describe=lambda trained, round: (
-                lambda outline: sign_root(identity, msgspec.structs.replace(outline, kind="snapshot", round=round))
-            ),
-            sign_snapshot=sign_snapshot,
-            make_merge=make_merge if setting.protocol.config.group else None,
+        make_core=make_exchange,
+        describe=lambda trained, round: (
+            lambda outline: sign_root(identity, msgspec.structs.replace(outline, kind="snapshot", round=round))
         ),
-        RoundOptions(
-            rounds=RoundSettings(start_members=len(setting.identities), interval_s=0.0),
-            gossip_steps=setting.scenario.method.gossip_steps,
-            overlaps=setting.protocol.config.overlap > 0,
-        ),
-        restart=Backoff(1.0, 8.0),
+        sign=sign_snapshot,
+        make_merge=make_merge if setting.protocol.config.group else None,
+        start_members=len(setting.identities),
+        overlaps=setting.protocol.config.overlap > 0,
         rng=rng,
         partners=RoundPartners(node, setting.sampler, setting.scenario.seeds[0]) if setting.draws else None,
     )

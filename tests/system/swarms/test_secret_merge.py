@@ -15,15 +15,13 @@ import torch
 import trio
 from trio.testing import MockClock
 
-from peer.config.swarm_file import RoundSettings
 from peer.core.merge.journal import GroupJournal
 from peer.core.merge.secret_member import ForwardedShares, Masks, MergeReply, MergeRequest
 from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.snapshots import ExchangeConfig
-from peer.core.timers import Backoff
 from peer.identity import Identity
-from peer.learning.protocols.rounds import Freeze, RoundHooks, RoundLearning, RoundOptions
+from peer.learning.parts.endings import Freeze
 from peer.learning.protocols.secret_merge import (
     LegacyJournal,
     MaskedTransfers,
@@ -42,6 +40,7 @@ from peer.train.client.requests import Mixed, OutgoingFile, TrainerOpened
 from peer.train.tensors import PIECE_ENTRIES
 from peer.train.trainer.merges.masking import mean_without, write_masked
 from tests.node.harness import SWARM, InProcessPeer, MemorySwarm, ScriptedExecutor, _signer, describer
+from tests.node.round_loops import round_loop
 
 
 class MaskingExecutor(ScriptedExecutor):
@@ -97,24 +96,23 @@ class SecretSwarm(MemorySwarm):
                 notify=lambda says, do: self.told.append(says),
             )
 
-        return RoundLearning(
+        return round_loop(
             node,
             executor,
-            RoundHooks(
-                make_exchange=lambda opened: ExchangeCore(
-                    ExchangeConfig(
-                        SWARM, opened.space, 1000, total_rounds=self.total_rounds, exchanges=lambda round: False
-                    ),
-                    first_gossip_step=opened.round,
-                    is_authentic=lambda manifest, sender: True,
-                    rng=rng,
+            make_core=lambda opened: ExchangeCore(
+                ExchangeConfig(
+                    SWARM, opened.space, 1000, total_rounds=self.total_rounds, exchanges=lambda round: False
                 ),
-                describe=describer(identity),
-                sign_snapshot=_signer(identity, incarnation),
-                make_merge=make_merge,
+                first_gossip_step=opened.round,
+                is_authentic=lambda manifest, sender: True,
+                rng=rng,
             ),
-            RoundOptions(rounds=RoundSettings(start_members=start_members, interval_s=interval_s), is_secret=True),
-            restart=Backoff(1.0, 8.0),
+            describe=describer(identity),
+            sign=_signer(identity, incarnation),
+            make_merge=make_merge,
+            is_secret=True,
+            start_members=start_members,
+            interval_s=interval_s,
             rng=rng,
         )
 
@@ -174,7 +172,7 @@ async def test_the_mean_is_noted_only_when_it_has_replaced_the_local_model(
 ) -> None:
     async with secret_swarm(tmp_path, [1.0, 2.0, 6.0]) as (swarm, peers):
         noted = []
-        peers[0].change_hooks(on_adopted=lambda round: noted.append((round, peers[0].executor.value)))
+        peers[0].change_loop(on_adopted=lambda round: noted.append((round, peers[0].executor.value)))
         await finish(swarm, peers)
         assert noted == [(2, 3.0)]
 
@@ -192,7 +190,7 @@ async def test_another_merge_follows_when_rounds_were_added(tmp_path: Path, auto
         async with secret_swarm(tmp_path, values, rounds=rounds) as (swarm, peers):
             mean = 3.0 if rounds[1] == 2 else 5.0  # a device that starts again gets the same mean again
             assert await finish(swarm, peers) == [mean] * 3
-            for journal in (peer.learning.exchange.merge._core.journal() for peer in peers):
+            for journal in (peer.learning.exchange.side._core.journal() for peer in peers):
                 assert journal.seed == b""
                 keys |= {join.keys.masks for join in journal.result.group.joins}
     assert len(keys) == 6
@@ -272,9 +270,9 @@ async def test_a_newcomer_that_begins_with_the_mean_is_done(tmp_path: Path, auto
         async def newest(opened: TrainerOpened, admit: object) -> StartingSnapshot:
             return StartingSnapshot(mean.path, mean.root.round)
 
-        late.change_hooks(newest=newest)
+        late.change_loop(newest=newest)
         assert await finish(swarm, [late]) == [3.0]
-        assert late.learning.exchange.merge is None
+        assert late.learning.exchange.side is None
 
 
 async def test_a_member_of_an_older_version_is_left_out_until_its_update(
@@ -284,7 +282,7 @@ async def test_a_member_of_an_older_version_is_left_out_until_its_update(
         old = peers.pop()
         handler = old.transport.handlers[QUESTION_PROTOCOL]
         old.transport.remove_handler(QUESTION_PROTOCOL)
-        old.change_hooks(make_merge=None)
+        old.change_loop(make_merge=None)
         shown = set()
 
         def look() -> bool:
@@ -311,7 +309,7 @@ async def test_no_merge_is_reported_and_the_mean_is_taken_later(
     async with secret_swarm(tmp_path, [1.0, 2.0, 6.0, 7.0]) as (swarm, peers):
         for peer in peers:
             await swarm.start(peer)
-        await swarm.until(lambda: all(peer.learning.exchange and peer.learning.exchange.merge for peer in peers))
+        await swarm.until(lambda: all(peer.learning.exchange and peer.learning.exchange.side for peer in peers))
         for peer in peers[2:]:
             peer.scope.cancel()
         await swarm.until(lambda: all(map(is_done, peers[:2])), within_s=600.0)

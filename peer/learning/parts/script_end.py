@@ -10,6 +10,7 @@ stopped training if the number of steps in its manifests no longer grows.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import structlog
@@ -18,6 +19,7 @@ import trio
 from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore
 from peer.learning.protocols.round_exchange import RoundExchange
+from peer.learning.protocols.round_parts import Gate
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.status.waiting import Wait
 
@@ -37,34 +39,45 @@ class _Seen(NamedTuple):
 
 
 class ScriptEnd:
-    """Decides when a device without local steps starts a round.
+    """A `Gate` that decides when a device without local steps starts a round. Until then, `inner` decides.
 
+    `is_final()` says that all scripts end in the same round, and with the same model.
     With `needs_last_round`, a merge follows the rounds, so the device is not done earlier. With `has_partners`, the
     neighbours change in each round, so the device cannot wait for them.
     """
 
-    def __init__(self, supervisor: TrainerSupervisor, *, needs_last_round: bool, has_partners: bool) -> None:
+    def __init__(
+        self,
+        inner: Gate,
+        supervisor: TrainerSupervisor,
+        *,
+        needs_last_round: bool,
+        has_partners: bool,
+        is_final: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._inner = inner
         self._supervisor = supervisor
-        self._needs_last_round, self._has_partners = needs_last_round, has_partners
+        self._needs_last_round = needs_last_round
+        self._has_partners = has_partners
+        self._is_final = is_final
         self._seen: dict[PeerId, _Seen] = {}
         self._last_round: int | None = None  # the last exchange without local steps
         self._num_quiet = 0  # consecutive such exchanges in which no neighbour trained
         self._is_done = False
 
-    async def wait(self, exchange: RoundExchange, *, is_final: bool = False) -> bool:
-        """Return False if the device still trains. Otherwise return True when its next round is due.
-
-        `is_final`: all scripts end in the same round, and with the same model.
-        """
-        core = exchange.core
-        self._note_neighbours(core)
+    async def until_due(self, exchange: RoundExchange) -> None:
+        self._note_neighbours(exchange.core)
         if not self._supervisor.has_script_ended:
-            return False
-        if core.skips_exchange:
-            return True
+            await self._inner.until_due(exchange)
+        elif not exchange.core.skips_exchange:
+            await self._follow(exchange)
+
+    async def _follow(self, exchange: RoundExchange) -> None:
+        """Return when the next round without local steps is due."""
+        core = exchange.core
         if self._last_round is not None:
             self._note_agreement(core)
-        elif is_final and not self._needs_last_round:
+        elif self._is_final() and not self._needs_last_round:
             self._note_done(core, is_done=True)
             self._last_round = core.gossip_step - 1
         if self._last_round is not None:  # otherwise a round starts at once, and shows that this device has stopped
@@ -80,11 +93,9 @@ class ScriptEnd:
                     self._note_neighbours(core)
                 nursery.cancel_scope.cancel()
         self._last_round = core.gossip_step
-        return True
 
-    @property
     def has_ended_early(self) -> bool:
-        """Whether the newest round had no local steps, although a neighbour still trains."""
+        """Return whether the newest round had no local steps, although a neighbour still trains."""
         return self._last_round is not None and any(seen.trains for seen in self._seen.values())
 
     def _note_neighbours(self, core: ExchangeCore) -> None:

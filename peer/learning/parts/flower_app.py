@@ -14,7 +14,7 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated, Final, NoReturn
 
 import msgspec
 import trio
@@ -26,9 +26,11 @@ from peer.config.swarm_file import SwarmFile
 from peer.core.app_turns import Report, Turn
 from peer.core.messages import Message, PeerId
 from peer.core.rounds.exchange import ExchangeCore, Phase
-from peer.core.rounds.snapshots import RoundReady
 from peer.core.sources import Source
 from peer.errors import NetError, StoreError
+from peer.learning.parts.endings import FinalModel
+from peer.learning.protocols.round_exchange import RoundExchange
+from peer.learning.protocols.round_parts import Gate, Observer, RoundResult
 from peer.learning.shell import wait_before_merge
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.link import MessageReader, send_message
@@ -38,6 +40,7 @@ from peer.quoting import listed, short_id
 from peer.status.waiting import Wait
 from peer.store.app_reports import SavedReports
 from peer.train.client.app_requests import AdvanceApp
+from peer.train.client.requests import TrainerOpened, WriteSnapshot
 
 APP_PROTOCOL: Final = "/murmuration/flower/1"
 ANSWER_S = 10.0
@@ -68,7 +71,7 @@ def _pauses_s() -> Iterator[float]:
         pause_s = min(MAX_PAUSE_S, 1.5 * pause_s)
 
 
-class AppServer:
+class AppServer(Observer):
     """Drives the ServerApp in the trainer of `supervisor`, and answers the other sites."""
 
     def __init__(self, parts: DeviceParts, swarm: SwarmFile, supervisor: TrainerSupervisor) -> None:
@@ -88,9 +91,8 @@ class AppServer:
         self._silent: set[PeerId] = set()  # members that a turn has waited for in vain
         parts.transport.set_handler(APP_PROTOCOL, self._serve)
 
-    @property
     def needs_no_more_mixing(self) -> bool:
-        """Whether the app's last round leaves one model, which later members get as a version."""
+        """Return whether the app's last round leaves one model, which later members get as a version."""
         swarm = self._swarm
         is_exact = has_one_mean(swarm, swarm.topology, swarm.sampler) or self._node.graph.is_complete()
         return is_exact and swarm.rounds.versions
@@ -111,10 +113,10 @@ class AppServer:
             write = partial(self._saved.write, state.turn, reports)
             await supervisor.retry_until_done(partial(self._node.offload, write))
 
-    def note_round(self, ready: RoundReady) -> None:
+    def step_ended(self, exchange: RoundExchange, result: RoundResult) -> None:  # noqa: ARG002
         """Show a notice while neighbours send models without examples."""
         self._has_mixed = True
-        names = [short_id(slot.peer) for slot in ready.slots if not slot.manifest.samples]
+        names = [short_id(slot.peer) for slot in result.ready.slots if not slot.manifest.samples]
         if names and Disclosure.for_swarm(self._swarm).allows(Source.SIZE):
             says = f"The newest round lacks {listed(sorted(names))}, whose ClientApp has not trained."
             self._notices.say(MISSED, says, "`murmuration status` on that device shows the error.")
@@ -214,3 +216,28 @@ class AppServer:
             return False
         has_trained = core.phase is not Phase.TRAINING or not core.has_local_steps
         return turn.round <= core.round + has_trained
+
+
+class AppTurn:
+    """A `Gate` that lets the ServerApp run between two rounds, before `inner` decides."""
+
+    def __init__(self, inner: Gate, app: AppServer) -> None:
+        self._inner = inner
+        self._app = app
+
+    async def until_due(self, exchange: RoundExchange) -> None:
+        await self._app.advance(exchange.core)
+        await self._inner.until_due(exchange)
+
+
+class AppEnding:
+    """An `Ending` that gives the ServerApp its turns after the last round."""
+
+    def __init__(self, final: FinalModel, app: AppServer) -> None:
+        self._final = final
+        self._app = app
+
+    async def run(self, exchange: RoundExchange, opened: TrainerOpened, started_at: float) -> NoReturn:  # noqa: ARG002
+        await self._final.publish(exchange, WriteSnapshot())
+        await self._app.advance(exchange.core)
+        await self._final.idle_forever(exchange)
