@@ -127,9 +127,9 @@ class Keyring:
         """Return the keys that are valid in greetings."""
         return [one.key for one in self._card.keys]
 
-    def names(self, now_s: float, *, by_sleepers: bool) -> tuple[bytes, ...]:
+    def names(self, now_s: float, *, include_old_keys: bool) -> tuple[bytes, ...]:
         """Return the keys from which this device derives its discovery names."""
-        return announced_keys(self._card.keys, now_s, by_sleepers=by_sleepers)
+        return announced_keys(self._card.keys, now_s, include_old_keys=include_old_keys)
 
     def renew(self, grants: Grants) -> None:
         """Replace the grants."""

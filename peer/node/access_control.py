@@ -81,20 +81,20 @@ class AccessControl:
         """The grants that make this device a member."""
         return self._keyring.grants if self._keyring is not None else ()
 
-    def names(self, now_s: float, *, by_sleepers: bool = False) -> tuple[bytes, ...]:
+    def names(self, now_s: float, *, include_old_keys: bool = False) -> tuple[bytes, ...]:
         """Return the discovery names (32 bytes each), the current one first.
 
-        `by_sleepers` adds former names, for devices that were offline when the discovery key changed.
+        `include_old_keys` adds former names, for devices that were offline when the discovery key changed.
         """
         if self._keyring is None:
             return (self.policy.rules.swarm,)
-        return tuple(map(discovery_name, self._keyring.names(now_s, by_sleepers=by_sleepers)))
+        return tuple(map(discovery_name, self._keyring.names(now_s, include_old_keys=include_old_keys)))
 
     def secrets(self, now_s: float) -> tuple[bytes, ...]:
         """Return the secrets of members' notes in the public network: the current one, then former ones."""
         if self._keyring is None:
             return (self.policy.rules.swarm,)
-        return self._keyring.names(now_s, by_sleepers=True)
+        return self._keyring.names(now_s, include_old_keys=True)
 
     def greeting(self, agent: str) -> Greeting:
         """Return the handshake that opens a link."""

@@ -63,8 +63,10 @@ class AddressPublisher:
         membership = self._node.membership
         is_founder = membership.own_id in self._admission.policy.founders
         has_no_links = looks_back and not self._node.links.peers()
-        by_sleepers = is_founder or has_no_links or membership.own_record.relays
-        self._discovery.use_names(self._access_control.names(self._admission.now_s(), by_sleepers=by_sleepers))
+        include_old_keys = is_founder or has_no_links or membership.own_record.relays
+        self._discovery.use_names(
+            self._access_control.names(self._admission.now_s(), include_old_keys=include_old_keys)
+        )
 
     async def follow_relays(self) -> None:
         """Keep the list of known relays up to date. This device relays only for members and invited newcomers."""

@@ -1,7 +1,4 @@
-"""The small files in a device's state folder: address book, incarnation, lock, pause, backup date and owner.
-
-The daily totals of traffic and processor time are counted here too.
-"""
+"""File names in a device's state folder that several packages share."""
 
 from __future__ import annotations
 

@@ -16,9 +16,7 @@ from peer.core.messages import (
 
 FINGERPRINT_BYTES = 12
 MAX_KEYS = 8
-OLD_KEY_ANNOUNCE_S = (
-    30 * 86_400
-)  # founders and relays stay findable under a replaced key this long, for offline members
+OLD_KEY_ANNOUNCE_S = 30 * 86_400  # founders and relays stay findable under a replaced key, for offline members
 
 
 class KeyAnnouncement(NamedTuple):
@@ -63,10 +61,10 @@ def with_current_key(keys: DiscoveryKeys, key: bytes, now_s: int) -> DiscoveryKe
     return (newest, *older) if len(older) < MAX_KEYS else (newest, *older[: MAX_KEYS - 2], older[-1])
 
 
-def announced_keys(keys: DiscoveryKeys, now_s: float, *, by_sleepers: bool) -> tuple[bytes, ...]:
-    """Return the keys under which a member announces itself. `by_sleepers` adds older keys, for offline members."""
+def announced_keys(keys: DiscoveryKeys, now_s: float, *, include_old_keys: bool) -> tuple[bytes, ...]:
+    """Return the keys under which a member announces itself. Offline members know only old keys."""
     older = [old.key for new, old in pairwise(keys) if old == keys[-1] or now_s < new.since_s + OLD_KEY_ANNOUNCE_S]
-    return (keys[0].key, *(older if by_sleepers else ()))
+    return (keys[0].key, *(older if include_old_keys else ()))
 
 
 def digest_of(entries: Iterable[KeyAnnouncement]) -> bytes:

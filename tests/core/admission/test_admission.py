@@ -147,15 +147,15 @@ FIRST = b"0" * 32
 def test_the_first_key_is_kept_and_leads_to_founders_and_relays_for_good() -> None:
     """Version 0.1.0 knows no other."""
     keys = (DiscoveryKey(FIRST),)
-    assert announced_keys(keys, 0, by_sleepers=True) == (FIRST,)
+    assert announced_keys(keys, 0, include_old_keys=True) == (FIRST,)
     newer = [bytes([number]) * 32 for number in range(1, 2 * MAX_KEYS)]
     for number, key in enumerate(newer):
         keys = with_current_key(keys, key, number * OLD_KEY_ANNOUNCE_S)
     assert len(keys) == MAX_KEYS
     now_s = keys[0].since_s + OLD_KEY_ANNOUNCE_S - 1
-    assert announced_keys(keys, now_s, by_sleepers=True) == (newer[-1], newer[-2], FIRST)
-    assert announced_keys(keys, now_s + 1, by_sleepers=True) == (newer[-1], FIRST)
-    assert announced_keys(keys, now_s, by_sleepers=False) == (newer[-1],)
+    assert announced_keys(keys, now_s, include_old_keys=True) == (newer[-1], newer[-2], FIRST)
+    assert announced_keys(keys, now_s + 1, include_old_keys=True) == (newer[-1], FIRST)
+    assert announced_keys(keys, now_s, include_old_keys=False) == (newer[-1],)
 
 
 # Whoever is refused reads why, and what to do.

@@ -79,7 +79,7 @@ class FilledCells:
         return self.values[from_below_P[num_persons - 1] : len(self.values) - from_above_P[num_persons - 1]]
 
     def clipped(self) -> Floats:
-        """Return the values, with those of the outermost persons moved to the next one's. Needs `MIN_GROUP` persons."""
+        """Winsorize by person: clip the values to the range that several persons reach. Needs `MIN_GROUP` persons."""
         inner = self.inner(min(MIN_GROUP, 2 + self.num_persons // 20))
         return self.values.clip(inner[0], inner[-1])
 
