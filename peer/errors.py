@@ -12,7 +12,7 @@
     ├── NetError             a peer or the network failed; a retry may help
     │   ├── FramingError     the remote violated the wire format, so its stream is reset
     │   └── FetchError       a snapshot could not be fetched
-    ├── RefusedEntryError    the swarm rejects this device
+    ├── JoinRejectedError    the swarm rejects this device
     ├── StateError           the shared state rejects a write of this device
     └── TrainerError         the trainer process crashed, hung or rejected a request
         └── UnfitDataError   the trainer cannot use this device's data

@@ -9,6 +9,9 @@ from tests.test_imports import modules
 QUOTED_TYPE = re.compile(r"`(?:[a-z_.]+\.)?([A-Z][a-z]+(?:[A-Z][a-z0-9]*)*)\b[^`]*`")
 CAPITALISED = re.compile(r"\b[A-Z][a-z]+(?:[A-Z][a-z0-9]*)*\b")
 ARROW = re.compile("[─│▶◀▲▼]")
+# Names that belong to libraries, papers, tests or users' files.
+FOREIGN = """Aa Cancelled DataParallel EvaluateRes FitRes InlineExecutor Lifeguard MessagePack Pat PatientID SameSite
+ServerApp TrioTCPStream UpnpManager Yes""".split()  # noqa: SIM905
 DOCUMENTED = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 
 
@@ -37,9 +40,6 @@ def unknown_types(sources):
     known = {*dir(builtins), *FOREIGN, *(name for tree in trees.values() for name in names_in_code(tree))}
     unknown = {module: set(types_in_docstrings(tree)) - known for module, tree in trees.items()}
     return {module: sorted(names) for module, names in unknown.items() if names}
-
-
-FOREIGN = ()
 
 
 def test_docstrings_name_only_types_that_exist():

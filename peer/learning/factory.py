@@ -89,8 +89,8 @@ def patience_of(swarm: SwarmFile) -> int:
 class LearningFactory:
     """Builds learning loops for the settings in `swarm`. `founded_rounds` is `rounds.total` of the first settings.
 
-    `common` is the progress of the whole swarm. `on_round()` is called after each round. Raises `ConfigError` if a
-    newer version has trained in this folder, because the trainer would fail repeatedly.
+    `common` is the progress of the whole swarm. `on_round()` is called after each gossip step. Raises `ConfigError`
+    if a newer version has trained in this folder, because the trainer would fail repeatedly.
     """
 
     def __init__(
@@ -434,9 +434,9 @@ class LearningFactory:
             rng=self._rng,
         )
 
-    def _describe(self, trained: SnapshotWritten, round: int) -> Describe:
-        """Return the function that fills in and signs a snapshot's root block. `round` counts exchanges."""
-        round //= self._swarm.method.gossip_steps
+    def _describe(self, trained: SnapshotWritten, gossip_step: int) -> Describe:
+        """Return the function that fills in and signs a snapshot's root block."""
+        round = gossip_step // self._swarm.method.gossip_steps
 
         def describe(outline: Root) -> Root:
             root = msgspec.structs.replace(
@@ -453,19 +453,19 @@ class LearningFactory:
         return describe
 
     def _sign_snapshot(
-        self, supervisor: TrainerSupervisor, trained: SnapshotWritten, round: int, degree: int
+        self, supervisor: TrainerSupervisor, trained: SnapshotWritten, gossip_step: int, degree: int
     ) -> Manifest:
         samples = (supervisor.progress.opened or self._opened).samples
         self._num_published += 1
         if self._opened.is_whole:
-            method_round = round // self._swarm.method.gossip_steps
-            self._content.point_to(trained.path, self._describe(trained, round), method_round, trained.chunks)
+            round = gossip_step // self._swarm.method.gossip_steps
+            self._content.point_to(trained.path, self._describe(trained, gossip_step), round, trained.chunks)
         manifest = Manifest(
             swarm=self._node.membership.config.swarm,
             space=self._opened.space,
             author=self._identity.public_key,
             seq=self._incarnation.number * SEQ_PER_INCARNATION + self._num_published,
-            round=round,
+            round=gossip_step,
             steps=trained.steps,
             samples=samples if trained.samples is None else trained.samples,
             degree=degree,

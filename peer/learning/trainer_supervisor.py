@@ -98,7 +98,9 @@ class LearningProgress:
     def note_exchange(self, ready: RoundReady, mixed: Mixed) -> None:
         """Record the end of a gossip step."""
         has_failed = self.trained is not None and self.trained.samples == 0
-        if ready.next_gossip_step == ready.gossip_step + 1 and not has_failed:  # a device that catches up discards its local steps
+        if (
+            ready.next_gossip_step == ready.gossip_step + 1 and not has_failed
+        ):  # a device that catches up discards its local steps
             self.has_contributed = True
         self.ready = ready
         self.note_mixed(mixed)

@@ -5,8 +5,9 @@
                                      │      └── OwnChain ◀── write, put
                                      └──▶ Journal (in threads)
 
-The node drives it like a `Shell`, and calls `act` after each event. Entries of other members are saved in batches in
-the background. If saving fails, they are fetched again after the next start. A local entry is saved before it is sent.
+The node drives it like a `ProtocolShell`, and calls `act` after each event. Entries of other members are saved in
+batches in the background. If saving fails, they are fetched again after the next start. A local entry is
+saved before it is sent.
 """
 
 from __future__ import annotations
@@ -350,7 +351,7 @@ class SharedState:
         self._num_links += 1
         self.core.link_up(peer, now)
 
-    def link_down(self, peer: PeerId, now: float) -> None:  # noqa: ARG002  # same signature as in `Shell`
+    def link_down(self, peer: PeerId, now: float) -> None:  # noqa: ARG002  # same signature as in `ProtocolShell`
         self._num_links -= 1
         self.core.link_down(peer)
 

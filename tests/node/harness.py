@@ -280,7 +280,9 @@ class MemorySwarm:
 
     async def until_round(self, round: int, *peers: InProcessPeer) -> None:
         waited_for = peers or tuple(self.peers.values())
-        await self.until(lambda: all(p.learning.exchange is not None and p.exchange.gossip_step >= round for p in waited_for))
+        await self.until(
+            lambda: all(p.learning.exchange is not None and p.exchange.gossip_step >= round for p in waited_for)
+        )
 
 
 def describer(identity: Identity) -> Callable[[SnapshotWritten, int], Describe]:

@@ -124,7 +124,7 @@ class ModelProbe:
         self._trained = _ModelCopies(models, peers) if keeps_newest and self.has_trained else None
 
     def round_after(self, round: int, *, last: bool, catching_up: bool) -> int | None:
-        """Return the round to report for a `Learning.mix` with these arguments, or None if the round goes on."""
+        """Return the round to report for a mix with these arguments, or None if the round goes on."""
         if catching_up or 0 < self._total_rounds <= round:
             return UNCOUNTED
         return round + 1 if last else None

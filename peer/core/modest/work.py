@@ -371,8 +371,8 @@ class Deliveries:
     """Tracks the `ModelHeader`s that were sent but not acknowledged within `patience_s`.
 
         sender     SendModel ─▶ ModelHeader ─────▶ receiver: merges the view in it, then
-                          seen ◀── HeaderSeen ────┤
-                                 ◀── Want ────────┘ if `ModestCore.wants` it, followed by `receive_model`
+                          seen ◀── HeaderAck ─────┤
+                                 ◀── FileRequest ─┘ if `ModestCore.wants` it, followed by `receive_model`
 
     The shell reports a late receiver with `ModestCore.send_failed`. The watchdog handles failures after `HeaderAck`.
     """

@@ -4,7 +4,7 @@ Each device i has a public copy x̂_i of its model, and each neighbour j keeps a
 offers the new state both as a whole snapshot and as the last few differences.
 
     i   x̂ ──+q──▶ x̂' ──+q'──▶ x̂''        DeltaOffer(x̂'', steps = [x̂ + q, x̂' + q'])
-    j   has x̂' ───────────────────────▶  fetches q'. With an unknown state, it fetches all of x̂''.
+    j   has x̂' ───────────────────────▶  fetches q', or all of x̂'' if its state is unknown
 
 A state is named by the hash of its bytes, and a difference names the state that it applies to. So lost, repeated or
 reordered differences are never misapplied. Unlike sequence numbers, hashes also stay correct when a sender restarts

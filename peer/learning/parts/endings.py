@@ -123,7 +123,9 @@ class SecretMerge:
 
     async def run(self, exchange: RoundExchange, opened: TrainerOpened, started_at: float) -> NoReturn:
         core = exchange.core
-        has_mean = core.gossip_step > core.config.total_rounds * core.config.gossip_steps  # it has joined after the merge
+        has_mean = (
+            core.gossip_step > core.config.total_rounds * core.config.gossip_steps
+        )  # it has joined after the merge
         if has_mean:
             self._final.supervisor.progress.has_contributed = False
             await self._final.run(exchange, opened, started_at)

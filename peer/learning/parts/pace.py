@@ -31,25 +31,25 @@ class Pacer:
         self._pace = pace
         self._read_at: tuple[trio.Event, list[PeerId]] | None = None
 
-    def publish(self, round: int) -> None:
+    def publish(self, gossip_step: int) -> None:
         if self._node.state is not None:
-            publish_speeds(self._node.state, self.meter.speeds(round, is_relayed=self._is_relayed()))
+            publish_speeds(self._node.state, self.meter.speeds(gossip_step, is_relayed=self._is_relayed()))
 
     def _is_relayed(self) -> bool:
         """Judge by the neighbours in the graph, because they stay the same when this device becomes a leaf."""
         return is_mostly_relayed([self._node.links.is_relayed(peer) for peer in self._node.linked_neighbours()])
 
-    def tempo(self, round: int) -> Tempo:
+    def tempo(self, gossip_step: int) -> Tempo:
         state, members = self._node.state, self._node.membership.learners()
         if state is not None and self._read_at != (state.changed, members):
             self._read_at = state.changed, members
             self._pace.keep_only(members)
             for member in members:
                 self._pace.note(member, speeds_in(state.documents.entries(public_key_of(member))))
-        return self._pace.tempo(members, round)
+        return self._pace.tempo(members, gossip_step)
 
-    def paced(self, site: Weighting, round: int, rows: Callable[[], Mapping[PeerId, int]]) -> Weighting:
-        return self._pace.paced(site, self.tempo(round), self.meter.step_s, rows)
+    def paced(self, site: Weighting, gossip_step: int, rows: Callable[[], Mapping[PeerId, int]]) -> Weighting:
+        return self._pace.paced(site, self.tempo(gossip_step), self.meter.step_s, rows)
 
 
 class PacedExchange(HopExchange):

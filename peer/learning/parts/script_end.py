@@ -33,7 +33,7 @@ log = structlog.get_logger()
 class _Seen(NamedTuple):
     """A neighbour's newest snapshot. `trains` is None after its first one."""
 
-    round: int  # of the method
+    round: int
     steps: int
     trains: bool | None
 
@@ -61,8 +61,8 @@ class ScriptEnd:
         self._has_partners = has_partners
         self._is_final = is_final
         self._seen: dict[PeerId, _Seen] = {}
-        self._last_round: int | None = None  # the last exchange without local steps
-        self._num_quiet = 0  # consecutive such exchanges in which no neighbour trained
+        self._last_step: int | None = None  # the last gossip step without local steps
+        self._num_quiet = 0  # consecutive such gossip steps in which no neighbour trained
         self._is_done = False
 
     async def until_due(self, exchange: RoundExchange) -> None:
@@ -75,28 +75,28 @@ class ScriptEnd:
     async def _follow(self, exchange: RoundExchange) -> None:
         """Return when the next round without local steps is due."""
         core = exchange.core
-        if self._last_round is not None:
+        if self._last_step is not None:
             self._note_agreement(core)
         elif self._is_final() and not self._needs_last_round:
             self._note_done(core, is_done=True)
-            self._last_round = core.gossip_step - 1
-        if self._last_round is not None:  # otherwise a round starts at once, and shows that this device has stopped
+            self._last_step = core.gossip_step - 1
+        if self._last_step is not None:  # otherwise a round starts at once, and shows that this device has stopped
             async with trio.open_nursery() as nursery:
                 if self._is_done:
                     self._supervisor.progress.enter("done")
                     nursery.start_soon(self._supervisor.end_script)
                 else:
                     self._supervisor.progress.wait_for(Wait.OTHER_SCRIPTS)
-                while not self._is_due(core, self._last_round):
+                while not self._is_due(core, self._last_step):
                     with trio.move_on_after(LOOK_S):
                         await exchange.admitted.wait()
                     self._note_neighbours(core)
                 nursery.cancel_scope.cancel()
-        self._last_round = core.gossip_step
+        self._last_step = core.gossip_step
 
     def has_ended_early(self) -> bool:
         """Return whether the newest round had no local steps, although a neighbour still trains."""
-        return self._last_round is not None and any(seen.trains for seen in self._seen.values())
+        return self._last_step is not None and any(seen.trains for seen in self._seen.values())
 
     def _note_neighbours(self, core: ExchangeCore) -> None:
         if not self._has_partners:
@@ -125,12 +125,12 @@ class ScriptEnd:
             log.info("learning_done", round=core.round, accuracy=progress.accuracy, metric=progress.metric)
         self._is_done = is_done
 
-    def _is_due(self, core: ExchangeCore, last_round: int) -> bool:
+    def _is_due(self, core: ExchangeCore, last_step: int) -> bool:
         newest = {peer: core.gossip_step_of(peer) for peer in core.senders}
         if self._is_done:
             return core.is_awaited()
         if self._has_partners:
             return True
-        if training := [round for peer, round in newest.items() if self._trains(peer)]:
+        if training := [step for peer, step in newest.items() if self._trains(peer)]:
             return max(training) >= core.gossip_step
-        return all(round >= last_round for round in newest.values()) or max(newest.values()) >= core.gossip_step
+        return all(step >= last_step for step in newest.values()) or max(newest.values()) >= core.gossip_step

@@ -4,7 +4,7 @@
                                    │ ▲
                    FetchParts ─────┤ │ fetched and admitted
                                    ▼ │
-                  GroupSettled ─▶ the trainer writes the mean of exactly these models
+                  GroupDecided ─▶ the trainer writes the mean of exactly these models
 
 Messages reach all members, with or without a link. They leave only after the core's journal is saved. Each member's
 model is a *part*. Parts are fetched from their owner or another member, and stay in the content store across restarts.

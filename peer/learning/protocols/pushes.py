@@ -56,7 +56,7 @@ class PushExchange(CoreShell[PushSumCore]):
 
         ShareBudget ──receivers──▶ PushSumCore ──Parcel: digest of a share──▶ links
                                      │ ▲        ModelTransfers ◀── bytes ──▶ receiver
-                       Take, Refund  ▼ │ share is admitted
+        ShareArrived, ShareRefunded  ▼ │ share is admitted
                                    next `gather` ──▶ trainer
 
     `partners` draws the receivers of each round. Without it, `budget` draws them among the neighbours.

@@ -22,7 +22,7 @@ from topology.registry import ComponentSpec
 from topology.samplers import Affinity, Sampler, profile_of
 from topology.samplers import registry as samplers
 
-AHEAD = 3  # the partners of this many future rounds are dialed in advance
+AHEAD = 3  # the partners of this many future gossip steps are dialed in advance
 PROFILE = ("member", "classes")  # the entry of a member's document with its profile
 
 log = structlog.get_logger()
@@ -34,10 +34,10 @@ def kept_snapshots(sampler: ComponentSpec) -> int:
 
 
 class RoundPartners:
-    """Draws the partners of each round with the swarm's sampler.
+    """Draws the partners of each gossip step with the swarm's sampler.
 
-    Every member computes the same draw from the members, the seed and the round (`topology.samplers`). Links are opened
-    in advance, so that no round waits for a handshake. The node keeps `kept_snapshots` for slower partners.
+    Every member computes the same draw from the members, the seed and the gossip step (`topology.samplers`). Links are
+    opened in advance, so that no exchange waits for a handshake. The node keeps `kept_snapshots` for slower partners.
 
     The sampler `affinity` also needs the members' profiles, which spread in the shared state. A new profile changes the
     draw in the same way as a new member.
@@ -88,9 +88,9 @@ class RoundPartners:
         log.info("profiles_changed", num_known=len(profiles), num_members=len(self._members))
         return True
 
-    def of(self, round: int) -> Partners:
-        """Return the partners of `round`, and open links to the partners of the next rounds."""
-        found = [self._draw(number) for number in range(round, round + AHEAD + 1)]
+    def of(self, gossip_step: int) -> Partners:
+        """Return the partners of `gossip_step`, and open links to the partners of the next ones."""
+        found = [self._draw(number) for number in range(gossip_step, gossip_step + AHEAD + 1)]
         self._node.expect([peer for partners in found for peer in (*partners.senders, *partners.receivers)])
         return found[0]
 
@@ -104,7 +104,7 @@ class RoundPartners:
             self.of(core.gossip_step)
         return self._selector.change(core, near)
 
-    def _draw(self, round: int) -> Partners:
+    def _draw(self, gossip_step: int) -> Partners:
         members = self._node.membership.learners()
         graph = self._node.graph
         own = self._node.membership.own_id
@@ -116,8 +116,8 @@ class RoundPartners:
             self.read_profiles()
         if own not in members:
             return Partners((), ())
-        if round not in self._drawn:
-            for old in [known for known in self._drawn if known < round - MAX_DRIFT]:
+        if gossip_step not in self._drawn:
+            for old in [known for known in self._drawn if known < gossip_step - MAX_DRIFT]:
                 del self._drawn[old]
-            self._drawn[round] = self._sampler.draw(members, seed=self._seed, round=round, graph=graph)
-        return Partners(self._drawn[round].senders(own), self._drawn[round].receivers(own))
+            self._drawn[gossip_step] = self._sampler.draw(members, seed=self._seed, round=gossip_step, graph=graph)
+        return Partners(self._drawn[gossip_step].senders(own), self._drawn[gossip_step].receivers(own))

@@ -1,7 +1,7 @@
 """The places at which a feature joins the loop of rounds. `peer.learning.parts` has the features.
 
-    Beginning ─▶ ┌ Gate ─▶ train ─▶ Gather ─▶ mix ─▶ Observers ┐ ─▶ Ending
-                 └─────────────────────◀───────────────────────┘
+    Beginning ─▶ ┌ Gate ─▶ train ─▶ Gather ─▶ mix ─▶ Observer ┐ ─▶ Ending
+                 └────────────────────◀───────────────────────┘
 
 A feature that changes with whom or how models are exchanged extends `RoundExchange` or `SnapshotFiles` instead.
 """

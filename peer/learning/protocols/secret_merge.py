@@ -1,6 +1,6 @@
 """The shell of the secret merge, after which each member knows only the mean of all models.
 
-    other members ◀─question, answer─▶ SecretMergeCore ─GiveModel──▶ trainer ─model under masks─▶ content store
+    other members ◀─question, answer─▶ SecretMergeCore ─MaskModel──▶ trainer ─model under masks─▶ content store
                                             │ ▲        ─FetchModels─▶ owners, or any member that has the model
                                             │ └─ models are here
                                             └─Merged─▶ trainer ─▶ the mean

@@ -43,7 +43,7 @@ class ModelTransfers:
     core see the message. A provider that sends wrong bytes or a rejected model is disconnected.
 
         trainer's file ──keep──▶ content store ──digest──▶ message ──▶ fetch ──▶ content store ──▶ check ──▶ core
-                                       └─────────────── Want · chunks ─────────────────┘
+                                       └─────────── FileRequest · chunks ──────────────┘
 
     A model is pinned as `purpose` until it is released; no other code may use that purpose. The last few released
     models stay in the store for slow members. One model can be marked, and the daemon resumes from it after a restart.

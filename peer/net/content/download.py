@@ -1,6 +1,6 @@
 """The client of the content protocol: downloads a file from several providers at once into the content store.
 
-    Fetcher ─▶ Download ─┬─▶ Provider ─┐                        ┌─▶ Incoming.write, in a thread: verify and store
+    Fetcher ─▶ Download ─┬─▶ Provider ─┐                        ┌─▶ IncomingFile.write, in a thread: verify and store
                          ├─▶ Provider ─┼─▶ chunks ─▶ _write ────┤
                          └─▶ Provider ─┘                        └─▶ TransferCore: mark as stored or corrupt
 

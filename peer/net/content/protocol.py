@@ -1,14 +1,14 @@
 """The content protocol, `/murmuration/content/1`, and its server. One stream transfers one file of the content store.
 
     client                                 server
-    Want(request_id, sha256)      ──▶
-                                  ◀──      Queued(request_id, place), repeated while the client waits for a slot
-                                  ◀──      Refuse(request_id, reason), or
-                                  ◀──      Model(request_id, sha256, size_bytes, root_bytes) and the root block;
+    FileRequest(request_id, sha256)  ──▶
+                                     ◀──   Queued(request_id, place), repeated while the client waits for a slot
+                                     ◀──   FileRefused(request_id, reason), or
+                                     ◀──   FileHeader(request_id, sha256, size_bytes, root_bytes) and the root block;
                                            a small file of one chunk follows at once
-    Get(first, count), pipelined  ──▶
-                                  ◀──      Chunks(first, count) and their bytes: one answer for each Get, in order
-    end of stream                 ──▶
+    ChunkRequest(first, count)       ──▶   pipelined
+                                     ◀──   Chunks(first, count) and their bytes: one answer for each request, in order
+    end of stream                    ──▶
 
 The client (`peer.net.content.download`) checks the root block against the requested digest, and each chunk against the
 root block. So it need not trust the server. It requests only the chunks that it lacks.
@@ -34,9 +34,9 @@ from peer.store.content import ContentStore
 from peer.store.dag import MIB, Root
 
 CONTENT_PROTOCOL: Final = "/murmuration/content/1"
-INLINE_BYTES = MIB  # the largest file that follows its root block without a Get
+INLINE_BYTES = MIB  # the largest file that follows its root block without a `ChunkRequest`
 MAX_GET_CHUNKS = 64  # in one request
-REASONS = ("busy", "unknown", "not_a_member", "banned")  # in a Refuse; all other reasons are counted as "other"
+REASONS = ("busy", "unknown", "not_a_member", "banned")  # in a `FileRefused`; all other reasons are counted as "other"
 BLOCK_BYTES = 64 * 1024  # the unit in which `TransferDeadlines` measures progress
 PIECE_BYTES = MIB  # per write without a rate limit; each write costs several turns of the event loop
 LIMITED_PIECE_BYTES = 256 * 1024  # under a rate limit, uploads take turns with pieces of at most this size
@@ -74,7 +74,7 @@ class TransferDeadlines:
 
 
 def follows_at_once(root: Root) -> bool:
-    """Return whether the file's bytes follow its root block without a Get."""
+    """Return whether the file's bytes follow its root block without a `ChunkRequest`."""
     return root.size_bytes <= INLINE_BYTES and len(root.chunks) == 1
 
 
@@ -184,7 +184,7 @@ class ContentServer:
             with trio.fail_after(self._pace.stall_s):
                 want = await reader.receive()
             if isinstance(want, ChunkRequest):
-                raise FramingError("unexpected_message", "a Get before any Want")
+                raise FramingError("unexpected_message", "a request for chunks before one for a file")
             if want is not None:
                 await self._answer(stream, reader, want)
         except FramingError as error:
@@ -255,7 +255,7 @@ class ContentServer:
 class _Upload:
     """One upload of a file to a peer.
 
-        stream ──Get──▶ _read_ahead ──(Chunks, bytes)──▶ _send ──Uplink──▶ stream
+        stream ──ChunkRequest──▶ _read_ahead ──(Chunks, bytes)──▶ _send ──Uplink──▶ stream
 
     A thread reads and verifies the next chunk while the current one is sent. A verified chunk in the page cache is read
     without a thread, because the switch costs more than the copy.
@@ -317,7 +317,7 @@ class _Upload:
             if get is None:
                 return None
             if isinstance(get, FileRequest):
-                raise FramingError("unexpected_message", "a second Want")
+                raise FramingError("unexpected_message", "a second request for a file")
             if not 1 <= get.count <= MAX_GET_CHUNKS or get.first + get.count > len(self._held.root.chunks):
                 raise FramingError("bad_request", f"{get.count} chunks from {get.first} on")
             self._num_allowed -= get.count

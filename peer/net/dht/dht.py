@@ -1,9 +1,9 @@
 """A Kademlia DHT [libp2p specs, kad-dht/README.md], and the swarm's records in it (`SwarmPointers`).
 
-    Dht ─┬─ KnownPeers   known peers (core: RoutingTable, AddressCache) and requests to them (Calls)
-         ├─ Searches     lookups (core: Lookup, ValueSearch)
-         ├─ Publisher    our records (core: Publications)
-         └─ Server       other peers' records (core: RecordStore, ProviderStore)
+    Dht ─┬─ KnownPeers   known peers (core: RoutingTable, AddressCache) and requests to them (DhtClient)
+         ├─ DhtLookups   lookups (core: Lookup, ValueSearch)
+         ├─ Publisher    our records (core: RepublishSchedule)
+         └─ DhtServer    other peers' records (core: RecordStore, ProviderStore)
 
 A peer is a client until it is known to be reachable (`set_mode`), as in go-libp2p and js-libp2p. Tables full of
 unreachable peers would make lookups slow. Clients look up and publish like servers, but store no records.

@@ -1,6 +1,6 @@
 """A spare is a trainer process that starts early, so that it imports torch while its command does other work.
 
-    command:  start ── imports, reads data ── trial ── exec `run` ── imports libp2p ── Open
+    command:  start ── imports, reads data ── trial ── exec `run` ── imports libp2p ── OpenTrainer
     spare:       └──── imports torch ──────── trial ─────────────────────────────────── trainer
 
 A spare first reads its standard input, which has one trial or nothing (`peer.train.client.trial`). Then it serves a

@@ -1,6 +1,6 @@
 """`ProcessExecutor` runs the trainer in a child process and supervises it. Imports no torch.
 
-    stopped ──open──▶ starting ──Opened──▶ ready ◀──▶ busy       open again: other settings
+    stopped ──open──▶ starting ──answer──▶ ready ◀──▶ busy       open again: other settings
        ▲                  │                  │          │
        └──────────────────┴── crash, hang, exit, error ─┘   each raises a TrainerError, after the process has ended
 

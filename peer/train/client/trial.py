@@ -1,6 +1,6 @@
 """Tries a task before a device trains with it: loads its data, runs a few steps and evaluates. Imports no torch.
 
-    command ── TrialRequest on standard input ──▶ spare (`trial_worker`) ── Done | Failed on the socket ──▶ command
+    command ── TrialRequest on standard input ──▶ spare (`trial_worker`) ── CommandDone | CommandFailed ──▶ command
 
 The trial runs in a separate process (`peer.train.client.prewarming`), because it runs the team's code and torch. Its
 output goes to the terminal.
