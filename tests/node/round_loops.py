@@ -12,6 +12,7 @@ from peer.learning.parts.overlap import Overlap
 from peer.learning.parts.partners import PartnerExchange
 from peer.learning.parts.pause import RoundPause
 from peer.learning.parts.records import RoundLog, WeightRecord
+from peer.learning.parts.script_end import ScriptEnd
 from peer.learning.protocols.hop_exchange import HopExchange
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import RoundParts
@@ -69,11 +70,13 @@ def _loop(
         group = GroupMerge(final, make_merge, adoption, options.start_members)
         ending = SecretMerge(final, group) if is_secret else group
     pause = RoundPause(node, supervisor, interval_s, monitor)
+    script_end = ScriptEnd(pause, supervisor, needs_last_round=bool(make_merge), has_partners=bool(partners))
+    weights = WeightRecord(supervisor.progress, script_end.has_ended_early)
     parts = RoundParts(
         beginning=newest and NewestModel(supervisor, newest, adoption),
-        gate=pause,
+        gate=script_end,
         gather=Overlap(supervisor).gather if overlaps else RoundExchange.gathered,
-        observers=(WeightRecord(supervisor.progress), pause, RoundLog(supervisor.progress)),
+        observers=(weights, pause, RoundLog(supervisor.progress)),
         ending=ending,
     )
     return RoundLearning(node, supervisor, writer, make_exchange, parts, options, monitor=monitor, sites=sites)
