@@ -30,7 +30,11 @@ from typing import Final, Protocol
 
 import structlog
 import trio
-from zeroconf import DNSAddress, DNSIncoming, DNSOutgoing, DNSPointer, DNSQuestion, DNSService, DNSText
+
+# The package's public names would load its whole server, which takes 3 MB (`peer.net.stack.imports`).
+from zeroconf._dns import DNSAddress, DNSPointer, DNSQuestion, DNSService, DNSText
+from zeroconf._protocol.incoming import DNSIncoming
+from zeroconf._protocol.outgoing import DNSOutgoing
 
 from peer.core.messages import MAX_ADDRESSES, PeerId
 from peer.core.routing.addresses import endpoint_of, is_circuit, scope_of, split_peer

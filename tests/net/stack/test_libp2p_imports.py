@@ -40,6 +40,7 @@ UNUSED = {
     "libp2p.transport.websocket",
     "netaddr",
     "requests",
+    "zeroconf._core",
 }
 
 
@@ -55,3 +56,11 @@ def test_unused_parts_are_loaded_on_first_use() -> None:
     assert done.returncode == 0, done.stderr
     assert "libp2p.host.basic_host" in done.stdout.split()
     assert not UNUSED & set(done.stdout.split())
+
+
+def test_a_command_logs_without_rich_and_can_still_import_it() -> None:
+    program = (
+        "import sys, peer.net.stack.imports as imports; imports.defer_unused(); import structlog;"
+        "assert 'rich' not in sys.modules; import rich.console"
+    )
+    subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[3], check=True)
