@@ -23,7 +23,6 @@ import argparse
 import json
 import math
 import multiprocessing
-import resource
 import time
 from collections.abc import Callable
 from typing import Any, cast
@@ -39,6 +38,7 @@ from peer.config.recipes import DEFAULT
 from peer.config.toml_text import as_tables
 from peer.planning.fitting import draft_settings
 from peer.planning.site_fits import MIN_WAIT_S
+from peer.system.platforms import peak_memory_bytes
 from topology.registry import ComponentSpec
 
 NEW = "swarm-new"
@@ -94,14 +94,14 @@ def measure(nodes: int, rounds: int, backend: str, is_calm: bool, recipe: str = 
     warm = made(16, 2)  # imports, and what is found out once
     warm.play()
     warm.learning.mean_loss([0])
-    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    before = peak_memory_bytes()
     world = made(nodes, rounds)
     assert isinstance(world.learning, Evaluation)
     began, cpu = time.perf_counter(), time.process_time()
     world.play()
     world.learning.compute()
     wall_s, cpu_s = time.perf_counter() - began, time.process_time() - cpu
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    peak = peak_memory_bytes()
     node_rounds, kept_bytes = world.counters["node_rounds"], getattr(world.learning, "state_bytes", math.nan)
     return {
         "recipe": recipe,

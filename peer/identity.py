@@ -41,6 +41,7 @@ from peer.core.messages import Manifest, PeerId, PeerRecord
 from peer.core.routing.kademlia_records import SwarmPointer
 from peer.errors import IdentityError, StoreError
 from peer.system.atomic import Disk, atomic_write, plain_reason
+from peer.system.platforms import is_on_windows_drive
 
 MAX_FILE_BYTES = 4096
 # scrypt [Percival 2009]. OWASP's Password Storage Cheat Sheet lists equally strong pairs of n and p. This pair needs
@@ -111,9 +112,17 @@ def read_key_file(path: Path) -> KeyFile:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             content = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
-        raise IdentityError(f"{path}: no such key file; `murmuration init` makes one") from None
+        raise IdentityError(
+            f"{path}: no such key file; `murmuration restore FILE DIR` brings a device back from its backup. "
+            "Without a backup, join again in a new folder"
+        ) from None
     except OSError as error:
         raise IdentityError(f"{path}: cannot be read: {plain_reason(error)}") from error
+    if mode & 0o077 and is_on_windows_drive(path):
+        raise IdentityError(
+            f"{path}: others may read this key, and WSL cannot change that on a drive of Windows; "
+            "move the device's folder into your Linux home, then run chmod 600 on the key"
+        )
     if mode & 0o077:
         raise IdentityError(f"{path}: others may read this key (mode {mode:04o}); run: chmod 600 {path}")
     return parse_key_file(path, content)

@@ -52,6 +52,7 @@ from peer.config.swarm_file import swarm_id
 from peer.config.template import swarm_toml
 from peer.identity import create_key_file, seal
 from peer.release import VERSION
+from peer.system.platforms import peak_memory_bytes
 
 
 def make_folders(population: LivePopulation, home: Path) -> list[Path]:
@@ -358,5 +359,5 @@ class Emulation:
 
 
 def _timing(wall_s: float) -> RunTiming:
-    peak_kb = max(resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    return RunTiming(wall_s=wall_s, events_per_s=0.0, peak_rss_bytes=peak_kb * 1024, machine=platform.platform())
+    peak_bytes = max(peak_memory_bytes(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return RunTiming(wall_s=wall_s, events_per_s=0.0, peak_rss_bytes=peak_bytes, machine=platform.platform())

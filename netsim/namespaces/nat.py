@@ -6,7 +6,7 @@ same address, as in reality. A LAN that contains routers is 100.64.0.0/24 (RFC 6
 is 25.<n>.1.0/24.
 
 Linux's NAT is port-restricted (masquerade) or symmetric (fully random ports), and the other kinds are built on it. A
-full cone learns its port mappings from outgoing packets. A shifted NAT has a fixed port for each device, because Linux
+cone learns its port mappings from outgoing packets. A shifted NAT has a fixed port for each device, because Linux
 remaps ports per destination if it chooses them itself. These behaviours were measured from two public hosts.
 """
 
@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from typing import NamedTuple
 
 from netsim.namespaces.plan import INTERNET, HostPlan, Inbound, LinkPlan, Nat, Plan, RouterPlan
 
@@ -115,9 +116,27 @@ def _line(plan: Plan, name: str, network: IPv4Network, host: int, far: str) -> A
     )
 
 
-MAPPING_S = 120  # a full cone forgets a port that sent nothing for this long (RFC 4787 REQ-5: 2 minutes at least)
+MAPPING_S = 120  # a cone forgets a port that sent nothing for this long (RFC 4787 REQ-5: 2 minutes at least)
 MAX_MAPPINGS = 4096
 MAX_FLOWS = 65_535
+
+
+class Cone(NamedTuple):
+    """What a cone remembers of a mapping: the types of its key, and the key in outgoing and in incoming packets."""
+
+    types: str
+    outgoing: str
+    incoming: str
+
+
+CONES = {
+    "full-cone": Cone("inet_proto . inet_service", "meta l4proto . th sport", "meta l4proto . th dport"),
+    "restricted-cone": Cone(
+        "inet_proto . inet_service . ipv4_addr",
+        "meta l4proto . th sport . ip daddr",
+        "meta l4proto . th dport . ip saddr",
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -207,11 +226,11 @@ def _unsolicited(inbound: Inbound) -> list[str]:
 
 
 def _maps(nat: Nat, outside: str, inside: Sequence[LanHost], port: int) -> list[str]:
-    if nat == "full-cone":
+    if nat in CONES:
         return [
             _block(
                 "map learned",
-                "type inet_proto . inet_service : ipv4_addr . inet_service",
+                f"type {CONES[nat].types} : ipv4_addr . inet_service",
                 "flags dynamic,timeout",
                 f"timeout {MAPPING_S}s",
                 f"size {MAX_MAPPINGS}",
@@ -241,18 +260,18 @@ def _before_routing(nat: Nat, inside: Sequence[LanHost], port: int) -> list[str]
                 rules.append(
                     f"iifname {WAN} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {one.address}:{port}"
                 )
-    if nat == "full-cone":
-        rules.append(f"iifname {WAN} dnat ip to meta l4proto . th dport map @learned")
+    if nat in CONES:
+        rules.append(f"iifname {WAN} dnat ip to {CONES[nat].incoming} map @learned")
     if not rules:
         return []
     chain = _block("chain before", "type nat hook prerouting priority dstnat; policy accept;", *rules)
-    if nat != "full-cone":
+    if nat not in CONES:
         return [chain]
     learn = _block(
         "chain learn",
         "type filter hook forward priority 10; policy accept;",
         f"iifname {LAN} oifname {WAN} meta l4proto {{ tcp, udp }} "
-        "update @learned { meta l4proto . th sport : ip saddr . th sport }",
+        f"update @learned {{ {CONES[nat].outgoing} : ip saddr . th sport }}",
     )
     return [chain, learn]
 

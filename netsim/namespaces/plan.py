@@ -6,6 +6,7 @@ packets (section 5).
     nat              mapping                                 filtering                 seen as
     none             the inside address itself               `inbound` decides         a plain router, or a firewall
     full-cone        endpoint-independent, same port         endpoint-independent      old home routers, forwarding
+    restricted-cone  endpoint-independent, same port         address                   some home routers
     port-restricted  endpoint-independent, same port         address and port          most home routers
     shifted          endpoint-independent, another port      address and port          carrier-grade NAT
     symmetric        another port for every destination      address and port          strict firewalls, some CGNAT
@@ -29,7 +30,7 @@ MAX_PLACES = 128  # routers and hosts of one plan; each is a namespace
 MAX_DEPTH = 4  # routers between a host and the Internet
 FOLDER = Path(__file__).parent / "plans"
 
-Nat = Literal["none", "full-cone", "port-restricted", "shifted", "symmetric"]
+Nat = Literal["none", "full-cone", "restricted-cone", "port-restricted", "shifted", "symmetric"]
 Inbound = Literal["open", "drop", "reject"]
 Name = Annotated[str, setting("Name of the place, unique in the plan.", pattern=r"^[a-z][a-z0-9-]{0,11}$")]
 
@@ -172,7 +173,7 @@ class NatKind:
 
     name: str
     routers: tuple[RouterPlan, ...]
-    lets_strangers_in: bool
+    admits_any_port: bool
     keeps_its_port: bool
     about: str
 
@@ -180,6 +181,13 @@ class NatKind:
 _KINDS = (
     NatKind(PUBLIC, (), True, True, "a public address, no firewall"),
     NatKind("full-cone", (RouterPlan(name="r", nat="full-cone"),), True, True, "a NAT that lets every host answer"),
+    NatKind(
+        "restricted-cone",
+        (RouterPlan(name="r", nat="restricted-cone"),),
+        True,
+        True,
+        "a NAT that admits any port of a host that the device has contacted",
+    ),
     NatKind("restricted", (RouterPlan(name="r"),), False, True, "a home router: port-restricted NAT, port kept"),
     NatKind("shifted", (RouterPlan(name="r", nat="shifted"),), False, True, "port-restricted NAT, another port"),
     NatKind("symmetric", (RouterPlan(name="r", nat="symmetric"),), False, False, "another port for each destination"),
@@ -203,12 +211,12 @@ def pairs() -> list[tuple[str, str]]:
 def can_be_direct(one: str, other: str) -> bool:
     """Return whether theory allows a direct connection between two kinds.
 
-    It does if one side accepts unsolicited packets, or if both keep their outside port for all destinations. Then each
-    side sends to the other's known port, and both firewalls treat the incoming packets as replies [Ford, Srisuresh,
-    Kegel 2005, Peer-to-Peer Communication Across NATs, sections 3 and 5].
+    It does if one side accepts packets from any port, or if both keep their outside port for all destinations. Then
+    each side sends to the other's known port, and both firewalls treat the incoming packets as replies [Ford,
+    Srisuresh, Kegel 2005, Peer-to-Peer Communication Across NATs, sections 3 and 5].
     """
     a, b = KINDS[one], KINDS[other]
-    return a.lets_strangers_in or b.lets_strangers_in or (a.keeps_its_port and b.keeps_its_port)
+    return a.admits_any_port or b.admits_any_port or (a.keeps_its_port and b.keeps_its_port)
 
 
 def pair_plan(one: str, other: str, link: LinkPlan | None = None, *, num_relays: int = 1) -> Plan:

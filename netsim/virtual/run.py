@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import platform
-import resource
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
@@ -74,6 +73,7 @@ from peer.planning.checks import has_plain_rounds, overlap_of
 from peer.release import VERSION
 from peer.system.atomic import atomic_path
 from peer.system.native import keep_freed_memory, speed_up_mixing
+from peer.system.platforms import peak_memory_bytes
 from peer.train.failures import describe_error, user_traceback
 from peer.train.tensors import learned_values
 from peer.train.trainer.optimizer_state import mean_moments, moments_of, start_moments
@@ -351,7 +351,7 @@ def run_scenario(
             RunTiming(
                 wall_s=time.perf_counter() - began,
                 events_per_s=world.queue.num_played / max(wall_s, 1e-9),
-                peak_rss_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+                peak_rss_bytes=peak_memory_bytes(),
                 machine=platform.platform(),
                 slow_because=why_slow(scenario.protocol, world),
             ),

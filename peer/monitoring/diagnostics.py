@@ -62,6 +62,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     does_not_start: str = ""  # why, when no daemon runs
     does_not_answer: str = ""  # why, when a daemon runs and does not answer
     backup_age_s: float | None = None  # None: there is no backup
+    is_wsl: bool = False
 
     @property
     def reach(self) -> ReachStatus:
@@ -151,6 +152,20 @@ def network(case: Evidence) -> Finding | None:
         says = "This device has no network address except loopback."
         return Finding("network", "problem", says, "Connect it to a network (cable, WLAN, mobile).")
     return None
+
+
+def wsl(case: Evidence) -> Finding | None:
+    """Name the traps of Linux inside Windows."""
+    if not case.is_wsl:
+        return None
+    return Finding(
+        "WSL",
+        "note",
+        "This device runs in WSL. By default, other machines of the LAN cannot connect to it. Windows stops WSL when "
+        "its last terminal closes, even if a service runs. Keys under /mnt/c cannot be kept private.",
+        "Set networkingMode=mirrored in .wslconfig if members must connect to this device. Keep a WSL terminal open, "
+        "and keep the device's folder in your Linux home.",
+    )
 
 
 def listening(case: Evidence) -> Finding | None:
@@ -267,6 +282,10 @@ def relays(case: Evidence) -> Finding | None:
         return None
     if reach.relays:
         return Finding("relays", "fine", f"Others reach this device through {_count(len(reach.relays), 'relay')}.")
+    if reach.verdict == "public":
+        says = "This device has passed the dial-backs, but it is behind a router and has no relay."
+        do = f"If new members cannot connect, forward {case.ports or 'its port'} to this device in the router."
+        return None if reach.mapped or reach.public_network != "off" else Finding("relays", "note", says, do)
     if reach.public_network != "off" or case.dial_obstacle is not None:
         return None  # see `public_network` and `proxy`
     if reach.is_relay and any(map(is_websocket, (*case.peer.announced, *reach.listening))):
@@ -314,7 +333,7 @@ def proxy_password(case: Evidence) -> Finding | None:
 def public_network(case: Evidence) -> Finding | None:
     """Report whether members can reach this device through the public network."""
     is_alone = case.status is not None and not case.status.num_links
-    level: Level = "problem" if is_alone else "note"
+    level: Level = "problem" if is_alone and case.reach.verdict != "public" else "note"
     match case.reach.public_network:
         case "idle":
             return Finding(PUBLIC, "fine", "This device is reachable without a public relay.")
@@ -554,6 +573,7 @@ RULES: tuple[Rule, ...] = (
     daemon,
     ports_free,
     network,
+    wsl,
     listening,
     reachable,
     announced,

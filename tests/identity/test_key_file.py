@@ -73,7 +73,7 @@ def test_every_cut_is_noticed(key: Path, passphrase: str | None) -> None:
 
 
 def test_missing_foreign_and_newer_files(tmp_path: Path) -> None:
-    assert refusal(tmp_path / "none") == f"{tmp_path}/none: no such key file; `murmuration init` makes one"
+    assert refusal(tmp_path / "none").startswith(f"{tmp_path}/none: no such key file; `murmuration restore FILE DIR`")
     assert mentions(refusal(tmp_path), "cannot be read … directory")
     path = tmp_path / "pem"
     path.write_text("-----BEGIN PRIVATE KEY-----\n")

@@ -30,6 +30,7 @@ from peer.monitoring.diagnostics import Evidence, findings
 from peer.planning.checks import check_attacker, check_components
 from peer.status.device import Finding, Level, Status
 from peer.system.atomic import free_files
+from peer.system.platforms import is_wsl
 from peer.train.team.task_files import check_local_data, consent_needed
 
 CONNECT_S = 3.0
@@ -242,6 +243,7 @@ def _findings_in(folder: Path) -> list[Finding]:
             backup_age_s=backup_age_s(peer.store.folder),
             does_not_start=why_none_starts(peer, folder) if is_stopped else "",
             does_not_answer=does_not_answer,
+            is_wsl=is_wsl(),
         )
     )
     found += gpu_findings(peer.train, status)

@@ -22,6 +22,7 @@ from peer.core.routing.addresses import endpoint_of, websocket_of
 from peer.core.routing.proxy import without_password
 from peer.errors import ConfigError, MurmurationError
 from peer.quoting import excerpt, without_controls
+from peer.system.platforms import is_wsl
 
 UNIT = """\
 # Made by `murmuration service install`.
@@ -119,6 +120,8 @@ def install(script: tuple[str, ...], folder: Path, only_prints: bool) -> None:
     unit.file.write_bytes(unit.content)
     _execute(unit.start)
     click.echo(f"started {unit.file}\n  log     {unit.log}\n  remove  {command_for('service remove', folder)}")
+    if is_wsl():
+        click.echo("A service does not keep WSL running, and Windows does not start it. Keep a WSL terminal open.")
 
 
 @service.command()

@@ -443,7 +443,9 @@ def plan_reachability(known: ReachInputs, *, relay: RelayMode) -> ReachPlan:
     own_ips = {endpoint.ip for address in known.listening if (endpoint := endpoint_of(address)) is not None}
     is_behind_nat = any(mapped.endpoint.ip not in own_ips for mapped in known.seen) or known.nat == "symmetric"
     has_no_listener_outside = bool(known.listening) and is_local_only and not known.announced
-    wants_relays = judgement.verdict != "public" and (known.uses_proxy or not has_no_listener_outside)
+    # A restricted cone admits any port of a host that the device has contacted, so it passes every dial-back.
+    may_be_unreachable = judgement.verdict != "public" or is_behind_nat
+    wants_relays = may_be_unreachable and (known.uses_proxy or not has_no_listener_outside)
     circuits = known.circuits[:MAX_CIRCUITS] if wants_relays else ()
     punchable = dict.fromkeys([*outer, *by_scope["public"], *by_scope["private"], *by_scope["loopback"]])
     has_websocket = any(websocket_of(address) for address in (*known.announced, *known.listening))
@@ -503,7 +505,7 @@ def _scope(address: str) -> str:
 PublicState = Literal["off", "idle", "joining", "silent", "full", "ready"]
 """The use of the public network.
 
-    idle     this device is reachable, directly or through a member
+    idle     this device has a public address of its own, or a member relays for it
     silent   no public node answers
     full     no public relay has granted a reservation
     ready    members can reach this device through a public relay

@@ -39,7 +39,7 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import MultiaddrError
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import Endpoint, subnet_of
+from peer.core.routing.addresses import Endpoint, endpoint_of, subnet_of
 from peer.core.routing.reachability import Outcome
 from peer.net.stack.connection import Connection, MuxedConnection
 from peer.net.stack.host import Host, endpoint_in, read_identify
@@ -295,6 +295,9 @@ async def ask(host: Host, peer: PeerId, address: str) -> Outcome:
         return "refused"
     if answer.type != Message.DIAL_RESPONSE:
         return "refused"
+    reached = endpoint_in(answer.dialResponse.addr) if answer.dialResponse.addr else None
+    if answer.dialResponse.status == Message.OK and reached not in (None, endpoint_of(address)):
+        return "refused"  # go-libp2p also dials the address of the connection, which proves nothing about `address`
     outcomes: dict[int, Outcome] = {Message.OK: "reached", Message.E_DIAL_ERROR: "unreachable"}
     return outcomes.get(answer.dialResponse.status, "refused")
 

@@ -11,8 +11,11 @@ import errno
 import ipaddress
 import math
 import random
+import re
 import socket
 import struct
+import subprocess
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -78,21 +81,32 @@ RESULTS = {
     5: "the router does not know this request",
 }
 ROUTES = Path("/proc/net/route")
+ROUTE_COMMAND = ("/sbin/route", "-n", "get", "default")
 UNREACHABLE = (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
 
 
 def default_gateway(routes: Path = ROUTES) -> str | None:
-    """Return the IPv4 address of the default gateway, None when there is none (or the system is not Linux)."""
+    """Return the IPv4 address of the default gateway, or None if there is none."""
     try:
         lines = routes.read_text().splitlines()[1:]
     except OSError:
-        return None
+        return _gateway_by_command() if sys.platform == "darwin" else None
     found = []
     for line in lines:
         fields = line.split()
         if len(fields) > 7 and fields[1] == fields[7] == "00000000" and fields[2] != "00000000":
             found.append((int(fields[6]), socket.inet_ntoa(struct.pack("=L", int(fields[2], 16)))))
     return min(found)[1] if found else None  # the one with the smallest metric
+
+
+def _gateway_by_command() -> str | None:
+    """Ask the program `route` of macOS, which has no /proc. It answers within milliseconds."""
+    try:
+        printed = subprocess.run(ROUTE_COMMAND, capture_output=True, text=True, timeout=1.0, check=False).stdout  # noqa: S603
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+    found = re.search(r"^\s*gateway: (\d+(?:\.\d+){3})$", printed, re.MULTILINE)
+    return found[1] if found else None
 
 
 class NatPmp:
@@ -501,7 +515,7 @@ async def _watch(place: AnnouncementGroup, on_news: Callable[[], None], gateway:
                 sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, member)
             while True:
                 packet, sender = await sock.recvfrom(MAX_BYTES)
-                if sender[0] == gateway() and all(word in packet for word in place.words):
+                if all(word in packet for word in place.words) and sender[0] == gateway():
                     on_news()
                     await trio.sleep(PAUSE_S)
         except OSError as error:  # no network yet, or not permitted; the periodic checks still work

@@ -41,7 +41,7 @@ from peer.core.routing.hole_punching import (
 from peer.core.timers import UniformSource
 from peer.net.stack.connection import Connection
 from peer.net.stack.swarm import DIAL_FAILURES, BoundedSwarm
-from peer.net.stack.tcp import LINGER_NONE, SourceOf, TcpConnection, drop, open_socket
+from peer.net.stack.tcp import SourceOf, TcpConnection, close_by_reset, drop, open_socket
 
 FAMILIES = (socket.AF_INET, socket.AF_INET6)
 
@@ -119,7 +119,7 @@ class PunchedConnection(TcpConnection):
 
     def __init__(self, stream: trio.SocketStream, is_initiator: bool) -> None:
         super().__init__(stream, is_initiator)
-        stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_NONE)
+        close_by_reset(stream.socket)
 
     @classmethod
     def accepted(cls, raw: TcpConnection, part: PunchRole) -> PunchedConnection:

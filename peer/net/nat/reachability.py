@@ -329,7 +329,8 @@ class Reachability:
         in_grace = not self.now.is_behind_nat and trio.current_time() < self._since + GRACE_S
         self.candidates = tuple(dict.fromkeys([*self.config.relays, *self._known_relays]))[:MAX_CANDIDATES]
         self.transport.reservations.set_candidates(self.candidates)
-        self.transport.reservations.set_want(WANT if self.now.wants_relays and not in_grace else 0)
+        num_wanted = 1 if self.judgement.verdict == "public" else WANT  # only in case the verdict is wrong
+        self.transport.reservations.set_want(num_wanted if self.now.wants_relays and not in_grace else 0)
 
     async def _ask_others(self) -> None:
         async with trio.open_nursery() as asking:

@@ -3,7 +3,7 @@
 Public nodes are run by volunteers, so every activity has a budget:
 
     observers     3 connections, which show the outside address and dial back
-    reservation   1, and none while this device is reachable directly or through a member
+    reservation   1, and none while this device is reachable without a NAT, or through a member
     notes         1 per secret and day; after a change of address 3 at once, then 1 in 10 minutes
 
 Public circuits appear only in notes. Members that have not agreed to the public network never learn of them.
@@ -76,17 +76,21 @@ class PublicNetwork:
 
     def addresses(self) -> list[str]:
         """Return the addresses for a note. A member that relays for us is named too, because it can be dialed."""
+        public = sorted(self._reach.known().public, key=lambda address: ("/tcp/" not in address, address))[:2]
         if circuits := self._member_circuits():
-            return [split_circuit(circuits[0])[0], split_peer(circuits[0])[0]]
+            return [*public[:1], split_circuit(circuits[0])[0], split_peer(circuits[0])[0]]
         if not self._needs_relay():
-            return sorted(self._reach.known().public, key=lambda address: ("/tcp/" not in address, address))[:2]
-        return [split_peer(address)[0] for address in self._transport.public_reservations.addresses()]
+            return public
+        reserved = self._transport.public_reservations.addresses()
+        return [*public[:1], *(split_peer(address)[0] for address in reserved)]
 
     def _member_circuits(self) -> list[str]:
         return [one for one in self._transport.reservations.addresses() if scope_of(ip_of(one) or "") != "private"]
 
     def _needs_relay(self) -> bool:
-        return self._reach.judgement.verdict != "public" and not self.has_member_relay
+        """Behind a NAT, dial-backs do not prove that strangers can connect (`plan_reachability`)."""
+        is_reachable = self._reach.judgement.verdict == "public" and not self._reach.now.is_behind_nat
+        return not is_reachable and not self.has_member_relay
 
     # The outside address
 

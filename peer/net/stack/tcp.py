@@ -22,6 +22,7 @@ Address Translators", §4.1]. This has three side effects:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import ipaddress
 import socket
@@ -141,9 +142,14 @@ def share_port(sock: trio.socket.SocketType) -> None:
 
 def drop(sock: trio.socket.SocketType) -> None:
     """Close at once by RST, so that the pair of endpoints is free for the next dial."""
-    if sock.fileno() != -1:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_NONE)
+    close_by_reset(sock)
     sock.close()
+
+
+def close_by_reset(sock: trio.socket.SocketType) -> None:
+    """Make a later `close` send RST. macOS refuses options once a connection is over, and then none is needed."""
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_NONE)
 
 
 def is_crossed(sock: trio.socket.SocketType) -> bool:

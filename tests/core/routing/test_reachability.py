@@ -489,9 +489,17 @@ def test_the_surest_address_is_first() -> None:
 
 
 def test_a_public_peer_wants_no_relays_and_serves() -> None:
-    now = plan_reachability(with_(AT_HOME, asked=PUBLIC, public=(OUTER.address,), circuits=(CIRCUIT,)), relay="auto")
+    known = ReachInputs(listening=(OWN,), asked=PUBLIC, public=(OWN,), circuits=(CIRCUIT,))
+    now = plan_reachability(known, relay="auto")
     assert not now.wants_relays
     assert now.circuits == ()
+    assert now.serves
+
+
+def test_behind_a_nat_the_dial_backs_do_not_replace_the_relay() -> None:
+    now = plan_reachability(with_(AT_HOME, asked=PUBLIC, public=(OUTER.address,), circuits=(CIRCUIT,)), relay="auto")
+    assert now.wants_relays
+    assert now.circuits == (CIRCUIT,)
     assert now.serves
 
 

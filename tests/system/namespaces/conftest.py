@@ -60,6 +60,7 @@ KINDS = Plan(
     name="kinds",
     routers=(
         RouterPlan(name="cone", nat="full-cone"),
+        RouterPlan(name="half", nat="restricted-cone"),
         RouterPlan(name="strict"),
         RouterPlan(name="shift", nat="shifted"),
         RouterPlan(name="sym", nat="symmetric", inbound="reject"),
@@ -71,6 +72,7 @@ KINDS = Plan(
         HostPlan(name="one"),
         HostPlan(name="two"),
         HostPlan(name="in-cone", behind="cone"),
+        HostPlan(name="in-half", behind="half"),
         HostPlan(name="in-strict", behind="strict"),
         HostPlan(name="in-shift", behind="shift"),
         HostPlan(name="in-sym", behind="sym"),

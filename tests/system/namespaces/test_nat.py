@@ -17,7 +17,7 @@ PORT = 4001
 
 @dataclass(frozen=True)
 class Behaviour:
-    """`mapped`: the outside port of PORT; None: another one for every destination. `lets_in`: strangers' packets."""
+    """`mapped`: the outside port of PORT; None: another one for every destination. `lets_in`: other ports."""
 
     host: str
     mapped: int | None
@@ -26,6 +26,7 @@ class Behaviour:
 
 BEHAVIOURS = [
     Behaviour("in-cone", PORT, lets_in=True),
+    Behaviour("in-half", PORT, lets_in=True),
     Behaviour("in-strict", PORT, lets_in=False),
     Behaviour("in-shift", SHIFT, lets_in=False),
     Behaviour("in-sym", None, lets_in=False),
@@ -88,6 +89,14 @@ def test_tcp_mapping_and_filtering(kinds: LabNetwork, expected: Behaviour) -> No
         assert let_in == expected.lets_in
 
 
+@pytest.mark.parametrize(("host", "lets_in"), [("in-cone", True), ("in-half", False)])
+def test_only_a_full_cone_admits_a_host_that_was_never_contacted(kinds: LabNetwork, host: str, lets_in: bool) -> None:
+    with udp(kinds, host, PORT + 1) as device, udp(kinds, "one") as one, udp(kinds, "two") as stranger:
+        device.sendto(b"hello", (kinds.address("one"), one.getsockname()[1]))
+        stranger.sendto(b"stranger", one.recvfrom(100)[1])
+        assert hears(device, b"stranger", is_due=lets_in) == lets_in
+
+
 def test_unsolicited_connections_are_met_with_silence_or_a_reset(kinds: LabNetwork) -> None:
     for router, answer in (("strict", TimeoutError), ("sym", ConnectionRefusedError), ("wall", TimeoutError)):
         before = kinds.router_packets(router)["refused"]
@@ -112,7 +121,7 @@ def test_homes_use_the_same_private_addresses(kinds: LabNetwork) -> None:
     assert kinds.outside("in-wall") == kinds.address("in-wall"), "nobody translates it"
 
 
-@pytest.mark.parametrize("nat", ["none", "full-cone", "port-restricted", "shifted", "symmetric"])
+@pytest.mark.parametrize("nat", ["none", "full-cone", "restricted-cone", "port-restricted", "shifted", "symmetric"])
 @pytest.mark.parametrize("inbound", ["open", "drop", "reject"])
 @pytest.mark.parametrize("inside", [[], [LanHost("192.168.1.10"), LanHost("192.168.1.11", forwarded=True)]])
 def test_every_combination_is_a_valid_ruleset(
