@@ -169,16 +169,18 @@ def test_amounts_are_a_weighted_mean_in_their_own_unit() -> None:
     assert model(torch.zeros(3, 2)).tolist() == [55.0] * 3
 
 
-def test_the_worse_part_loses_its_share_and_can_come_back() -> None:
-    _, model = blend()
-    for _ in range(20):
-        model.fit_shares(torch.tensor([0.2, 0.9]))
-    assert model.shares[1] == pytest.approx(MIN_SHARE, rel=0.01)
-    for _ in range(20):
-        model.fit_shares(torch.tensor([0.9, 0.2]))
-    assert model.shares[1] > 0.99
-    model.fit_shares(torch.tensor([torch.nan, 0.1]))
-    assert model.shares.sum() == pytest.approx(1.0)
+def test_the_shares_follow_the_present_parts_and_forget_a_slow_start() -> None:
+    _, model = blend(classes=[], mean=0.0, spread=1.0)
+    first, second, noise = torch.randn(3, 4000, generator=torch.Generator().manual_seed(0))
+
+    def fit(errors: list[torch.Tensor], rounds: int) -> float:
+        for _ in range(rounds):
+            model.fit_shares(noise + torch.stack(errors), lambda blended: blended.square().mean())
+        return float(model.shares[1])
+
+    assert fit([first, 3 * first], 100) == pytest.approx(MIN_SHARE)
+    assert fit([first, 0.5 * second], 10) == pytest.approx(0.8, abs=0.03), "independent errors count by 1 / variance"
+    assert fit([first, torch.nan * second], 1) == pytest.approx(0.8, abs=0.03)
 
 
 def new_swarm(task: ComponentSpec, data: Path, folder: Path) -> TrainConfig:

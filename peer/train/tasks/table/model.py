@@ -5,7 +5,8 @@ Shapes: N rows, K columns, P parts of a model, C outputs, D exchanged parameters
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -30,9 +31,11 @@ FARTHEST = 10.0  # normalised numbers are clipped at this number of standard dev
 MIN_RATIO, MAX_RATIO = 1 / 4, 16.0  # of the swarm's variance to a site's; beyond them, the site corrects it
 SETTLING_BATCHES = 20  # before that, the cumulative average still moves quickly
 ADAPTATION = 0.3  # the part of the way towards a site's statistics that the model's go in one round
-SPEED = 2.0  # in each round, the share of the worse part is multiplied by exp(-SPEED * difference of the losses)
+SPEED = 1.0  # in each round, a share moves by this multiple of the loss's slope
+MAX_MOVE = 0.2  # of a share in one round
+PROBE = 0.02  # the slope is measured between the shares at this distance on both sides
 MISSING_RIDGE = 0.01  # the penalty on the squared weights of missing numbers
-MIN_SHARE = 1e-3  # the minimum share of a part, so that it can recover when there are more rows
+MIN_SHARE = 1e-3  # of a part
 
 
 class ColumnEncoder(nn.Module):
@@ -188,9 +191,13 @@ class Blend(nn.Module):
 
     def forward(self, rows: Tensor) -> Tensor:
         """Return the logarithms of probabilities [N, C], or amounts [N]."""
-        outputs = self.parts(rows)
+        return self._blended(self.parts(rows), self._normalised_shares())
+
+    def _normalised_shares(self) -> Tensor:
         shares = self.shares.clamp_min(1e-12)  # mixing rules and codecs may change their sum
-        shares = shares / shares.sum()
+        return shares / shares.sum()
+
+    def _blended(self, outputs: Tensor, shares: Tensor) -> Tensor:
         if self._amount is not None:
             return (shares[:, None] * outputs).sum(dim=0)  # autocast would round a matrix product
         return (outputs.log_softmax(-1) + shares.log()[:, None, None]).logsumexp(dim=0)
@@ -204,12 +211,23 @@ class Blend(nn.Module):
         return MISSING_RIDGE * self.linear.weight[:, self.columns.missing].square().sum()
 
     @torch.no_grad()
-    def fit_shares(self, loss_P: Tensor) -> None:
-        """Lower the share of the part with the greater loss on held-out rows."""
-        fitted = (self.shares.clamp_min(MIN_SHARE).log() - SPEED * loss_P.to(self.shares)).softmax(0)
-        if fitted.isfinite().all():
-            fitted = fitted.clamp_min(MIN_SHARE)
-            self.shares.copy_(fitted / fitted.sum())
+    def fit_shares(self, outputs: Tensor, loss_of: Callable[[Tensor], Tensor]) -> None:
+        """Move the shares one gradient step towards the best blend of `outputs`, which are `parts` of held-out rows.
+
+        Only the present parts count, so a slow start is forgotten. The mean of the sites' steps is the step on all their
+        rows. An amount's error counts by its logarithm, so that the step does not depend on how small it is.
+        """
+        share = float(self._normalised_shares()[1])
+        low, high = max(MIN_SHARE, share - PROBE), min(1 - MIN_SHARE, share + PROBE)
+        blends = (self._blended(outputs, outputs.new_tensor([1 - one, one])) for one in (low, high))
+        losses = torch.stack([loss_of(blend) for blend in blends])
+        if self._amount is not None:
+            losses = losses.log()
+        slope = float(losses[1] - losses[0]) / (high - low)
+        if math.isfinite(slope):
+            share -= min(max(SPEED * slope, -MAX_MOVE), MAX_MOVE)
+            share = min(max(share, MIN_SHARE), 1 - MIN_SHARE)
+            self.shares.copy_(torch.tensor([1 - share, share]))
 
 
 def table_model(

@@ -281,12 +281,15 @@ class TableTask(LocalTask):
         return self.config.with_linear
 
     def fit(self, model: nn.Module, batches: Iterable[Any]) -> None:
-        """Weigh the parts of the model by their losses on held-out rows."""
+        """Weigh the parts of the model so that their blend suits the held-out rows."""
+        import torch
+
         from peer.train.tasks.table.model import Blend
 
         assert isinstance(model, Blend), "the task needs unseen rows"
-        sizes, losses = zip(*((len(batch[1]), self._losses(model, batch)) for batch in batches), strict=True)
-        model.fit_shares(sum(size * loss for size, loss in zip(sizes, losses, strict=True)) / sum(sizes))
+        outputs, targets = zip(*((model.parts(batch[0]), batch[1]) for batch in batches), strict=True)
+        targets_N = torch.cat(targets)
+        model.fit_shares(torch.cat(outputs, dim=1), lambda blend: self._loss_of(blend, targets_N))
 
     def sorted_places(self, written: Mapping[str, Any], space: ParamSpace) -> Tensor | None:
         from peer.train.tasks.table.model import sorted_places
