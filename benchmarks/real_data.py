@@ -206,6 +206,7 @@ class Learned(NamedTuple):
     sent_bytes: float
     processor_s: float
     worst: float  # the score of the worst device
+    folder: Path  # of the run
 
 
 def learned(test: Path, settings: dict[str, Any], rounds: int) -> Learned:
@@ -221,7 +222,7 @@ def learned(test: Path, settings: dict[str, Any], rounds: int) -> Learned:
     totals = murmuration.results(out / run.folder).totals().sort_values("at_s")
     before, score = map(float, totals.accuracy_mean.iloc[[0, -1]])
     sent_bytes = totals.bytes_sent.iloc[-1] / settings["peers.count"]
-    return Learned(before, score, sent_bytes, processor_s, float(totals.accuracy_min.iloc[-1]))
+    return Learned(before, score, sent_bytes, processor_s, float(totals.accuracy_min.iloc[-1]), out / run.folder)
 
 
 def best_elsewhere(folder: Path, table: Table) -> float:
@@ -299,7 +300,7 @@ def compared_kind(name: str, folder: Path) -> Comparison:
     settings = new_swarm(folder / "founder", test.with_stem("a"), ["--task", str(file)])
     settings["task"]["file"] = str(file)
     settings |= {"data.path": str(test.with_stem("[abc]")), "data.how": "groups", "peers.count": 3}
-    mixed = {"measure.peers": 1}  # each device mixes with all others, so all have the same model
+    mixed = {"measure.peers": 1, "measure.save_model": True}  # each device mixes with all, so all have one model
     changes: list[dict[str, Any]] = [APART, mixed, {"peers.count": 1}]
     return Comparison(*(learned(test, settings | change, KINDS[name]) for change in changes))
 

@@ -38,6 +38,7 @@ TORCH_ALLOWED = (
     "netsim.virtual",  # computes models; no part of a daemon
     "peer.cli.swarm.templates",  # files for teams to begin with
     # The trainer process, and the commands that use a trained model.
+    "peer.train.conventions",
     "peer.train.data",
     "peer.train.doctor",
     "peer.train.evaluation",

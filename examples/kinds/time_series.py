@@ -10,7 +10,7 @@ import pandas as pd
 import torch
 from torch import nn
 
-PAST, AHEAD = 24, 6  # hours
+PAST, AHEAD, STRIDE = 24, 6, 7  # hours
 metric_name = "skill"
 
 
@@ -32,11 +32,21 @@ def stations(path):
     return [torch.tensor(values.to_numpy("float32")) for values in hourly]
 
 
+def windows(path):
+    """Return the windows without gaps, and the week in which each begins."""
+    cut = [values.unfold(0, PAST + AHEAD, STRIDE) for values in stations(path)]
+    weeks = torch.cat([torch.arange(len(one)) * STRIDE // (7 * 24) for one in cut])
+    is_whole = ~torch.cat(cut).isnan().any(1)
+    return torch.cat(cut)[is_whole], weeks[is_whole]
+
+
 def data(path):
-    """Return windows without gaps. Their targets do not overlap, so no held-out hour is a target in training."""
-    windows = torch.cat([values.unfold(0, PAST + AHEAD, AHEAD + 1) for values in stations(path)])
-    windows = windows[~windows.isnan().any(1)]
-    return torch.utils.data.TensorDataset(windows[:, :PAST], windows[:, PAST:])
+    return torch.utils.data.TensorDataset(*windows(path)[0].split([PAST, AHEAD], dim=1))
+
+
+def groups(path):
+    """Hold out whole weeks, because neighbouring windows overlap."""
+    return windows(path)[1]
 
 
 def inputs(path):

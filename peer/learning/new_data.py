@@ -22,12 +22,19 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import Offload
 from peer.status.notices import Notices
 from peer.train.client.data_requests import Reload
-from peer.train.readers.changes import Stamps, is_open_for_writing, stamps_of, version_of, with_whole_lines
+from peer.train.readers.changes import (
+    ADD_LINE_BREAK,
+    Stamps,
+    is_open_for_writing,
+    stamps_of,
+    version_of,
+    with_whole_lines,
+)
 
 LOOK_S = 5.0
 IDLE_FACTOR = 100  # the pause after a look is at least this multiple of its duration, because folders may be huge
 WRITER_S = 3600.0  # an unchanged file is complete after this time, even if it is open; databases never close theirs
-TOPIC, CHANGES = "new data", "changed data"
+TOPIC = "new data"
 
 log = structlog.get_logger()
 
@@ -93,7 +100,7 @@ class DataWatcher:
         if cut := sorted(had_whole_lines - with_whole_lines(had_whole_lines)):
             return (
                 f"{cut[0]} ends in the middle of a line, so training continues with the earlier samples.",
-                "Write the file again. If it is complete, add a line break at its end.",
+                ADD_LINE_BREAK,
             )
         return None
 
@@ -111,18 +118,11 @@ class DataWatcher:
             progress.opened = msgspec.structs.replace(progress.opened, data=answer.data, samples=answer.data.samples)
             log.info("data_loaded", samples=answer.data.samples, held_out=answer.data.held_out)
             self._note_loaded(version)
-            self._note_changes(answer.changes)
+            if answer.changes:
+                log.warning("data_changed_sharply", changes=list(answer.changes))
             if progress.state == "done":
                 do = "A founder can add rounds with `murmuration swarm set rounds.total NUMBER FOUNDER_DIR`."
                 self._notices.say(TOPIC, "The data has changed, but all rounds are done.", do)
-
-    def _note_changes(self, changes: Sequence[str]) -> None:
-        if not changes:
-            self._notices.end(CHANGES)
-            return
-        log.warning("data_changed_sharply", changes=list(changes))
-        do = "Training goes on with it. If that is a mistake, correct the file. This notice ends with its next change."
-        self._notices.say(CHANGES, f"The new data differs sharply: {'; '.join(changes)}.", do)
 
     def _note_loaded(self, version: str) -> None:
         before, self._loaded = self._loaded, version

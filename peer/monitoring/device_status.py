@@ -33,7 +33,7 @@ from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import LearningProgress
 from peer.monitoring.gradient_notices import note_gradients
 from peer.monitoring.metrics_history import LOOK_S
-from peer.monitoring.notice_texts import note_labels, why_labels_are_unchecked
+from peer.monitoring.notice_texts import note_labels, notices_of_data, why_labels_are_unchecked
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
 from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
@@ -344,7 +344,7 @@ class StatusReporter:
             clock_behind_s=self._clock_behind_s(),
             privacy=(progress.trained or progress.opened).privacy if progress.opened is not None else None,
             labels_unchecked=why_labels_are_unchecked(self._swarm),
-            notices=self._notices.all(),
+            notices=(*self._notices.all(), *notices_of_data(progress)),
             version=self._version(),
             http=self.http,
         )

@@ -117,7 +117,8 @@ def findings(case: Evidence) -> list[Finding]:
     doubts = doubts_about(case.peer.data)
     if doubts is not None and all(notice.topic != doubts.topic for notice in notices):
         found.append(doubts)
-    return found + [Finding(notice.topic, "problem", notice.says, notice.do) for notice in notices]
+    said = {finding.do for finding in found if finding.topic == "trainer"}
+    return found + [Finding(one.topic, "problem", one.says, one.do) for one in notices if one.do not in said]
 
 
 def daemon(case: Evidence) -> Finding | None:

@@ -16,10 +16,13 @@ from peer.config.toml_text import toml_key
 from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.membership.duplicate_key import OtherDevice
 from peer.core.messages import PeerId
+from peer.learning.trainer_supervisor import LearningProgress
 from peer.monitoring.diagnostics import doubts_about
 from peer.quoting import escape_unprintable, listed
 from peer.release import VERSION
+from peer.status.device import Notice
 from peer.status.notices import Notices
+from peer.status.waiting import Wait
 from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
 from peer.train.client.settings import MISSED, UNLIKE
@@ -125,6 +128,14 @@ def note_doubtful_matches(notices: Notices, data: DataSettings) -> None:
     """Show a notice with `doubts_about` this device's settings."""
     if (doubts := doubts_about(data)) is not None:
         notices.say(doubts.topic, doubts.says, doubts.do)
+
+
+def notices_of_data(progress: LearningProgress) -> tuple[Notice, ...]:
+    """Return the problems that the trainer has found in this device's data."""
+    if progress.wait.reason is Wait.CORRECTION:
+        says = "This device does not train, because it cannot use its data."
+        return (Notice(topic="trainer", says=says, do="Training begins when the file is corrected."),)
+    return () if progress.opened is None or progress.opened.data is None else progress.opened.data.notices
 
 
 def note_report(notices: Notices, event: str, detail: str) -> None:

@@ -10,7 +10,7 @@ import msgspec
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.swarm_file import PrivacySettings, SwarmFile
 from peer.planning.chosen_task import ChosenTask
-from peer.train.client.settings import TrainConfig
+from peer.train.client.settings import TRIAL, TrainConfig
 from peer.train.client.trial import STEPS, Trial, run_trial
 from peer.train.task import tasks
 from topology.registry import ComponentSpec
@@ -35,7 +35,7 @@ def try_task(
         config = TrainConfig(
             swarm=bytes(32),
             seed=swarm.seed,
-            node="trial",
+            node=TRIAL,
             task=task,
             step=swarm.method.step,
             total_rounds=swarm.rounds.total,

@@ -72,6 +72,15 @@ class TrainerStatus(msgspec.Struct, frozen=True, kw_only=True):
     resident_bytes: int | None = None
 
 
+class Notice(msgspec.Struct, frozen=True, kw_only=True):
+    """A current problem that needs the operator's attention."""
+
+    topic: str  # a file, "clock", "identity", ...; each topic has one notice at most
+    says: str  # the cause
+    do: str = ""  # the remedy
+    since_s: float = 0.0  # Unix time
+
+
 class DataStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The data that this device trains on."""
 
@@ -82,6 +91,7 @@ class DataStatus(msgspec.Struct, frozen=True, kw_only=True):
     version: str = ""  # a hash of the names, sizes and times of these files
     is_noisy: bool = False  # `samples` is a count of records or persons with noise, under `privacy.epsilon`
     persons_in_loss: int | None = None  # that hide each other in the training error; None: unknown
+    notices: tuple[Notice, ...] = ()  # about this data; `Status.notices` has them too
 
 
 class SharedStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -160,15 +170,6 @@ class GainStatus(msgspec.Struct, frozen=True, kw_only=True):
             advice = "The command evaluate compares on a larger test file."
             return f"{basis} These rows show no clear difference: up to {margin} may be chance. {advice}"
         return basis if self.together > self.alone else f"{basis} This site does better alone, so far."
-
-
-class Notice(msgspec.Struct, frozen=True, kw_only=True):
-    """A current problem that needs the operator's attention."""
-
-    topic: str  # a file, "clock", "identity", ...; each topic has one notice at most
-    says: str  # the cause
-    do: str = ""  # the remedy
-    since_s: float = 0.0  # Unix time
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,6 +9,9 @@ TICKET_BOOK_FILE = "tickets.json"
 SPLIT_FILE = "split"
 SKETCHES_FILE = "split-sketches"
 
+# In the folder of snapshots: the facts that the next data is compared with (`peer.train.oracles.data_changes`).
+SUMMARY_FILE = "data-summary"
+
 # In the folder of snapshots: the persons behind earlier figures (`peer.train.oracles.releases`).
 HELD_OUT_RELEASES = "released-held-out"
 TRAINING_RELEASES = "released-training"

@@ -47,6 +47,16 @@ class TracebackEntry(NamedTuple):
     function: str
 
 
+class Attempt:
+    """Ignores an error of the team's code in its block, unless memory has run out."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _at: object) -> bool:
+        return isinstance(error, Exception) and not isinstance(error, MemoryError) and "memory" not in str(error)
+
+
 def describe_exit(returncode: int) -> str:
     """Describe how a process ended. A negative `returncode` is the signal that killed it."""
     if returncode >= 0:

@@ -23,7 +23,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
@@ -42,6 +42,11 @@ if TYPE_CHECKING:
 
 LABELS = "labels"  # key of the targets in a mapping batch
 FEATURES = "features"  # key of the cached outputs of a model's frozen layers
+
+Outputs = Literal["", "logits", "probabilities", "log-probabilities", "margins", "amounts"]
+"""The meaning of a model's outputs, or "" if it is unknown. Margins are the logits of the labels -1 and 1."""
+
+TINY = 1e-12  # the least probability whose logarithm is taken
 
 
 class Ask(Protocol):
@@ -132,6 +137,14 @@ class LocalStatistics(Protocol):
         """Move buffers of the model towards the statistics. Mixing then averages them."""
 
 
+class BatchLayout(NamedTuple):
+    """Where a batch has its samples. By default, they are the first dimension of all its parts."""
+
+    has_samples_first: bool = True
+    part: int | None = None  # otherwise: the place in `parts_of` of a tensor with a dimension for the samples, if any
+    dim: int = 0
+
+
 class TaskTraits(NamedTuple):
     """What other code may ask about a kind of task. The defaults are safe for any task."""
 
@@ -166,6 +179,18 @@ class LocalTask(ABC):
 
     suits_bfloat16: ClassVar[bool] = False
     """Whether `train.precision = "auto"` may choose bfloat16, which has only two to three decimal digits."""
+
+    is_conventional: ClassVar[bool] = False
+    """Whether the outputs are logits or amounts, and samples come first. If not, `peer.train.conventions` finds out."""
+
+    outputs: Outputs = ""
+    """The meaning of the model's outputs."""
+
+    layout = BatchLayout()
+    """The layout of the batches that are being read."""
+
+    is_recognised = False
+    """Whether `peer.train.conventions` has tried the task, even if that has not shown the meaning of its outputs."""
 
     config: LocalConfig
 
@@ -230,6 +255,10 @@ class LocalTask(ABC):
         collate function override those of the swarm.
         """
 
+    def groups(self, path: str) -> Iterable[Any] | None:  # noqa: ARG002  the interface
+        """Return a name for each sample of `data`, such as its patient or week. A group is held out whole, or not."""
+        return None
+
     def unlabelled(self, path: str) -> Any:
         """Return samples for prediction. Unlike in `data`, the targets may be missing."""
         return self.data(path)
@@ -293,7 +322,14 @@ class LocalTask(ABC):
             raise TrainerError(
                 "data() gives no pairs of tensors (inputs, targets): write a function loss(model, batch)"
             )
-        return default_loss(model(batch[0]), targets)
+        output = model(batch[0])
+        return default_loss(as_logits(output, self.outputs) if _are_labels(targets) else output, targets)
+
+    def size_of(self, batch: Any) -> int:
+        """Return the number of samples in a batch."""
+        if self.layout.part is None:
+            return size_of(batch)
+        return int(parts_of(batch)[self.layout.part].shape[self.layout.dim])
 
     @property
     def needs_unseen(self) -> bool:
@@ -324,16 +360,22 @@ class LocalTask(ABC):
         return None
 
     def answers(self, model: nn.Module, batch: Any) -> Answers:
-        """Return the model's outputs for a batch."""
-        output, targets = _output_of(model, batch), targets_of(batch)
-        if isinstance(batch, Mapping):
+        """Return the model's outputs for a batch. Class scores are logits."""
+        output, targets = output_of(model, batch), targets_of(batch)
+        if self.outputs == "amounts":
+            return Answers(output, targets.float() if targets is not None and _are_labels(targets) else targets)
+        if isinstance(batch, Mapping) and (self.is_conventional or output.ndim > 2):
             return Answers(output, targets)
-        has_classes = bool(self.classes) if targets is None else _are_labels(targets)
-        return Answers(_two_classes(output) if has_classes else output, targets)
+        has_classes = bool(self.classes) or output.shape[1:].numel() > 1 if targets is None else _are_labels(targets)
+        if not has_classes:
+            return Answers(output, targets)
+        if self.outputs == "margins" and targets is not None:
+            targets = targets.clamp_min(0)
+        return Answers(as_logits(output, self.outputs), targets)
 
     def gives_answers(self, model: nn.Module, batch: Any) -> bool:  # noqa: ARG002  the interface
         """Return whether `answers` suits this model. If not, only its loss is measured."""
-        return True
+        return not (self.outputs == "amounts" and has_labels(batch))
 
     def predictions(self, model: nn.Module, batch: Any) -> list[dict[str, str | float]] | None:  # noqa: ARG002
         """Return a row of `murmuration predict` for each sample. None: the command derives it from `answers`."""
@@ -346,7 +388,7 @@ class LocalTask(ABC):
             raise TrainerError(
                 "data() gives no pairs of tensors (inputs, targets): write a function metric(model, batch)"
             )
-        return _without_column(_output_of(model, batch)).cpu(), _without_column(targets).cpu()
+        return _without_column(output_of(model, batch)).cpu(), _without_column(targets).cpu()
 
     def metric(self, model: nn.Module, batch: Any) -> Score | Sums:
         """Score the model on a batch: by accuracy for one label a sample, by R² for one amount, else by the loss.
@@ -358,7 +400,7 @@ class LocalTask(ABC):
         targets = targets_of(batch)
         if targets is not None and self._has_amounts(batch, targets):
             return r2_of(float(self.loss(model, batch)), targets)
-        weight = size_of(batch) if targets is None else float((targets != -100).sum())
+        weight = self.size_of(batch) if targets is None else float((targets != -100).sum())
         return Score(float(self.loss(model, batch)), weight, is_loss=True)
 
     def _has_amounts(self, batch: Any, targets: Tensor) -> bool:
@@ -382,6 +424,21 @@ def default_loss(output: Tensor, targets: Tensor) -> Tensor:
     if output.shape != targets.shape:  # torch would broadcast them
         raise TrainerError(f"the model returns {tuple(output.shape)} for targets {tuple(targets.shape)}")
     return functional.mse_loss(output, targets.to(output.dtype))
+
+
+def as_logits(output: Tensor, outputs: Outputs) -> Tensor:
+    """Return the logits [N, C, ...] of class scores. A single output is that of class 1, and gives two logits."""
+    import torch
+
+    if outputs not in ("probabilities", "log-probabilities"):
+        return _two_classes(output)
+    output = output.float().unsqueeze(-1) if output.ndim == 1 else output.float()
+    if output.shape[1] > 1 and outputs == "log-probabilities":
+        return output
+    chances = output if outputs == "probabilities" else output.exp()
+    if chances.shape[1] == 1:
+        chances = torch.cat([1 - chances, chances], dim=1)
+    return chances.clamp_min(TINY).log()
 
 
 def targets_of(batch: Any) -> Tensor | None:
@@ -434,12 +491,22 @@ def size_of(batch: Any) -> int:
     return len(batch) if _has_length(batch) else 1
 
 
+def parts_of(batch: Any) -> list[Tensor]:
+    """Return the tensors in a nested batch, in order."""
+    from torch import Tensor
+
+    if isinstance(batch, Mapping | tuple | list):
+        return [one for part in (batch.values() if isinstance(batch, Mapping) else batch) for one in parts_of(part)]
+    return [batch] if isinstance(batch, Tensor) else []
+
+
 def _has_length(value: Any) -> bool:
     is_scalar = hasattr(type(value), "ndim") and not value.ndim
     return hasattr(value, "__len__") and not isinstance(value, str) and not is_scalar
 
 
-def _output_of(model: nn.Module, batch: Any) -> Tensor:
+def output_of(model: nn.Module, batch: Any) -> Tensor:
+    """Call the model on the inputs of a batch, in the default way."""
     if isinstance(batch, Mapping):
         output = model(**{key: value for key, value in batch.items() if key != LABELS})
         output = getattr(output, "logits", output)

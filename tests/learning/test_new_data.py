@@ -15,10 +15,12 @@ import trio
 
 from peer.config.peer_file import DataSettings
 from peer.core.timers import Backoff
+from peer.errors import ConfigError
 from peer.learning.new_data import WRITER_S, DataWatcher
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import inline
 from peer.status.notices import Notices
+from peer.store.state_files import SUMMARY_FILE
 from peer.train.client import data_requests, event_requests
 from peer.train.client.data_requests import Reload
 from peer.train.client.settings import TrainConfig
@@ -147,6 +149,29 @@ def test_a_trainer_that_starts_waits_for_the_writer(tmp_path, monkeypatch):
 
         data = new_trainer(config, on_progress=finish).open().data
     assert data.samples + data.held_out == 200
+
+
+@pytest.mark.parametrize("is_updated", [False, True])
+def test_a_start_compares_the_data_with_that_of_the_last_run(tmp_path, is_updated):
+    config, file = device(tmp_path)
+    assert not opened(config).learner.data.status.notices
+    file.write_text(lines(range(200)) + "20")
+    with pytest.raises(ConfigError, match="csv ends in the middle of a line"):
+        opened(config)
+    if is_updated:
+        (config.folder / SUMMARY_FILE).unlink()
+    file.write_text(lines(range(30)))
+    for _ in range(2):
+        (notice,) = opened(config).learner.data.status.notices
+        assert "training samples" in notice.says
+    file.write_text(lines(range(35)))
+    assert not opened(config).learner.data.status.notices
+
+
+def test_a_link_to_missing_data_is_named_for_any_reader(tmp_path):
+    (tmp_path / "2024").symlink_to(tmp_path / "unplugged")
+    (notice,) = opened(team(tmp_path, "def data(path): return pairs()")).learner.data.status.notices
+    assert f"{tmp_path}/2024 (No such file" in notice.says
 
 
 def test_a_folder_changes_only_with_its_data(tmp_path):

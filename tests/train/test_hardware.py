@@ -41,8 +41,9 @@ def test_only_the_forward_pass_uses_bfloat16_and_only_on_request(
     precision: str, tmp_path: Path, fast_cpu: None
 ) -> None:
     trainer = opened(team(tmp_path, SEEING + f"    # {precision}", precision=precision, local_steps=30))
-    trained = trainer.train(0)
     module = trainer.learner.task._module  # type: ignore[union-attr]
+    module.inside.clear()  # the outputs are recognised in float32
+    trained = trainer.train(0)
     assert module.inside == {torch.bfloat16 if precision == "bfloat16" else torch.float32}
     assert module.outside == {parameter.dtype for parameter in trainer.learner.model.parameters()} == {torch.float32}
     assert trained.accuracy >= 0.8

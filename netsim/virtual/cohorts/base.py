@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import accumulate, islice, pairwise, starmap
 from pathlib import Path
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_collate
 
 from aggregation.method import Method
@@ -34,11 +34,13 @@ from netsim.virtual.stacked.oracle import StackedEvaluator, StackedOracle, num_s
 from netsim.virtual.stacked.training import train_rows
 from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError
-from peer.train.data.loaders import to_device
+from peer.train.conventions.recognition import recognise
+from peer.train.data.leaks import leak_in
+from peer.train.data.loaders import Collate, to_device
 from peer.train.data.partition import Indices, Labels
 from peer.train.data.splits import (
     LocalSets,
-    held_out_mask,
+    fresh_split,
     is_indexable,
     labels_of,
     split_data,
@@ -111,7 +113,9 @@ class UserDataset:
         self._sizes = [len(sets.train) for sets in found]
         self._samples = _joined([sets.train for sets in found])
         self._loader = found[0].loader
-        self._is_unseen = np.concatenate([held_out_mask(sets.train, settings.holdout) for sets in found])
+        in_files = zip(self._files, found, strict=True)
+        masks = [fresh_split(task, str(file), sets.train, settings.holdout)[0] for file, sets in in_files]
+        self._is_unseen = np.concatenate(masks)
         self._is_held_out = np.zeros_like(self._is_unseen) if test else self._is_unseen
         self.free: Indices = np.flatnonzero(~self._is_held_out)
         self.test: Any = found[0].held_out
@@ -126,6 +130,18 @@ class UserDataset:
     def batch_size(self) -> int | None:
         """The batch size of the task's loader, if it has one."""
         return None if self._loader is None else self._loader.batch_size
+
+    @property
+    def _collate(self) -> Collate:
+        return self._task.collate if self._loader is None else self._loader.collate_fn
+
+    def recognise(self, model: nn.Module) -> Iterator[str]:
+        """Tell the task the conventions of `model`, as a device does. Yield warnings about them and about the split."""
+        training = Subset(self._samples, self.free.tolist())
+        if doubt := recognise(self._task, model, training, self._collate):
+            yield doubt
+        if not self._task.is_conventional and (leak := leak_in(LocalSets(training, self.test), reads_samples=True)):
+            yield f"Figures may be too high, because {leak}. Set data.test, or define groups(path) in the task's file."
 
     def labels(self) -> Labels | None:
         """Return the labels of the free samples, int64 [N], or None if they have none."""
@@ -201,8 +217,7 @@ class UserDataset:
     def test_batch(self, most_streamed: int) -> Any:
         """Return the test set as one batch; of a stream, its first `most_streamed` samples."""
         samples = (self.test[place] for place in range(self.num_tests)) if self.num_tests else self.test
-        collate = self._task.collate if self._loader is None else self._loader.collate_fn
-        return collate(list(islice(samples, self.num_tests or most_streamed)))
+        return self._collate(list(islice(samples, self.num_tests or most_streamed)))
 
     @property
     def num_tests(self) -> int:

@@ -270,6 +270,8 @@ class _CohortBuilder:
         with self._seeded("data"), _each_note_once() if sites else nullcontext():
             own = UserDataset(task, data, is_by_file=partition is not None and partition.names_files, sites=sites)
         model, space = self._model_of(task)
+        for warning in own.recognise(model):
+            warn_once(warning)
         is_by_label = data.how in ("dirichlet", "shards") or any(one.labels for one in self.scenario.peers.classes)
         is_by_label |= self.scenario.topology.sampler.name == "affinity"
         assigned: list[Indices] | None

@@ -21,6 +21,7 @@ from peer.planning.plan import SwarmPlan
 from peer.planning.trial import try_task
 from peer.system.imports import long_lived_objects
 from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
+from peer.train.local_task import note
 from peer.train.team.task_files import with_absolute_paths
 from topology.registry import ComponentSpec
 
@@ -86,7 +87,13 @@ def _announce(task: ComponentSpec, data: Path | None) -> None:
 def _show(swarm: SwarmFile, trial: Trial) -> None:
     for reason in trial.skipped_gpus:
         click.echo(f"note    training uses {trial.device}, because {reason}", err=True)
+    for warning in trial.warnings:
+        note(f"warning {warning}")
     click.echo("\n".join(_facts(swarm, trial)))
+    if trial.outputs and not (is_brief() and trial.outputs == "logits"):
+        click.echo(f"  outputs     {trial.outputs}")
+    if not trial.has_samples_first:
+        click.echo("  batches     do not have samples first, so the model gets them whole")
 
 
 def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:

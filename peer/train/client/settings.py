@@ -78,6 +78,9 @@ def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:
     return not needs_new_trainer and not has_unfinished_work
 
 
+TRIAL: Final = "trial"
+"""The `node` of a trial, which sends nothing."""
+
 UNLIKE: Final = "column_unlike_others"
 """Log event for a column that is far from the swarm's mean, probably because it has another unit."""
 

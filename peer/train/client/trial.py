@@ -59,6 +59,9 @@ class Trial(msgspec.Struct, frozen=True):
     skipped_gpus: tuple[str, ...] = ()  # the reason for each
     rate: float | None = None  # the learning rate that suits the model; None: no rates were compared
     largest_weight: float = math.inf  # the magnitude of the largest trained parameter
+    warnings: tuple[str, ...] = ()  # about the data and the model, each with its remedy
+    outputs: str = ""  # as `LocalTask.outputs`
+    has_samples_first: bool = True
 
     def bytes_in(self, exchanges: float) -> float:
         """Return the bytes of the messages in the first `exchanges`."""

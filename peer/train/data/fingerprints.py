@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -29,8 +29,26 @@ def present_samples(samples: Any) -> PresentSamples | None:
         return None
     persons = getattr(samples, "persons", None) if hasattr(samples, "sample_sketches") else None
     has_id = np.zeros(len(hashes), dtype=np.bool_) if persons is None else persons > 0
-    keys_show_edits = not (has_id.any() or hasattr(samples, "names") or _listed_files(samples))
-    return PresentSamples(distinct_keys(hashes), hashes, has_id, partial(_sketches, samples), keys_show_edits)
+    are_files = hasattr(samples, "names") or bool(_listed_files(samples))
+    found = cache(partial(_sketches, samples))
+    groups = hashes
+    if not (are_files or hasattr(samples, "hashes") or type(samples) is TensorDataset or _shows_first(samples)):
+        groups = distinct_keys(hashes)
+    if are_files and (marks := found()) is not None:  # the copy of a file has another name
+        groups = hashes_of(map(bytes, marks[:, : sketches.CONTENT_CELLS]))
+    return PresentSamples(distinct_keys(hashes), groups, has_id, found, not (has_id.any() or are_files))
+
+
+def shows_content(sample: Any) -> bool:
+    """Return whether equal hashes prove that such samples are equal. Other objects are hashed by their `repr`."""
+    if isinstance(sample, Mapping | tuple | list):
+        return all(map(shows_content, sample.values() if isinstance(sample, Mapping) else sample))
+    return sample is None or isinstance(sample, Tensor | str | bytes | int | float | Path) or hasattr(sample, "tobytes")
+
+
+def _shows_first(samples: Any) -> bool:
+    with torch.random.fork_rng(devices=[]):
+        return shows_content(samples[0])
 
 
 def sample_keys(samples: Any) -> NDArray[np.uint64] | None:
@@ -96,7 +114,7 @@ def _sketches(samples: Any) -> Sketches | None:
     found = np.zeros((len(samples), sketches.NUM_CELLS), dtype=np.uint16)
     with torch.random.fork_rng(devices=[]):
         for place in range(len(samples)):
-            parts = list(_leaves(_with_fixed_seed(samples, place)))
+            parts = list(leaves(_with_fixed_seed(samples, place)))
             if texts := [part for part in parts if isinstance(part, str)]:
                 found[place] = sketches.of_texts([" ".join(texts)])[0]
             elif parts:
@@ -104,11 +122,11 @@ def _sketches(samples: Any) -> Sketches | None:
     return found
 
 
-def _leaves(sample: Any) -> Iterator[Any]:
+def leaves(sample: Any) -> Iterator[Any]:
     """Yield the texts and the arrays of numbers in a sample."""
     if isinstance(sample, Mapping | tuple | list):
         for part in sample.values() if isinstance(sample, Mapping) else sample:
-            yield from _leaves(part)
+            yield from leaves(part)
     elif isinstance(sample, str):
         yield sample
     elif isinstance(sample, Tensor):

@@ -75,13 +75,21 @@ class SavedSplit(msgspec.Struct, frozen=True, array_like=True):
 
     def write(self, folder: Path) -> None:
         """Save the split in `folder`. Raises `StoreError`."""
-        write_record(folder / SPLIT_FILE, msgspec.structs.replace(self, sketches=b""))
-        if self.keys:
+        write_record(folder / SPLIT_FILE, self.without_sketches())
+        if self.sketches or (folder / SKETCHES_FILE).exists():
             write_record(folder / SKETCHES_FILE, _SketchFile(zlib.crc32(self.keys), self.sketches))
+
+    def without_sketches(self) -> SavedSplit:
+        return msgspec.structs.replace(self, sketches=b"")
 
     def of_version(self, version: str) -> SavedSplit:
         """Return the split with the version of the files that were just loaded."""
         return self if version == self.version else msgspec.structs.replace(self, version=version, since_s=time.time())
+
+    @property
+    def num_training(self) -> int:
+        """The number of training samples in the newest version, or 0 if it is unknown."""
+        return self.is_held_out[: self.num_present or None].count(0)
 
     def doubt(self, places: NDArray[np.int64]) -> float:
         """Return the expected share of the present samples at `places` that a model has trained on."""

@@ -23,17 +23,19 @@ from torch.utils.data.sampler import BatchSampler, RandomSampler, SequentialSamp
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.train.data.fingerprints import (
+    hashes_of,
     mixed_bits,
     present_samples,
 )
 from peer.train.data.partition import split
-from peer.train.data.saved_split import SavedSplit
+from peer.train.data.saved_split import PresentSamples, SavedSplit
 from peer.train.local_task import LocalTask, targets_of
 from peer.train.readers.sample_lists import read_sample_indices
 
 HASHED_AT_ONCE = 4096
 WANTED = "a Dataset, an IterableDataset, a list of samples or a DataLoader"
 MAX_DOUBT = 0.05  # the share of the held-out samples that a model may have trained on without a warning
+MIN_DIFFERENT = 20  # fewer different samples repeat by nature, and the model must learn them all
 
 
 class LocalSets(NamedTuple):
@@ -47,6 +49,7 @@ class LocalSets(NamedTuple):
     folder: Path | None = None  # the trainer's, with the history of `peer.train.oracles.releases`
     unseen_keys: NDArray[np.uint64] | None = None  # as from `sample_keys`, if they are known
     has_unmatched_samples: bool = False  # an earlier model may have trained on `held_out`
+    copied_share: float = 0.0  # of `held_out` that equals a training sample, as far as it is known
 
     @property
     def is_stream(self) -> bool:
@@ -69,8 +72,11 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
     samples, loader = unwrapped(task.data(str(settings.path)))
     share = settings.holdout if settings.test is None or task.needs_unseen else 0.0
     held_out = None if settings.test is None else unwrapped(task.data(str(settings.test)))[0]
-    saved = SavedSplit.read(folder)
+    earlier = SavedSplit.read(folder)
+    saved = earlier.without_sketches()  # they may show deleted samples
     if not is_indexable(samples):
+        if share and task.has_own("groups"):
+            raise TrainerError("groups() needs data with a length; data() returns a stream, so set data.test instead")
         if settings.samples is not None or settings.of > 1:
             raise TrainerError("data.samples and data.of need data with a length; data() returns a stream")
         if share:
@@ -80,21 +86,55 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
         return LocalSets(samples, held_out, loader, split=saved)
     if not len(samples):
         raise TrainerError(f"{settings.path}: no samples")
-    own, mask = own_indices(task, samples, settings), held_out_mask(samples, share)
+    own = own_indices(task, samples, settings)
+    mask, present = fresh_split(task, str(settings.path), samples, share)
     unseen_keys, doubt = None, 0.0
-    if (
-        share
-        and folder is not None
-        and getattr(samples, "is_held_out", None) is None
-        and (present := present_samples(samples)) is not None
-    ):
-        saved = saved.extended(present, mask, share)
+    if folder is not None and present is not None:
+        saved = earlier.extended(present, mask, share)
         unseen_keys = present.keys[own[mask[own]]]
         doubt = saved.doubt(own[mask[own]])
     train, unseen = split_held_out(samples, own, mask[own])
     if held_out is not None:
         return LocalSets(train, held_out, loader, unseen, saved, folder, unseen_keys)
-    return LocalSets(train, unseen, loader, unseen, saved, folder, unseen_keys, doubt > MAX_DOUBT)
+    copied = 0.0 if present is None else _copied_share(present.groups[own], mask[own])
+    return LocalSets(train, unseen, loader, unseen, saved, folder, unseen_keys, doubt > MAX_DOUBT, copied)
+
+
+def fresh_split(
+    task: LocalTask, path: str, samples: Any, share: float
+) -> tuple[NDArray[np.bool_], PresentSamples | None]:
+    """Return the mask of the held-out samples on a new device, and what recognises the samples later, if anything.
+
+    The samples of one of the task's `groups` stay together. Without groups, each copy follows its first sample.
+    """
+    if not share or getattr(samples, "is_held_out", None) is not None:
+        return held_out_mask(samples, share), None
+    present = present_samples(samples)
+    if (named := _named_groups(task, path, len(samples))) is not None:
+        return _lowest_share(named, share), present and present._replace(groups=named)
+    rank = _ranks(samples)
+    if present is not None:
+        _, first, group = np.unique(present.groups, return_index=True, return_inverse=True)
+        if len(first) >= MIN_DIFFERENT:
+            rank = rank[first[group]]
+    return _lowest_share(rank, share), present
+
+
+def _named_groups(task: LocalTask, path: str, num_samples: int) -> NDArray[np.uint64] | None:
+    """Return a hash of each sample's group, if the task names groups. Raises `TrainerError`."""
+    given = task.groups(path)
+    if given is None:
+        return None
+    names = [str(name.tolist() if hasattr(name, "tolist") else name) for name in given]
+    if len(names) != num_samples:
+        raise TrainerError(f"groups() returns {len(names):,} names for {num_samples:,} samples; return one for each")
+    if len(set(names)) == 1 < num_samples:
+        raise TrainerError(f"{path}: all samples are in one group, so none can be held out; set data.test instead")
+    return hashes_of(name.encode(errors="replace") for name in names)
+
+
+def _copied_share(groups: NDArray[np.uint64], is_held_out: NDArray[np.bool_]) -> float:
+    return float(np.isin(groups[is_held_out], groups[~is_held_out]).mean()) if is_held_out.any() else 0.0
 
 
 def split_held_out(samples: Any, own: NDArray[np.int64], is_held_out: NDArray[np.bool_]) -> tuple[Any, Any | None]:
@@ -120,11 +160,17 @@ def held_out_mask(samples: Any, share: float) -> NDArray[np.bool_]:
     """
     if (marks := getattr(samples, "is_held_out", None)) is not None:
         return np.array(marks, dtype=np.bool_)
-    count = len(samples)
-    if not share or count < 2:
-        return np.zeros(count, dtype=np.bool_)
+    return _lowest_share(_ranks(samples), share) if share else np.zeros(len(samples), dtype=np.bool_)
+
+
+def _ranks(samples: Any) -> NDArray[np.uint64]:
     own_hashes: Callable[[], NDArray[np.uint64]] | None = getattr(samples, "hashes", None)
-    rank = mixed_bits(np.arange(count, dtype=np.uint64)) if own_hashes is None else own_hashes()
+    return mixed_bits(np.arange(len(samples), dtype=np.uint64)) if own_hashes is None else own_hashes()
+
+
+def _lowest_share(rank: NDArray[np.uint64], share: float) -> NDArray[np.bool_]:
+    if len(rank) < 2:
+        return np.zeros(len(rank), dtype=np.bool_)
     mask: NDArray[np.bool_] = rank < np.uint64(int(share * (2**64 - 1)))
     if not mask.any():
         mask = rank == rank.min()

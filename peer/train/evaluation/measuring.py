@@ -21,7 +21,7 @@ from peer.evaluation.metrics import ACCURACY, ClassRow, EvaluationResult, Sums, 
 from peer.train.data.loaders import BatchIndices, bytes_of, even_picks
 from peer.train.evaluation.scores import Scores
 from peer.train.failures import describe_error
-from peer.train.local_task import Answers, LocalTask, accuracy_of, has_labels, size_of, sums_of
+from peer.train.local_task import Answers, LocalTask, accuracy_of, has_labels, sums_of
 from peer.train.out_of_memory import is_out_of_memory
 from peer.train.readers.spill import memory_bytes
 
@@ -158,7 +158,7 @@ class MetricAccumulator:
 
     def look(self, model: nn.Module, batch: Any) -> BatchResult:
         """Evaluate `model` on a batch. This changes no state, so it can be retried. Pass the result to `add`."""
-        task, count = self._task, size_of(batch)
+        task, count = self._task, self._task.size_of(batch)
         if self._running is not None:
             return BatchResult(count, None, self._answers(model, batch), task.compared(model, batch))
         if task.has_own("metric"):
@@ -173,7 +173,7 @@ class MetricAccumulator:
         if not self._by_class or isinstance(batch, Mapping) or not has_labels(batch):
             return None
         try:
-            return self._task.answers(model, batch)
+            return self._task.answers(model, batch) if self._task.gives_answers(model, batch) else None
         except Exception:  # the custom metric may call this model in an unusual way
             return None
 
@@ -247,7 +247,7 @@ def samples_at_once(task: LocalTask, model: nn.Module, batch: Any) -> int:
     finally:
         hook.remove()
     most = min(MAX_BYTES, memory_bytes() * MEMORY_SHARE)
-    return int(max(1, min(MAX_SAMPLES, most * size_of(batch) / max(1, sum(taken)))))
+    return int(max(1, min(MAX_SAMPLES, most * task.size_of(batch) / max(1, sum(taken)))))
 
 
 def mixed_picks(num_samples: int, count: int, size: int) -> list[BatchIndices]:

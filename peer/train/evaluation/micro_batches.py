@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from peer.errors import TrainerError
-from peer.train.local_task import LABELS, size_of, targets_of
+from peer.train.failures import Attempt
+from peer.train.local_task import LABELS, LocalTask, parts_of, size_of, targets_of
 
 IGNORED = -100  # the target that the losses of torch and transformers ignore
+MAX_TRIED = 4  # samples that show whether a model keeps them apart
 
 
 def micro_batches(batch: Any, size: int) -> Iterator[Any]:
@@ -46,20 +49,24 @@ def _cut(value: Any, piece: slice, count: int) -> Any:
 
 
 @contextlib.contextmanager
-def micro_batching(model: nn.Module, size: int) -> Iterator[None]:
+def micro_batching(model: nn.Module, size: int, num_samples: int | None = None) -> Iterator[None]:
     """Make `model` compute at most `size` samples at once, and concatenate the outputs.
 
-    Use this only in evaluation mode, where samples are independent. Inputs that cannot be split are computed whole.
+    Use this only in evaluation mode. Inputs that cannot be split are computed whole. A team's model may expect time
+    first, or let samples see each other. So with `num_samples`, only inputs of that length are split, and only if a
+    trial shows that this changes nothing.
     """
     whole, own = model.forward, vars(model).get("forward")
 
     def forward(*args: Any, **named: Any) -> Any:
         count = _samples_in((args, named))
-        if count <= size:
+        if count <= size or num_samples not in (None, count):
             return whole(*args, **named)
         try:
             pieces = [_cut((args, named), slice(begin, begin + size), count) for begin in range(0, count, size)]
         except TrainerError:
+            return whole(*args, **named)
+        if num_samples is not None and not _are_independent(whole, (args, named), count, min(size, MAX_TRIED)):
             return whole(*args, **named)
         weights = [terms_of(part[1], model) if LABELS in named else _samples_in(part) for part in pieces]
         return _joined([whole(*part[0], **part[1]) for part in pieces], weights)
@@ -71,6 +78,41 @@ def micro_batching(model: nn.Module, size: int) -> Iterator[None]:
         del vars(model)["forward"]
         if own is not None:
             vars(model)["forward"] = own
+
+
+def in_micro_batches(task: LocalTask, model: nn.Module, batch: Any, size: int) -> AbstractContextManager[None]:
+    """Return `micro_batching` for one batch of a task."""
+    if task.is_conventional:
+        return micro_batching(model, size)
+    return micro_batching(model, size, task.size_of(batch) if task.layout.has_samples_first else 0)
+
+
+def _are_independent(forward: Callable[..., Any], inputs: Any, count: int, size: int) -> bool:
+    """Return whether `size` of the `count` samples in `inputs` give the same outputs in two parts as in one."""
+
+    def outputs(begin: int, end: int) -> list[Tensor]:
+        args, named = _cut(inputs, slice(begin, end), count)
+        return [part.float() for part in parts_of(forward(*args, **named)) if part.ndim]
+
+    if size < 2:
+        return True
+    begin = (count - size) // 2  # the ends of a sequence may be padding
+    middle, end = begin + size // 2, begin + size
+    with torch.random.fork_rng(devices=[]), Attempt():
+        together = outputs(begin, end)
+        apart = list(map(torch.cat, zip(outputs(begin, middle), outputs(middle, end), strict=True)))
+        if [part.shape for part in together] != [part.shape for part in apart]:
+            return False
+        if all(map(_are_close, together, apart)):
+            return True
+        return not all(map(_are_close, together, outputs(begin, end)))  # a random model cannot be compared
+    return False
+
+
+def _are_close(one: Tensor, other: Tensor) -> bool:
+    is_rounded = torch.is_autocast_enabled(one.device.type) or one.equal(one.bfloat16().float())
+    limit = (0.05 if is_rounded else 0.002) * float(one.nan_to_num(0, 0, 0).abs().max())
+    return one.allclose(other, 0, limit, equal_nan=True)
 
 
 def _samples_in(value: Any) -> int:

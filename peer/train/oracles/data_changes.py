@@ -1,19 +1,30 @@
-"""Finds sharp differences between a device's samples before and after a reload, because they may be mistakes.
+"""Checks a device's data whenever it is loaded, and compares it with the data before. Imports torch.
+
+The trainer saves a `DataSummary`, so a start makes the same checks as a reload.
 
 Shapes: K columns with numbers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
+from pathlib import Path
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from peer.config.column_map import on_one_line
-from peer.train.oracles.base import GradientOracle
+from peer.errors import ConfigError
+from peer.status.device import Notice
+from peer.store.record import read_record, write_record
+from peer.store.state_files import SUMMARY_FILE
+from peer.train.data.leaks import leak_in
+from peer.train.data.saved_split import SavedSplit
 from peer.train.oracles.local import LocalOracle
+from peer.train.readers.changes import ADD_LINE_BREAK, Stamps, describe_unreadable, with_whole_lines
+from peer.train.tasks.pretrained.tasks import PretrainedTask
 from peer.train.tasks.table.task import TableTask
 
 MIN_KEPT, MAX_GROWTH = 0.7, 3.0  # of the number of samples
@@ -22,19 +33,76 @@ MAX_ROWS = 1_000_000  # that are compared
 MAX_NAMED = 5  # columns
 
 
-def sharp_changes(before: GradientOracle, after: GradientOracle) -> Iterator[str]:
-    """Yield a phrase for each sharp change: of the number of samples, and of the range or fit of a table's columns."""
-    if not MIN_KEPT * before.num_samples <= after.num_samples <= MAX_GROWTH * before.num_samples:
-        yield f"{after.num_samples:,} training samples, {before.num_samples:,} before"
-    if isinstance(before, LocalOracle) and isinstance(after, LocalOracle) and isinstance(after.task, TableTask):
-        config = after.task.config
-        names = (*config.numbers, *([] if config.classes else [config.target]))
-        ranges = zip(names, _ranges(before, len(config.numbers)), _ranges(after, len(config.numbers)), strict=False)
-        changed = {one.column.meaning.name: one.says.partition("; ")[0] for one in after.task.new_misfits()}
-        changed |= {
-            name: f"{_describe(new)}, {_describe(old)} before" for name, old, new in ranges if _differ(old, new)
-        }
-        yield from (f"{on_one_line(name)} {change}" for name, change in islice(changed.items(), MAX_NAMED))
+class DataSummary(msgspec.Struct, frozen=True, array_like=True):
+    """The facts about one version of the data. Its ranges are values of single records, so no backup has it."""
+
+    version: str = ""
+    num_samples: int = 0  # for training
+    whole_files: frozenset[str] = frozenset()  # that end with a line break
+    ranges: dict[str, tuple[float, float]] = {}  # of a table's numbers; NaN without values
+    misfits: frozenset[tuple[str, str]] = frozenset()  # a table's columns and kinds
+    changes: tuple[str, ...] = ()  # sharp differences from the version before
+
+    @classmethod
+    def read(cls, folder: Path) -> DataSummary:
+        """Return the saved summary. Releases before 0.7.0 saved only the split. Raises `StoreError`."""
+        if (found := read_record(folder / SUMMARY_FILE, cls)) is not None:
+            return found
+        split = SavedSplit.read(folder)
+        return cls(split.version, split.num_training)
+
+    def write(self, folder: Path) -> None:
+        """Save the summary if it is new. Raises `StoreError`."""
+        saved = read_record(folder / SUMMARY_FILE, DataSummary)
+        if saved is None or (saved.version, saved.num_samples) != (self.version, self.num_samples):
+            write_record(folder / SUMMARY_FILE, self)
+
+    def check_ends(self, stamps: Stamps) -> None:
+        """Raise `ConfigError` if a file has lost the line break at its end, because its writer may have crashed."""
+        present = {file for file in self.whole_files.intersection(stamps) if stamps[file].size_bytes}
+        if cut := sorted(present - with_whole_lines(present)):
+            raise ConfigError(f"{cut[0]} ends in the middle of a line. {ADD_LINE_BREAK}".removesuffix("."))
+
+    def next(self, oracle: LocalOracle, stamps: Stamps, version: str) -> DataSummary:
+        """Return the summary of the samples in `oracle`, with their sharp differences from these."""
+        task = oracle.task
+        ranges, misfits = {}, {}
+        if isinstance(task, TableTask):
+            config = task.config
+            names = (*config.numbers, *([] if config.classes else [config.target]))
+            ranges = dict(zip(names, map(tuple, _ranges(oracle, len(config.numbers)).tolist()), strict=False))
+            misfits = {(one.column.meaning.name, one.kind): one for found in task.misfits.values() for one in found}
+        found = DataSummary(version, oracle.num_samples, with_whole_lines(stamps), ranges, frozenset(misfits))
+        if self.version in ("", version):
+            return msgspec.structs.replace(found, changes=self.changes)
+        columns = {}
+        if self.ranges or self.whole_files:  # an earlier release has saved no misfits
+            columns = {key[0]: one.says.partition("; ")[0] for key, one in misfits.items() if key not in self.misfits}
+        return msgspec.structs.replace(found, changes=tuple(self._sharp_changes(found, columns)))
+
+    def _sharp_changes(self, new: DataSummary, columns: dict[str, str]) -> Iterator[str]:
+        if self.num_samples and not MIN_KEPT * self.num_samples <= new.num_samples <= MAX_GROWTH * self.num_samples:
+            yield f"{new.num_samples:,} training samples, {self.num_samples:,} before"
+        for name, bounds in new.ranges.items():
+            if name in self.ranges and _differ(np.array(self.ranges[name]), np.array(bounds)):
+                columns[name] = f"{_describe(bounds)}, {_describe(self.ranges[name])} before"
+        yield from (f"{on_one_line(name)} {change}" for name, change in islice(columns.items(), MAX_NAMED))
+
+
+def data_notices(oracle: LocalOracle, summary: DataSummary, paths: Sequence[Path]) -> Iterator[Notice]:
+    """Yield the problems of the loaded data with which training goes on."""
+    if summary.changes:
+        do = "Training goes on with it. If that is a mistake, correct the file. This notice ends with its next change."
+        yield Notice(topic="changed data", says=f"The new data differs sharply: {'; '.join(summary.changes)}.", do=do)
+    if unreadable := describe_unreadable(paths):
+        yield Notice(topic="unread data", says=f"{unreadable}.", do="Correct the permissions or links, or remove them.")
+    if leak := leak_in(oracle.sets, reads_samples=not isinstance(oracle.task, PretrainedTask)):
+        do = "Name a separate test set as data.test in peer.toml."
+        if isinstance(oracle.task, TableTask):
+            do += " Or name a column of patients or weeks with `swarm new --param person=COLUMN`."
+        elif not isinstance(oracle.task, PretrainedTask):
+            do += " Or let groups(path) in the task's file name each sample's patient or week."
+        yield Notice(topic="held-out data", says=f"Figures may be too high, because {leak}.", do=do)
 
 
 def _ranges(oracle: LocalOracle, num_numbers: int) -> NDArray[np.float64]:
@@ -55,5 +123,5 @@ def _differ(old: NDArray[np.float64], new: NDArray[np.float64]) -> bool:
     return bool(both > RANGE_FACTOR * narrower)
 
 
-def _describe(bounds: NDArray[np.float64]) -> str:
+def _describe(bounds: Sequence[float]) -> str:
     return "empty" if np.isnan(bounds[0]) else f"from {bounds[0]:.7g} to {bounds[1]:.7g}"

@@ -11,7 +11,6 @@ Shapes: D exchanged parameters, M models, P batches for judging, C classes.
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
@@ -28,6 +27,8 @@ from peer.core.sources import Source
 from peer.errors import TrainerError
 from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
 from peer.train.client.settings import UNLIKE, TrainConfig
+from peer.train.conventions.checks import broken_conventions
+from peer.train.conventions.recognition import recognise
 from peer.train.data.loaders import (
     BatchIndices,
     CachedBatches,
@@ -42,7 +43,8 @@ from peer.train.data.loaders import (
 )
 from peer.train.data.splits import LocalSets, is_indexable, unwrapped
 from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
-from peer.train.evaluation.micro_batches import micro_batches, micro_batching, terms_of
+from peer.train.evaluation.micro_batches import in_micro_batches, micro_batches, terms_of
+from peer.train.failures import describe_error
 from peer.train.hardware import channels_last
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
 from peer.train.local_task import Answers, LocalStatistics, LocalTask, PersonBatches, size_of, targets_of
@@ -69,6 +71,7 @@ SHORT_ROUND = 10  # steps; a shorter round fits to a random part of the samples,
 FITTED_IN_SHORT_ROUND = 256
 MAX_EVALUATED, MAX_EVALUATED_ENTRIES = 256, 1 << 18  # in one batch of plain tensors
 MAX_COMPARED = 4096  # held-out samples for choosing the best model
+NOT_CUT = "batches without samples first cannot be cut; lower method.batch_size instead"
 
 
 class LocalOracle(GradientOracle):
@@ -103,6 +106,11 @@ class LocalOracle(GradientOracle):
         self._collate: Collate = task.collate if team is None else team.collate_fn
         self._is_stacked = not task.has_own("collate") if team is None else team.collate_fn is default_collate
         self._at_once = config.train.micro_batch or self.batch_size
+        self.doubt = ""  # about the meaning of the model's outputs
+        if not task.is_recognised:
+            self.doubt = recognise(task, model, sets.train, self._collate, self._at_once)
+        if self._at_once < self.batch_size and not task.layout.has_samples_first:
+            raise TrainerError(f"train.micro_batch: {NOT_CUT}")
         self._is_plain = self._is_stacked and not any(map(task.has_own, ("loss", "metric", "answers")))
         self._puts_channels_last = self._is_plain and channels_last.gains_from_it(model, device)
         tensors = tensors_of(sets.train) if self._is_plain and team is None else ()
@@ -216,6 +224,8 @@ class LocalOracle(GradientOracle):
                     continue
                 if not is_out_of_memory(error) or min(self._at_once, size_of(batch)) < 2:
                     raise
+                if not self.task.layout.has_samples_first:
+                    raise TrainerError(f"{describe_error(error)}; {NOT_CUT}") from error
             self._halve(batch)  # outside `except`, because the traceback keeps the tensors alive
         if self._at_once < before:
             self._report_micro_batch("memory_short")
@@ -302,6 +312,11 @@ class LocalOracle(GradientOracle):
         self._fit_statistics()
         return self._measured(self._sets.held_out, HELD_OUT)
 
+    def warnings(self) -> list[str]:
+        """Return the conventions that the task may break, for a trial."""
+        found = broken_conventions(self.task, self._model, self._sets.train, self._collate, self._at_once)
+        return [*filter(None, [self.doubt]), *found]
+
     @property
     def sets(self) -> LocalSets:
         return self._sets
@@ -330,9 +345,8 @@ class LocalOracle(GradientOracle):
             return None
         measuring = MetricAccumulator(self.task)
         size = self._metric_size(samples) if sees_whole_set(self.task) else 0
-        most = min(size, len(samples)) if is_indexable(samples) else size
         for batch in self._some(samples, self._config.data.measured, size):
-            measuring.add(self._evaluated(measuring.look, batch, most))
+            measuring.add(self._evaluated(measuring.look, batch))
         found = measuring.found(name)
         if found is not None and found.parts > 1 and not self._has_reported_parts:
             self._has_reported_parts = True
@@ -359,17 +373,11 @@ class LocalOracle(GradientOracle):
         with computing_in_bfloat16(self._model, self._device):
             return look(self._model, batch)
 
-    def _evaluated(self, look: Callable[[nn.Module, Any], Found], batch: Any, most: int = 0) -> Found:
-        """Return `look(model, batch)`. The model is in evaluation mode, and computes pieces that fit into memory.
-
-        `most` is the most samples that the batch can have, if that is not the batch size.
-        """
-        has_samples_first = self._is_plain or size_of(batch) <= max(
-            most or self.batch_size, self._evaluated_at_once
-        )  # unlike graphs
+    def _evaluated(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
+        """Return `look(model, batch)`. The model is in evaluation mode, and computes pieces that fit into memory."""
 
         def in_pieces() -> Found:
-            with micro_batching(self._model, self._evaluated_at_once if has_samples_first else sys.maxsize):
+            with in_micro_batches(self.task, self._model, batch, self._evaluated_at_once):
                 return self._computed(look, self._fastest(batch))
 
         return self._within_memory(in_pieces, batch)
@@ -453,7 +461,7 @@ class LocalOracle(GradientOracle):
         found = []
         for batch in self._some(self._common if on_common else self._tested, self._config.data.measured):
             targets = targets_of(batch)
-            has_one_target = targets is not None and targets.numel() == size_of(batch)
+            has_one_target = targets is not None and targets.numel() == self.task.size_of(batch)
             if not has_one_target or not self.task.gives_answers(self._model, batch):
                 return []
             found.append(self._evaluated(self.task.answers, batch))
@@ -481,13 +489,13 @@ class LocalOracle(GradientOracle):
             known = next((loss for model, loss in self._held_out_losses if model.equal(x_D)), None)
             found.append((x_D.clone(), self.mean_loss(x_D, batches) if known is None else known))
         self._held_out_losses = found
-        return [*(loss for _, loss in found), sum(map(size_of, batches))]
+        return [*(loss for _, loss in found), sum(map(self.task.size_of, batches))]
 
     def mean_loss(self, x: Tensor, batches: list[Any]) -> float:
         """Return the task's loss of the model `x` [D], or NaN without batches."""
         if not batches:
             return torch.nan
-        weight_P = torch.tensor([size_of(batch) for batch in batches], dtype=torch.float64)
+        weight_P = torch.tensor([self.task.size_of(batch) for batch in batches], dtype=torch.float64)
         loss_P = torch.tensor([float(loss) for loss in self.at(x, self.task.loss, batches)], dtype=torch.float64)
         return float((loss_P * weight_P).sum() / weight_P.sum())
 

@@ -29,7 +29,8 @@ from aggregation.seeding import torch_seeded
 from peer.errors import TrainerError
 from peer.status.device import PrivacyStatus
 from peer.store.privacy_ledger import NoisePlan
-from peer.train.client.settings import TrainConfig
+from peer.train.client.settings import TRIAL, TrainConfig
+from peer.train.conventions.recognition import recognise
 from peer.train.data.loaders import is_float64, to_device
 from peer.train.data.splits import LocalSets, is_indexable, unwrapped
 from peer.train.local_task import LocalTask
@@ -68,6 +69,8 @@ class PrivateOracle(LocalOracle):
         self._num_paid = 0
         nothing = LocalSets(train=[], held_out=None)
         super().__init__(model, space, task, nothing, task.common_test(), config, device, on_progress, on_notice)
+        if config.node == TRIAL:  # members use the recorded outputs, which do not depend on their records
+            self.doubt = recognise(task, model, self._records, self._collate_records)
         if self.budget.plan is None:
             on_notice("privacy_ledger_missing", f"{config.folder.parent} has no ledger, so this device only mixes")
         else:

@@ -15,13 +15,15 @@ import stat
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import NamedTuple
 
 LINE_FORMATS = (".csv", ".tsv", ".jsonl", ".ndjson")  # one sample a line
 UNFINISHED = (".part", ".partial", ".filepart", ".crdownload", ".tmp", "~")  # programs rename or delete such files
 RECENT_S = 60.0
 MAX_WAIT_S = 300.0
+ADD_LINE_BREAK = "Write the file again. If it is complete, add a line break at its end."
+MAX_NAMED_FILES = 8  # in one line
 
 
 class FileStamp(NamedTuple):
@@ -42,6 +44,18 @@ def split_part(path: Path) -> tuple[Path, str]:
         if char == "#" and os.path.isfile(text[:place]) and not os.path.lexists(text):  # noqa: PTH113  Path raises for long names
             return Path(text[:place]), text[place + 1 :]
     return path, ""
+
+
+_OF_PROGRAMS = (
+    *(".", "~$", "__MACOSX", "__pycache__", "PaxHeader", "_delta_log", "_temporary"),
+    *("$RECYCLE.BIN", "RECYCLER", "System Volume Information", "lost+found", "Network Trash Folder", "Temporary Items"),
+    *("@eaDir", "@tmp", "#recycle", "#snapshot", "@Recycle", "@Recently-Snapshot", "@Transcode", "~snapshot"),  # NAS
+)
+
+
+def is_hidden(name: str) -> bool:
+    """Return whether a program made a file for itself, such as `.DS_Store` or the lock file `~$table.csv`."""
+    return any(part.startswith(_OF_PROGRAMS) for part in PurePath(name).parts)
 
 
 def stamps_of(paths: Sequence[Path], state: Path | None = None) -> Stamps:
@@ -65,6 +79,60 @@ def _files_in(paths: Sequence[Path], state: Path | None) -> Iterator[str]:
             for folder, folders, files in os.walk(top, followlinks=True):
                 folders[:] = [name for name in folders if name[0] != "." and Path(folder, name).resolve() != state]
                 yield from (f"{folder}/{name}" for name in files if name[0] != "." and not name.endswith(UNFINISHED))
+
+
+def unreadable_in(path: Path) -> dict[str, str]:
+    """Return the folders and links in a folder or pattern that cannot be opened, each with the cause.
+
+    Searches for files skip them silently, also those of a team's code. Hidden folders do not count.
+    """
+    found: dict[str, str] = {}
+
+    def note_error(error: OSError) -> None:
+        found.setdefault(str(error.filename), error.strerror or "cannot be read")
+
+    searched = (
+        [] if path.exists() else [one for one in path.parents if glob.has_magic(str(one / _next_part(path, one)))]
+    )
+    for folder in (name for pattern in searched for name in glob.glob(str(pattern), recursive=True)):  # noqa: PTH207  the pattern is absolute
+        if os.path.isdir(folder):  # noqa: PTH112  Path raises if it lacks permission
+            next(os.walk(folder, onerror=note_error), None)
+    seen = set()
+    for top in [str(path)] if path.exists() else glob.glob(str(path), recursive=True):  # noqa: PTH207  ditto
+        if not os.path.isdir(top):  # noqa: PTH112  ditto
+            _try_to_find([top], note_error)
+            continue
+        for folder, folders, files in os.walk(top, onerror=note_error, followlinks=True):
+            is_new = (real := os.path.realpath(folder)) not in seen
+            seen.add(real)
+            folders[:] = [name for name in folders if is_new and not is_hidden(name)]
+            _try_to_find((f"{folder}/{name}" for name in files if is_new and not is_hidden(name)), note_error)
+    return {os.path.normpath(name): cause for name, cause in sorted(found.items())}
+
+
+def _next_part(path: Path, parent: Path) -> str:
+    return path.parts[len(parent.parts)]
+
+
+def _try_to_find(files: Iterable[str], on_error: Callable[[OSError], None]) -> None:
+    for file in files:
+        try:
+            os.stat(file)  # noqa: PTH116  faster for folders with many files
+        except OSError as error:
+            if os.path.lexists(file) or not isinstance(error, FileNotFoundError):  # it may just have been deleted
+                on_error(error)
+
+
+def describe_unreadable(paths: Iterable[Path]) -> str:
+    """Return a sentence that names `unreadable_in` these paths, or ""."""
+    found = [f"{name} ({cause})" for path in paths for name, cause in unreadable_in(path).items()]
+    return f"Data is left out, because it cannot be read: {first_names(found)}" if found else ""
+
+
+def first_names(names: Sequence[str]) -> str:
+    """Return the first of some names, and the number of the others."""
+    more = f", and {len(names) - MAX_NAMED_FILES:,} more" if len(names) > MAX_NAMED_FILES else ""
+    return ", ".join(names[:MAX_NAMED_FILES]) + more
 
 
 def version_of(stamps: Stamps) -> str:

@@ -13,19 +13,22 @@ import os
 import re
 import zipfile
 import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path, PurePath
 from typing import Any, TextIO
 
 from peer.errors import ConfigError
 from peer.train.local_task import note
-from peer.train.readers.changes import split_part
+from peer.train.readers.changes import describe_unreadable, first_names, is_hidden, split_part
 from topology.text import HEAD_BYTES, NotTextError, encoding_of
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".parquet", ".jsonl", ".ndjson", ".json")
 MOSTLY = 0.95
 """A column or a file with this share of numbers is numeric. In a column, the other cells are errors."""
+
+_IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".tif", ".tiff", ".bmp", ".webp")
+_BESIDE_DATA = re.compile(r"(\._|~\$|_SUCCESS|readme|licen[cs]e|thumbs\.db|desktop\.ini).*|.*\.sas7bcat", re.IGNORECASE)
 
 
 def files_of(path: str, suffixes: Collection[str] | None, lacking: str = "") -> list[Path]:
@@ -37,17 +40,43 @@ def files_of(path: str, suffixes: Collection[str] | None, lacking: str = "") -> 
     place = Path(path)
     if place.exists() and not place.is_dir():
         return [place]
-    if place.is_dir():
-        found = list(_files_below(place))
-    else:
-        found = [Path(name) for name in glob.glob(path, recursive=True)]  # noqa: PTH207  Path takes no absolute pattern
-        if not found:
-            raise ConfigError(f"{path}: no such file or folder")
-    files = sorted(file for file in found if _counts(file, place, suffixes))
+    matches = map(Path, glob.iglob(path, recursive=True))  # noqa: PTH207  Path takes no absolute pattern
+    found = list(_files_below(place) if place.is_dir() else matches)
+    note_unreadable(place)
+    if not (found or place.is_dir()):
+        raise ConfigError(f"{path}: no such file or folder")
+    names = {file: (file.relative_to(place) if place.is_dir() else Path(file.name)).as_posix() for file in found}
+    present = sorted(file for file in found if os.path.isfile(file))  # noqa: PTH113  Path raises if it lacks permission
+    files = [file for file in present if is_wanted(names[file], suffixes)]
     if not files:
         lacking = lacking or "no file that ends in " + ", ".join(sorted(suffixes or ()))
         raise ConfigError(f"{path}: {lacking}")
+    note_left_out(path, [names[file] for file in present], suffixes)
+    parents = {parent for file in found for parent in file.parents} if not place.is_dir() else set()
+    if folders := [str(one) for one in sorted({*found} - {*present} - parents) if os.path.isdir(one)]:  # noqa: PTH112  ditto
+        note_once(f"note    {path}: folders are left out, unless the pattern has **/: {first_names(folders)}")
     return files
+
+
+def note_unreadable(path: Path) -> None:
+    """Name the folders and links in `path` that cannot be opened."""
+    if unreadable := describe_unreadable([path]):
+        note_once(f"warning {unreadable}")
+
+
+def is_wanted(name: str, suffixes: Collection[str] | None) -> bool:
+    """Return whether a file in a folder or an archive counts. None admits all `suffixes`."""
+    return not is_hidden(name) and (suffixes is None or suffix_of(PurePath(name)) in suffixes)
+
+
+def note_left_out(path: str, names: Sequence[str], suffixes: Collection[str] | None) -> None:
+    """Name the files in `path` that are not wanted and may be data. A hidden file is data only by its suffix."""
+    left_out = [name for name in names if not is_wanted(name, suffixes)]
+    if others := [name for name in left_out if not (is_hidden(name) or _BESIDE_DATA.fullmatch(PurePath(name).name))]:
+        note_once(f"note    {path}: files of other types are left out: {first_names(others)}")
+    hidden = [name for name in left_out if is_hidden(name) and not _BESIDE_DATA.fullmatch(PurePath(name).name)]
+    if data := [name for name in hidden if suffix_of(PurePath(name)) in (suffixes or _IMAGE_SUFFIXES)]:
+        note_once(f"note    {path}: hidden files are left out: {first_names(data)}")
 
 
 def _files_below(top: Path) -> Iterator[Path]:
@@ -63,23 +92,6 @@ def _files_below(top: Path) -> Iterator[Path]:
         seen.add(real)
         folders.sort()
         yield from (Path(folder, name) for name in names)
-
-
-def _counts(file: Path, place: Path, suffixes: Collection[str] | None) -> bool:
-    shown = file.relative_to(place) if place.is_dir() else Path(file.name)
-    return not is_hidden(shown.as_posix()) and (suffixes is None or suffix_of(file) in suffixes) and file.is_file()
-
-
-_OF_PROGRAMS = (
-    *(".", "~$", "__MACOSX", "__pycache__", "PaxHeader", "_delta_log", "_temporary"),
-    *("$RECYCLE.BIN", "RECYCLER", "System Volume Information", "lost+found", "Network Trash Folder", "Temporary Items"),
-    *("@eaDir", "@tmp", "#recycle", "#snapshot", "@Recycle", "@Recently-Snapshot", "@Transcode", "~snapshot"),  # NAS
-)
-
-
-def is_hidden(name: str) -> bool:
-    """Return whether a program made a file for itself, such as `.DS_Store` or the lock file `~$table.csv`."""
-    return any(part.startswith(_OF_PROGRAMS) for part in PurePath(name).parts)
 
 
 def suffix_of(file: PurePath, packings: Collection[str] = (".gz", ".bz2", ".xz")) -> str:

@@ -18,8 +18,8 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from peer.errors import ConfigError
-from peer.train.readers.changes import split_part
-from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, is_hidden, suffix_of, text_chunks
+from peer.train.readers.changes import is_hidden, split_part
+from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, note_left_out, suffix_of, text_chunks
 from peer.train.readers.formats.columnar import usable
 from peer.train.readers.formats.detection import ALL_SUFFIXES
 from peer.train.readers.sketches import file_marks
@@ -286,6 +286,7 @@ def _in_archive(path: Path) -> Iterator[ImageFile]:
         entries = sorted(_archive(path).infolist(), key=lambda entry: entry.filename)
     except _DAMAGE as error:
         raise ConfigError(f"{path}: is a damaged ZIP archive ({error})") from None
+    note_left_out(str(path), list(map(_name_of, entries)), None)
     for entry in entries:
         parts = PurePosixPath(_name_of(entry)).parts
         if entry.flag_bits & _ENCRYPTED:

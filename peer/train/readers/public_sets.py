@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peer.errors import TrainerError, need
-from peer.train.readers.files import text_chunks
+from peer.train.readers.files import note_unreadable, text_chunks
 from peer.train.readers.hub import prefer_cache
 from topology.nesting import parse_json
 from topology.text import NotTextError, text_of
@@ -164,6 +164,7 @@ def cifar_splits(path: Path) -> Splits | None:
 def _files(path: Path) -> Iterator[tuple[str, bytes]]:
     """Yield name and content of the files with samples, in the order of their names."""
     if path.is_dir():
+        note_unreadable(path)
         for file in sorted(path.rglob("*")):
             if file.is_file() and _is_part(file.name):
                 yield file.name, file.read_bytes()
@@ -242,6 +243,7 @@ def leaf_splits(path: Path) -> Splits | None:
     The JSON files are in the folders `train` and `test`, or all in one folder. The columns are `x`, `y` and `user`.
     Source: [Caldas et al. 2018, LEAF: A Benchmark for Federated Settings].
     """
+    note_unreadable(path)
     files = [path] if path.is_file() else sorted(path.rglob("*.json"))
     files = [file for file in files if _is_leaf(file)]
     if not files:

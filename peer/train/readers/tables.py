@@ -18,7 +18,7 @@ from pyarrow import csv as arrow_csv
 
 from peer.config.column_map import distinct, key
 from peer.errors import ConfigError
-from peer.train.readers.formats.blocks import Block, other_width, without_indents
+from peer.train.readers.formats.blocks import MAX_ROW_CHARS, Block, other_width, without_indents
 from peer.train.readers.formats.columnar import CHUNK_CELLS, CHUNK_ROWS, chooser, columnar_chunks
 from peer.train.readers.formats.declared import as_metadata
 from peer.train.readers.formats.detection import COLUMNAR, delimited, format_of, partition_of, table_files
@@ -54,6 +54,7 @@ def read_table(
         wanted = None if columns is None else [name for name in columns if key(name) not in map(key, partition)]
         header: list[str] | None = None
         for chunk in _chunks(file, wanted, optional, Uses(amounts, coded)):
+            _check_cells(chunk, file)
             rows = _with_partition(chunk, partition)
             if header != rows.schema.names:
                 header = rows.schema.names
@@ -91,6 +92,17 @@ def _choice(
 def _check_width(num_columns: int, file: Path) -> None:
     if num_columns > MAX_COLUMNS:
         raise ConfigError(f"{file}: has {num_columns:,} columns, beyond the limit of {MAX_COLUMNS:,}")
+
+
+def _check_cells(rows: RecordBatch, file: Path) -> None:
+    if rows.get_total_buffer_size() <= MAX_ROW_CHARS:
+        return
+    for name, column in zip(rows.schema.names, rows.columns, strict=True):
+        cells = column.dictionary if pyarrow.types.is_dictionary(column.type) else column
+        if pyarrow.types.is_string(cells.type) and (pc.max(pc.utf8_length(cells)).as_py() or 0) > MAX_ROW_CHARS:
+            raise ConfigError(
+                f"{file}: a cell of {name!r} has more than {MAX_ROW_CHARS:,} characters, which is the limit"
+            )
 
 
 def column_indices(columns: Sequence[str], names: Sequence[str], file: Path) -> list[int]:

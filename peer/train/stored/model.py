@@ -37,12 +37,14 @@ from peer.errors import IntegrityError, TrainerError
 from peer.evaluation.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
 from peer.store.snapshots import StoredSnapshot, committed, verify_file
 from peer.store.tensor_file import snapshot_layout
-from peer.train.data.loaders import batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device
+from peer.train.conventions.recognition import layout_of, recognise
+from peer.train.data.loaders import Collate, batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device
 from peer.train.data.splits import is_indexable, split_data, unwrapped
 from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
-from peer.train.evaluation.micro_batches import micro_batching
+from peer.train.evaluation.micro_batches import in_micro_batches
+from peer.train.failures import Attempt
 from peer.train.hardware.devices import choose_device, device_for
-from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, size_of
+from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, note
 from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
 from peer.train.oracles.base import MAX_EVAL_SAMPLES
@@ -57,6 +59,8 @@ from peer.train.trainer.snapshots import PlainFormat, SnapshotFormat, snapshot_f
 
 class PublicSet(LocalTask):
     """Adapts a `Task` to `LocalTask`, so that evaluation and export need only one kind of task."""
+
+    is_conventional = True
 
     def __init__(self, task: Task, name: str) -> None:
         super().__init__(LocalConfig())
@@ -112,6 +116,7 @@ class StoredModel(NamedTuple):
     awaits_merge: bool = False
     version: Version | None = None
     notes: tuple[str, ...] = ()  # that a user must know, such as the sites that the model lacks
+    data_path: Path | None = None  # of this device
 
     def moved_to(self, name: str) -> StoredModel:
         """Move the model, in place, to the torch device `name` (as in `train.device`)."""
@@ -152,7 +157,7 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
             model.get_buffer(name).copy_(count)
     if isinstance(task, TableTask):
         task.compare_with(model)
-    return StoredModel(task, model.eval(), space, round, version=version)
+    return StoredModel(task, model.eval(), space, round, version=version, data_path=peer.data.path)
 
 
 def load_moments(peer: PeerFile, swarm: SwarmFile) -> dict[str, Tensor]:
@@ -315,7 +320,7 @@ def in_order(
     has at most `part` samples from across the set.
     """
     samples, loader = unwrapped(samples)
-    collate = stored.task.collate if loader is None else loader.collate_fn
+    collate = _noting_layout(stored.task, stored.task.collate if loader is None else loader.collate_fn)
     batch_size = part or batch_size
     if is_indexable(samples):
         picks = (mixed_picks if part else even_picks)(len(samples), at_most, batch_size)
@@ -324,7 +329,38 @@ def in_order(
         batches = islice(batches_of(stream_loader(samples, batch_size, collate)), -(-at_most // batch_size))
     for batch in batches:
         yield to_device(batch, stored.device, keeps_float64=is_float64(stored.model))
-        on_batch(size_of(batch))
+        on_batch(stored.task.size_of(batch))
+
+
+def _noting_layout(task: LocalTask, collate: Collate) -> Collate:
+    """Return `collate`, which first gives `task` the layout of these batches. It may differ without targets."""
+    is_first = True
+
+    def noting(samples: Any) -> Any:
+        nonlocal is_first
+        if is_first and isinstance(samples, list):
+            task.layout = layout_of(samples[0], collate)
+        is_first = False
+        return collate(samples)
+
+    return collate if task.is_conventional else noting
+
+
+def recognise_outputs(stored: StoredModel, other: Any) -> None:
+    """Find the meaning of the model's outputs, unless the swarm has recorded it, as those of 0.6.0 and older have not.
+
+    The device's training data shows it best. Without that, the `other` samples do.
+    """
+    task = stored.task
+    if task.is_conventional or task.outputs or task.is_recognised:
+        return
+    given = other
+    if stored.data_path is not None:
+        with Attempt():
+            given = task.data(str(stored.data_path))
+    samples, loader = unwrapped(given)
+    if doubt := recognise(task, stored.model, samples, task.collate if loader is None else loader.collate_fn):
+        note(f"warning {doubt}")
 
 
 def usual_sets(task: LocalTask, settings: DataSettings, folder: Path) -> Iterator[tuple[str, Any]]:
@@ -350,13 +386,14 @@ def evaluate_set(
 ) -> EvaluationResult:
     """Evaluate a model on the set `samples`, whose display name is `name`. `at_most` is as in `in_order`."""
     task, model = stored.task, stored.model
+    recognise_outputs(stored, samples)
     part = 0
     if sees_whole_set(task):
         for batch in in_order(stored, samples, batch_size, lambda _: None, batch_size):
             part = min(at_most, samples_at_once(task, model, batch))
     measuring = MetricAccumulator(task, by_class=True)
     for batch in in_order(stored, samples, batch_size, on_batch, at_most, part):
-        with micro_batching(model, batch_size):
+        with in_micro_batches(task, model, batch, batch_size):
             measuring.add(measuring.look(model, batch))
     found = measuring.found(name)
     if found is None:

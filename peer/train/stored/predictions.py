@@ -6,20 +6,22 @@ Shapes: N samples, C classes.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from peer.errors import ConfigError, TrainerError
 from peer.evaluation.tables import Cells, by_column, share_column
-from peer.train.local_task import Answers
-from peer.train.stored.model import StoredModel, in_order
+from peer.train.failures import describe_error
+from peer.train.local_task import Answers, LocalTask
+from peer.train.stored.model import StoredModel, in_order, recognise_outputs
 
 DIGITS = 7  # of float32
+OWN = "define predict(model, batch) in the task's file, or use `murmuration export`"
 
 Row = dict[str, str | float]
 
@@ -44,6 +46,8 @@ def answers_to(
         batches: Iterable[Any] = (batch.to(stored.device) for batch in ready)
     else:
         samples = task.unlabelled(path)
+        if not task.has_own("predict"):
+            recognise_outputs(stored, samples)
         batches = in_order(stored, samples, batch_size, lambda _: None)
         names = None if getattr(samples, "names", None) is None else iter(samples.names)
     for batch in batches:
@@ -52,7 +56,7 @@ def answers_to(
         elif _writes(model):
             cells = by_column(_continued(model, batch, task.processor, max_tokens))
         else:
-            cells = _cells(task.answers(model, batch), task.classes, each_class=each_class)
+            cells = _cells(task, _answers(task, model, batch), each_class=each_class)
         yield cells if names is None else {"file": list(islice(names, _length(cells))), **cells}
         on_batch(_length(cells))
 
@@ -107,16 +111,34 @@ def _continued(model: Any, batch: Mapping[str, Tensor], tokenizer: Any | None, m
         yield {"text": tokenizer.decode(written, skip_special_tokens=True)}
 
 
-def _cells(answers: Answers, classes: Sequence[str], *, each_class: bool) -> Cells:
+def _answers(task: LocalTask, model: nn.Module, batch: Any) -> Answers:
+    """Return the task's answers. Raises `TrainerError` unless the model gives one row for each sample."""
+    if task.is_conventional:
+        return task.answers(model, batch)
+    try:
+        answers = task.answers(model, batch)
+    except (AttributeError, TypeError) as error:
+        raise TrainerError(
+            f"the model does not turn a batch's inputs into one tensor ({describe_error(error)}); {OWN}"
+        ) from error
+    if not isinstance(answers.scores, Tensor):
+        raise TrainerError(f"the model returns a {type(answers.scores).__name__}, and not one tensor; {OWN}")
+    is_counted = task.layout.has_samples_first or task.layout.part is not None
+    if is_counted and len(answers.scores) != task.size_of(batch):
+        raise TrainerError(f"the model returns {tuple(answers.scores.shape)} for {task.size_of(batch)} samples; {OWN}")
+    return answers
+
+
+def _cells(task: LocalTask, answers: Answers, *, each_class: bool) -> Cells:
     """Return the most likely class with its probability, and with `each_class` those of all. Or return the amounts."""
-    scores, targets = answers.scores.cpu(), answers.labels
+    scores, targets, classes = answers.scores.cpu(), answers.labels, task.classes
     if scores.ndim > 2:
         raise TrainerError(
             f"the model gives {' x '.join(map(str, scores.shape[1:]))} numbers for each sample, neither a class nor an"
-            " amount; define predict(model, batch) in the task's file, or use `murmuration export`"
+            f" amount; {OWN}"
         )
     has_classes = scores.ndim == 2 and scores.shape[1] > 1 and (targets is None or not targets.is_floating_point())
-    if not has_classes:
+    if not has_classes or task.outputs == "amounts":
         amounts = _short(scores.reshape(len(scores), -1).T)
         return {"value": amounts[0]} if len(amounts) == 1 else {f"value {n}": one for n, one in enumerate(amounts, 1)}
     shares_NC = scores.float().softmax(-1)

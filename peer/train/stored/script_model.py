@@ -17,6 +17,8 @@ from peer.train.script.files import read_layout
 class ScriptWeights(LocalTask):
     """The tensors that the script of the trainer in `folder` exchanges. Raises `TrainerError` before its first run."""
 
+    is_conventional = True
+
     def __init__(self, folder: Path) -> None:
         super().__init__(LocalConfig())
         layout = read_layout(folder)

@@ -7,14 +7,14 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import TYPE_CHECKING, Annotated, Any, cast, get_args
 
 import msgspec
 
 from peer.errors import TrainerError
 from peer.evaluation.metrics import Sums, name_of
-from peer.train.failures import describe_error
-from peer.train.local_task import FileHash, LocalConfig, LocalTask, Score, TaskTraits, size_of, targets_of
+from peer.train.failures import Attempt, describe_error
+from peer.train.local_task import FileHash, LocalConfig, LocalTask, Outputs, Score, TaskTraits, targets_of
 from peer.train.team.modules import Modules
 from peer.train.team.running import UserFile, task_module
 from topology.parameters import Parameters
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 
 NEEDED = ("model", "data")
+PARAMETERS = {"groups": ["path"], "predict": ["model", "batch"]}  # a file may use these names for other purposes
 
 
 class FileTask(LocalTask):
@@ -35,6 +36,7 @@ class FileTask(LocalTask):
     These two are required. The others are optional:
 
         inputs(path)             samples for prediction, if `data` needs their targets
+        groups(path)             a name for each sample, such as its patient or week; groups are held out whole
         collate(samples)         a batch; default: torch's
         loss(model, batch)       default: `model(**batch).loss`, cross-entropy for whole numbers, else squared error
         predict(model, batch)    for each sample a text, a number, or a dictionary of columns; default: its class
@@ -42,6 +44,8 @@ class FileTask(LocalTask):
         metric(model, batch)     larger is better; default: accuracy, R² or exp(-loss). The batch is the whole test
                                  set. Or a metric of torchmetrics, such as `metric = BinaryAUROC()`
         metric_name              the display name, such as "AUC"
+        outputs                  "logits", "probabilities", "log-probabilities", "margins" or "amounts"; default: as
+                                 found in a trial
         classes                  names of the classes, a list
         tokenizer, processor     converts text or images to numbers; `murmuration export` includes it
     """
@@ -58,6 +62,8 @@ class FileTask(LocalTask):
         modules: Modules = msgspec.field(default_factory=dict)
         params: dict[str, Any] = msgspec.field(default_factory=dict)
         """Keyword arguments of `model`."""
+        outputs: Outputs = ""
+        """What the model returns, as the trial of `swarm new` has found it. Empty: each device finds it out."""
 
     config: Config
 
@@ -67,6 +73,7 @@ class FileTask(LocalTask):
         self._gives_answers: bool | None = None
         self._needs_training_mode = False
         self.classes = tuple(map(str, getattr(self._module, "classes", ())))
+        self.outputs = _declared_outputs(self._module) or config.outputs
         metric = getattr(self._module, "metric", None)
         if all(hasattr(metric, name) for name in ("update", "compute", "reset")):
             self.running_metric = metric
@@ -74,6 +81,9 @@ class FileTask(LocalTask):
             self.metric_name = str(getattr(self._module, "metric_name", name_of(metric)))
 
     def has_own(self, name: str) -> bool:
+        if name in PARAMETERS:
+            own = getattr(self._module, name, None)
+            return inspect.isfunction(own) and list(inspect.signature(own).parameters) == PARAMETERS[name]
         return hasattr(self._module, name)
 
     def model(self) -> nn.Module:
@@ -82,6 +92,9 @@ class FileTask(LocalTask):
 
     def data(self, path: str) -> Any:
         return self._module.data(path)
+
+    def groups(self, path: str) -> Iterable[Any] | None:
+        return self._module.groups(path) if self.has_own("groups") else None
 
     def unlabelled(self, path: str) -> Any:
         own = getattr(self._module, "inputs", None)
@@ -111,7 +124,7 @@ class FileTask(LocalTask):
         if "training" not in vars(model):  # the simulator's stand-in for a model, which has no modes
             return cast("Tensor", own(model, batch))
         if not model.training and not self._needs_training_mode:
-            with _Attempt():
+            with Attempt():
                 return cast("Tensor", own(model, batch))
             self._needs_training_mode = True
         if model.training:
@@ -123,21 +136,20 @@ class FileTask(LocalTask):
         """Try the default call of the model once, because a team's loss may call it in any other way."""
         if self._gives_answers is None and self.has_own("loss"):
             suits = False
-            with _Attempt():
+            with Attempt():
                 scores, targets = self.answers(model, batch).scores, targets_of(batch)
                 suits = scores.ndim <= 2 and (targets is None or len(scores) == len(targets))
             self._gives_answers = suits
-        return self._gives_answers is not False
+        return self._gives_answers is not False and super().gives_answers(model, batch)
 
     def metric(self, model: nn.Module, batch: Any) -> Score | Sums:
         own = getattr(self._module, "metric", None)
-        return super().metric(model, batch) if own is None else Score(float(own(model, batch)), size_of(batch))
+        return super().metric(model, batch) if own is None else Score(float(own(model, batch)), self.size_of(batch))
 
     def predictions(self, model: nn.Module, batch: Any) -> list[dict[str, str | float]] | None:
-        own = getattr(self._module, "predict", None)
-        if not _takes_model_and_batch(own):
+        if not self.has_own("predict"):
             return None
-        found, count = self._module.predict(model, batch), size_of(batch)
+        found, count = self._module.predict(model, batch), self.size_of(batch)
         found = found.tolist() if hasattr(found, "tolist") else found
         rows = [] if isinstance(found, str | Mapping) or not isinstance(found, Iterable) else list(map(_row, found))
         if len(rows) != count or any(row.keys() != rows[0].keys() for row in rows):
@@ -146,16 +158,6 @@ class FileTask(LocalTask):
                 " texts, numbers, or dictionaries with the same keys"
             )
         return rows
-
-
-class _Attempt:
-    """Ignores an error of the team's code in its block, unless memory has run out."""
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _kind: object, error: BaseException | None, _at: object) -> bool:
-        return isinstance(error, Exception) and not isinstance(error, MemoryError) and "memory" not in str(error)
 
 
 @contextmanager
@@ -172,9 +174,10 @@ def _as_in_training(model: nn.Module) -> Iterator[None]:
         model.eval()
 
 
-def _takes_model_and_batch(function: Any) -> bool:
-    """Return whether the parameters are `model` and `batch`. A file may have a `predict` for another purpose."""
-    return inspect.isfunction(function) and list(inspect.signature(function).parameters) == ["model", "batch"]
+def _declared_outputs(module: Any) -> Outputs:
+    """Return the file's `outputs`. The name may also have another purpose, such as a number or a folder."""
+    given: Any = getattr(module, "outputs", "")
+    return cast(Outputs, given) if isinstance(given, str) and given in get_args(Outputs) else ""
 
 
 def _row(answer: Any) -> dict[str, str | float]:

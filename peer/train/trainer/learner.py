@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -34,9 +35,10 @@ from peer.train.data.saved_split import SavedSplit
 from peer.train.models.local_state import LocalState
 from peer.train.models.statistics import MAX_STATISTIC
 from peer.train.oracles.base import Accuracy, GradientOracle, NoticeHook, ProgressHook, PublicSamples
+from peer.train.oracles.data_changes import DataSummary, data_notices
 from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.oracles.local import LocalOracle
-from peer.train.readers.changes import version_of, written_stamps
+from peer.train.readers.changes import stamps_of, version_of, written_stamps
 from peer.train.tensors import PIECE_ENTRIES, mean_of, norm
 from peer.train.trainer.checkpoint import TrainerState
 from peer.train.trainer.optimizer_state import moments_of, start_moments
@@ -57,6 +59,7 @@ class TrainingData:
     class_sums: ClassSums | None
     status: DataStatus
     split: SavedSplit | None
+    summary: DataSummary = DataSummary()  # noqa: RUF009  frozen
 
 
 class _Norm(NamedTuple):
@@ -240,8 +243,8 @@ class Learner:
         except NeedsError as error:  # a third-party codec; ours are checked with the swarm file
             raise TrainerError(str(error)) from error
 
-    def load_data(self, version: str) -> TrainingData:
-        """Load and return the samples from files that have `version`."""
+    def load_data(self, version: str, before: DataSummary) -> TrainingData:
+        """Load and return the samples from files that have `version`, and compare them with those `before`."""
         with self.seeded("data"):
             oracle, public = self.setup.load_data(self.setup, self.config, self.on_step, self.on_notice)
         class_sums = None
@@ -250,6 +253,9 @@ class Learner:
         if not isinstance(oracle, LocalOracle):
             return TrainingData(oracle, public, class_sums, DataStatus(samples=oracle.num_samples), split=None)
         split = oracle.split.of_version(version)
+        files = self.config.data.files
+        summary = before.next(oracle, stamps_of(files, self.config.folder.parent), version)
+        notices = data_notices(oracle, summary, files)
         status = DataStatus(
             samples=oracle.num_samples,
             held_out=oracle.num_held_out,
@@ -258,8 +264,9 @@ class Learner:
             version=version,
             persons_in_loss=oracle.releases.num_training_persons,
             is_noisy=bool(self.config.privacy.epsilon),
+            notices=tuple(msgspec.structs.replace(notice, since_s=split.since_s) for notice in notices),
         )
-        return TrainingData(oracle, public, class_sums, status, split)
+        return TrainingData(oracle, public, class_sums, status, split, summary)
 
     def save_split(self) -> None:
         """Save which samples are held out. A full disk is only reported, because small models can train without one."""
@@ -268,6 +275,8 @@ class Learner:
             if split is not None and split != SavedSplit.read(self.config.folder):
                 self.gradients.note_new_data()
                 split.write(self.config.folder)
+            if split is not None:
+                self.data.summary.write(self.config.folder)
         except StoreError as error:
             self.on_notice("split_not_saved", str(error))
 
@@ -301,7 +310,9 @@ class Learner:
             self.config.folder.parent,
             lambda: self.heartbeat("waiting for data that is being written", 0, 0),
         )
-        return self.load_data(version_of(stamps))
+        before = DataSummary.read(self.config.folder)
+        before.check_ends(stamps)
+        return self.load_data(version_of(stamps), before)
 
     def _packed_outbox(self, ctx: Ctx) -> Tensor:
         sent = self.message.pack(self.method.outbox(self.state.store, ctx, torch.tensor([1])))

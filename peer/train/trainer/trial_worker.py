@@ -84,6 +84,7 @@ class TrialTrainer:
         step_s = (self._step_times[-1] - self._step_times[-2]) * getattr(self.learner.method.step, "passes", 1)
         own = self.learner.oracle if isinstance(self.learner.oracle, LocalOracle) else None
         parameters = list(self.learner.model.parameters())
+        of_data = [f"{notice.says} {notice.do}" for notice in self.learner.data.status.notices]
         return Trial(
             samples=getattr(own, "num_units", opened.samples),  # without the noise of `privacy.epsilon`
             is_stream=own is not None and own.is_stream,
@@ -96,6 +97,9 @@ class TrialTrainer:
             step_s=step_s,
             device=opened.device,
             mean_bytes=self._mean_bytes(),
+            warnings=(*of_data, *(own.warnings() if own else ())),
+            outputs=own.task.outputs if own else "",
+            has_samples_first=own is None or own.task.layout.has_samples_first,
             skipped_gpus=tuple(self._skipped_gpus),
             rate=None if start is None else self._suited_rate(start, step_s),
             largest_weight=max(

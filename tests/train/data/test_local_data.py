@@ -191,9 +191,10 @@ def test_the_held_out_part_of_a_stream_is_read_once(tmp_path: Path, monkeypatch:
                 return zip(*pairs())
         def data(path): return Stream()
     """
-    for room, readings in ((1 << 20, 1), (10, 4)):
+    for room, readings in ((1 << 20, 0), (10, 3)):
         monkeypatch.setattr(loaders, "MAX_KEPT_BYTES", room)
         trainer = opened(team(tmp_path / str(room), source + f"    # {room}", local_steps=2))
+        trainer.learner.task._module.begun.clear()
         found = {trainer.learner.oracle.accuracy(trainer.learner.x) for _ in range(3)}
         assert len(found) == 1
         assert len(trainer.learner.task._module.begun) == readings  # type: ignore[union-attr]

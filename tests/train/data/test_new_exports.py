@@ -200,3 +200,13 @@ def test_a_trainer_hashes_only_the_content_and_reports_unmatched_rows_with_its_f
         trainer.do(Reload(version_of(stamps_of([file]))))
         assert trainer.do(DigestData()).digest != first
         assert trainer.do(EvaluateModel(model, is_brief=True)).figures.has_unmatched_rows == is_reported
+
+
+@pytest.mark.parametrize("settings", [{}, {"holdout": 0.0}], ids=str)
+def test_a_deleted_record_leaves_the_sketches(tmp_path, settings):
+    rows = patients()
+    first = as_table(rows).sample_sketches()[0].astype("<u2").tobytes()
+    load(tmp_path, as_table(rows))
+    assert first in (tmp_path / SKETCHES_FILE).read_bytes()
+    split_data(Given(as_table(rows[1:])), DataSettings(path=Path("here"), **settings), tmp_path).split.write(tmp_path)
+    assert first not in (tmp_path / SKETCHES_FILE).read_bytes()

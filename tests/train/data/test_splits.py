@@ -80,7 +80,7 @@ def test_labels_are_read_only_where_shares_depend_on_them() -> None:
         def __getitem__(self, index: int) -> Any:
             raise AssertionError("read")
 
-    assert len(split(Unread(torch.zeros(40, 1)), how="iid", of=2).train) <= 20
+    assert len(split(Unread(torch.zeros(40, 1)), how="iid", of=2, holdout=0.0).train) <= 20
 
 
 def test_samples_named_in_a_file(tmp_path: Path) -> None:

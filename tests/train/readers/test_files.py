@@ -1,18 +1,22 @@
-"""Lists of sample indices, and the probe of the Hugging Face hub."""
+"""Skipped files, the limit of a cell, lists of sample indices, and the probe of the Hugging Face hub."""
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import huggingface_hub
+import pandas as pd
 import pytest
 
-from peer.errors import TrainerError
+from peer.errors import ConfigError, TrainerError
 from peer.train.readers import hub as hub_module
+from peer.train.readers.files import files_of
 from peer.train.readers.sample_lists import read_sample_indices
+from peer.train.readers.tables import read_table
 
 SAVED = {
     "lines": b"17\n0\n3\n3\n",
@@ -80,3 +84,49 @@ def test_a_silent_hub_leaves_the_cache(monkeypatch: pytest.MonkeyPatch, is_onlin
     monkeypatch.setattr(hub_module, "is_reachable", lambda _url: is_online)
     hub_module.prefer_cache()
     assert huggingface_hub.is_offline_mode() is not is_online
+
+
+@pytest.mark.parametrize("pattern", ["", "*/*.csv", "**/*.csv", "*"])
+def test_all_that_is_skipped_is_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, pattern: str
+) -> None:
+    for name in ("a.csv", "2023/a.csv", "2024/a.csv", "2023/b.dat", ".old/a.csv", "README.md", ".DS_Store"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / "2023/c.csv").symlink_to("gone")
+    scandir = os.scandir
+
+    def as_another_user(folder):  # root may read any folder
+        if str(folder).rstrip("/").endswith("2024"):
+            raise PermissionError(13, "Permission denied", folder)
+        return scandir(folder)
+
+    monkeypatch.setattr(os, "scandir", as_another_user)
+    files_of(str(tmp_path / pattern), [".csv"])
+    said = capsys.readouterr().err
+    assert "2024 (Permission denied)" in said
+    assert "c.csv (No such file" in said
+    assert "README" not in said
+    assert "DS_Store" not in said
+    if not pattern:
+        assert "2023/b.dat" in said
+        assert ".old/a.csv" in said
+    assert ("folders are left out" in said) == (pattern == "*")
+
+
+@pytest.mark.parametrize("name", ["a.csv", "quoted.csv", "a.parquet"])
+def test_the_limit_of_a_cell_is_exact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    for module in ("tables", "formats.blocks"):
+        monkeypatch.setattr(f"peer.train.readers.{module}.MAX_ROW_CHARS", 1000)
+    path = tmp_path / name
+
+    def rows_with(length: int) -> int:
+        table = pd.DataFrame(
+            {"a": [1, 2], "b": ["x", ("y" * 9 + ("\n" if "quoted" in name else "y")) * (length // 10)]}
+        )
+        (table.to_csv if path.suffix == ".csv" else table.to_parquet)(path, index=False)
+        return sum(len(rows) for _, rows in read_table(str(path)))
+
+    assert rows_with(990) == 2
+    with pytest.raises(ConfigError, match="more than 1,000 characters"):
+        rows_with(1010)

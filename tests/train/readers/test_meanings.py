@@ -226,7 +226,7 @@ def test_a_misfit_is_named_by_every_reader(
     ):
         use()
         assert f"column 'x' has {words}" in capsys.readouterr().err
-    assert [misfit.column.name for misfit in task.new_misfits()] == ["x"]
+    assert [misfit.column.name for misfit in task.misfits[str(path)]] == ["x"]
 
 
 @pytest.mark.parametrize("given", [{}, {"scales": "rounded"}], ids=["quantiles", "scales"])
@@ -271,7 +271,7 @@ def test_a_swarm_without_quantiles_compares_with_its_model(tmp_path: Path) -> No
     task.compare_with(trained)
     for factor, kinds in ((1, []), (2.2, ["scale"])):
         task.data(str(csv(tmp_path / "a", SIZES * factor)))
-        assert [misfit.kind for misfit in task.new_misfits()] == kinds
+        assert [misfit.kind for misfit in task.misfits[str(tmp_path / "a")]] == kinds
 
 
 def test_all_dates_of_stata_are_read(tmp_path: Path) -> None:

@@ -25,6 +25,12 @@ class Block(NamedTuple):
     line: int
 
 
+def _check_lengths(text: str, path: Path, first_line: int) -> None:
+    for number, line in enumerate(text.split("\n"), first_line):
+        if len(line) > MAX_ROW_CHARS:
+            raise ConfigError(f"{path}:{number}: a row has more than {MAX_ROW_CHARS:,} characters, which is the limit")
+
+
 def blocks(text: str, layout: CsvLayout, chunks: Iterator[str], path: Path) -> Iterator[Block]:
     """Split the rows in `text` and `chunks` into blocks. Raises `ConfigError` for a stray quote or an overlong row."""
     line = text.count("\n", 0, layout.start) + 1
@@ -55,6 +61,8 @@ def blocks(text: str, layout: CsvLayout, chunks: Iterator[str], path: Path) -> I
             raise ConfigError(
                 f"{where}: a quote begins in {row} and does not end{within}; remove it, or write it twice"
             )
+        if end > MAX_ROW_CHARS:
+            _check_lengths(text[:end], path, line)
         if end:
             yield Block(only_samples(text[:end], layout, path, line, is_first=is_first, is_last=is_last), line)
             line += text.count("\n", 0, end)

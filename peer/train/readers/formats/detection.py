@@ -6,7 +6,7 @@ import re
 import urllib.parse
 import zipfile
 from collections.abc import Collection, Iterator
-from pathlib import Path, PurePath
+from pathlib import Path
 
 from peer.errors import ConfigError
 from peer.train.readers.changes import split_part
@@ -15,7 +15,8 @@ from peer.train.readers.files import (
     TABLE_SUFFIXES,
     cause_of,
     files_of,
-    is_hidden,
+    is_wanted,
+    note_left_out,
     note_once,
     suffix_of,
     text_chunks,
@@ -96,11 +97,12 @@ def _members(file: Path) -> list[Path]:
         raise ConfigError(f"{file}: cannot be read: {cause_of(error)}") from None
     if "[Content_Types].xml" in names or "mimetype" in names:
         return [file]
-    tables = sorted(name for name in names if suffix_of(PurePath(name)) in ALL_SUFFIXES and not is_hidden(name))
+    tables = sorted(name for name in names if is_wanted(name, ALL_SUFFIXES))
     if not tables:
         raise ConfigError(f"{file}: is a ZIP archive without tables; --task images learns from images")
     if len(tables) > MAX_ZIP_TABLES:
         raise ConfigError(f"{file}: has {len(tables):,} tables, beyond the limit of {MAX_ZIP_TABLES:,}; unpack it")
+    note_left_out(str(file), [name for name in names if not name.endswith("/")], ALL_SUFFIXES)
     return _preferred([Path(f"{file}#{name}") for name in tables], str(file))
 
 

@@ -69,6 +69,8 @@ class PretrainedTask(LocalTask):
     Its `Config` is a `PretrainedConfig` with `model`, `revision`, `train` and `rank`.
     """
 
+    is_conventional = True
+
     kind: ClassVar[str]
     """The transformers class that loads the model."""
 

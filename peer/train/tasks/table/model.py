@@ -214,8 +214,8 @@ class Blend(nn.Module):
     def fit_shares(self, outputs: Tensor, loss_of: Callable[[Tensor], Tensor]) -> None:
         """Move the shares one gradient step towards the best blend of `outputs`, which are `parts` of held-out rows.
 
-        Only the present parts count, so a slow start is forgotten. The mean of the sites' steps is the step on all their
-        rows. An amount's error counts by its logarithm, so that the step does not depend on how small it is.
+        Only the present parts count, so a slow start is forgotten. The mean of the sites' steps is the step on all
+        their rows. An amount's error counts by its logarithm, so that the step does not depend on how small it is.
         """
         share = float(self._normalised_shares()[1])
         low, high = max(MIN_SHARE, share - PROBE), min(1 - MIN_SHARE, share + PROBE)

@@ -73,6 +73,8 @@ class TableTask(LocalTask):
 
     step = ComponentSpec("adam", {"lr": 0.005})
 
+    is_conventional = True
+
     fits_batches = False  # the founder may have many rows, and others few
 
     @classmethod
@@ -95,7 +97,6 @@ class TableTask(LocalTask):
         self.metric_name = "accuracy" if config.classes else "R²"
         self.usual = config.usual
         self.misfits: dict[str, list[Misfit]] = {}  # by path, when it was last read
-        self._first_misfits: dict[str, set[tuple[str, str]]] = {}  # their columns and kinds, when it was first read
 
     @classmethod
     def propose(cls, path: str, ask: Ask, test: str = "") -> dict[str, Any]:
@@ -144,15 +145,6 @@ class TableTask(LocalTask):
             usual = usual_by_scale(mean / factor, math.sqrt(max(0.0, variance)) / factor)
             if usual is not None and math.isfinite(usual.high):
                 self.usual[name] = usual
-
-    def new_misfits(self) -> list[Misfit]:
-        """Return the columns that fitted when their files were first read, and no longer do."""
-        return [
-            misfit
-            for path, misfits in self.misfits.items()
-            for misfit in misfits
-            if (misfit.column.name, misfit.kind) not in self._first_misfits[path]
-        ]
 
     def model(self) -> nn.Module:
         from peer.train.tasks.table.model import ColumnEncoder, table_model
@@ -225,7 +217,6 @@ class TableTask(LocalTask):
         rows = TableRows(self.config, path, self.own_columns, with_targets=with_targets, usual=self.usual)
         samples = RowSet(rows)
         self.misfits[path] = rows.misfits
-        self._first_misfits.setdefault(path, {(misfit.column.name, misfit.kind) for misfit in rows.misfits})
         for line in rows.notes():
             note(line)
         return samples

@@ -8,7 +8,6 @@ from peer.train.client.data_requests import CountLabels, DataDigest, DigestData,
 from peer.train.client.requests import Handlers
 from peer.train.data.digest import digest_of_files, digest_of_rows, digest_of_sets
 from peer.train.failures import describe_error
-from peer.train.oracles.data_changes import sharp_changes
 from peer.train.oracles.local import LocalOracle
 from peer.train.readers.changes import stamps_of, version_of
 from peer.train.tasks.table.task import TableTask
@@ -41,17 +40,16 @@ class DataRequests(Part):
         if not self._files_have(version):
             return Reloaded()
         try:
-            data = learner.load_data(version)
+            data = learner.load_data(version, learner.data.summary)
         except Exception as error:  # the team's code may raise anything
             if not self._files_have(version):  # they were being written, which may be the cause
                 return Reloaded()
             return Reloaded(error=describe_error(error))
         if not self._files_have(version):
             return Reloaded()
-        changes = tuple(sharp_changes(learner.oracle, data.oracle))
         self._trainer.use_data(data)
         gc.collect()  # frees the earlier samples, and ends their loader processes
-        return Reloaded(data.status, changes=changes)
+        return Reloaded(data.status, changes=data.summary.changes)
 
     def _digest(self) -> DataDigest:
         """Hash the content of the loaded data."""
