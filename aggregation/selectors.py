@@ -185,8 +185,9 @@ class Regex(Selector):
         S(x) = (x_s : name_s ∈ L(include) ∖ L(exclude))
 
     Use `exclude` for personal layers. `exclude = "head\\\\..*"` keeps the head private, and `exclude = ".*running_.*"`
-    the running statistics. If no tensor is selected, laying out the model raises `SpaceError`. Cost: the matching share
-    of a model per message.
+    the running statistics. With `trains_excluded`, each device trains these layers for itself. Tensors that `include`
+    leaves out keep their first values. If no tensor is selected, laying out the model raises `SpaceError`. Cost: the
+    matching share of a model per message.
     Source: [Arivazhagan et al. 2019, Federated Learning with Personalization Layers].
     """
 
@@ -195,6 +196,8 @@ class Regex(Selector):
         """Python regular expression for whole names. Wider: more is shared."""
         exclude: str = ""
         """Pattern of whole names that stay private even if included. Empty: none."""
+        trains_excluded: bool = False
+        """Whether each device trains the parameters in `exclude`. `swarm new` writes true. False: they are frozen."""
 
         def __post_init__(self) -> None:
             for field in ("include", "exclude"):
@@ -209,7 +212,11 @@ class Regex(Selector):
         self._exclude = re.compile(config.exclude)
 
     def kind(self, name: str, tensor: Tensor, guess: Kind) -> Kind | None:
-        return guess if self._include.fullmatch(name) and not self._exclude.fullmatch(name) else None
+        return guess if self._include.fullmatch(name) and not self.excludes(name) else None
+
+    def excludes(self, name: str) -> bool:
+        """Return whether `exclude` names this tensor."""
+        return bool(self._exclude.fullmatch(name))
 
 
 MASK = "fisher.mask"

@@ -25,7 +25,7 @@ from peer.status.notices import Notices
 from peer.status.waiting import Wait
 from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
-from peer.train.client.settings import MISSED, UNLIKE
+from peer.train.client.settings import FROZEN, MISSED, UNLIKE
 from topology.errors import ComponentError
 
 LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
@@ -139,10 +139,14 @@ def notices_of_data(progress: LearningProgress) -> tuple[Notice, ...]:
 
 
 def note_report(notices: Notices, event: str, detail: str) -> None:
-    """Log a trainer's report. Show a notice if a client has failed, or if a column differs from the others'."""
+    """Log a trainer's report. Show a notice for a failed client, frozen layers or an unusual column."""
     if event == MISSED:
         do = "The swarm has continued without it. This notice ends at the next start."
         notices.say("Flower client", f"This site has missed {detail}.", do)
+        return
+    if event == FROZEN:
+        do = "To train them, continue in a new swarm: `murmuration swarm new NEW_DIR --from DIR`."
+        notices.say("personal layers", detail, do)
         return
     if event != UNLIKE:
         log.warning(event, detail=detail)

@@ -17,12 +17,13 @@ from msgspec.structs import replace
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.recipes import recipe_name
-from peer.config.components import check_versions
+from peer.config.components import SCRIPT_TASK, check_versions
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import traits_of
 from peer.config.recipes import DEFAULT, PLAIN
 from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
 from peer.config.template import swarm_toml
+from peer.config.traits import traits_in
 from peer.core.admission.messages import MAX_SWARM_FILE_BYTES
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
@@ -48,6 +49,7 @@ from peer.train.task import task_traits, tasks
 from peer.train.team.task_files import check_packages
 from topology.errors import ComponentError
 from topology.registry import ComponentSpec
+from topology.traits import Trait
 
 PRIVATE_MEMBERS = 2  # that a swarm with epsilon waits for; a site that joins after the last round adds nothing
 UNTRIED_RATE = "No learning rates were compared on your data. If the loss does not fall, change method.step.lr."
@@ -122,7 +124,7 @@ class SwarmPlan:
             notes += (UNTRIED_RATE,)
         if trial is not None and message_bytes(swarm, trial) > swarm.limits.model_max_bytes:  # as after further classes
             swarm = with_size_limit(swarm, trial)
-        return dataclasses.replace(self, swarm=swarm, notes=notes)
+        return dataclasses.replace(self, swarm=with_personal_layers(swarm), notes=notes)
 
     def founded_by(self, founder: str, request: SwarmRequest) -> SwarmPlan:
         """Return the plan with rules for admission, and with versions unless the method has no common model."""
@@ -189,7 +191,7 @@ def draft_plan(
     swarm = _starting_with(swarm, members)
     swarm = replace(swarm, name=request.name or swarm.name)
     own = with_attackers(swarm, request.settings, request.attackers)
-    swarm = with_own_settings(swarm, own)
+    swarm = with_personal_layers(with_own_settings(swarm, own))
     _check_size(swarm)
     check_components(swarm, path)
     is_settled = old is not None or bool(request.epsilon)  # a trial would reveal the number of records
@@ -208,6 +210,21 @@ def _fit_task(task: ChosenTask, method: str, request: SwarmRequest) -> ChosenTas
     if request.person and task_traits(name).has_columns:
         params = with_person(params, request.person)
     return task._replace(piece=ComponentSpec(name, params))
+
+
+def with_personal_layers(swarm: SwarmFile) -> SwarmFile:
+    """Let devices train the layers that the selector excludes, unless the founder or a guarantee decides otherwise."""
+    selector = swarm.method.selector
+    has_gradients = Trait.SLOPES not in traits_in(swarm.method, "step") and not swarm.privacy.epsilon
+    if (
+        selector.name != "regex"
+        or not selector.params.get("exclude")
+        or not has_gradients
+        or swarm.task.name == SCRIPT_TASK
+    ):
+        return swarm
+    trained = ComponentSpec(selector.name, {"trains_excluded": True, **selector.params})
+    return replace(swarm, method=replace(swarm.method, selector=trained))
 
 
 def _starting_with(swarm: SwarmFile, members: int | None) -> SwarmFile:

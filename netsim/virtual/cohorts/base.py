@@ -319,6 +319,9 @@ class Cohort(ABC):
         """Return the buffers of a peer's model that it does not exchange."""
         return {}
 
+    def take_turn(self, peer: int) -> None:  # noqa: B027  most cohorts share no module
+        """Put `private_of` a peer into the module that all peers share."""
+
     def set_private_state(self, peer: int, state: Mapping[str, Tensor]) -> None:  # noqa: B027  most cohorts have none
         """Store the parts of a real device's model that it does not exchange."""
 

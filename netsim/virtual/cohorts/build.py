@@ -24,7 +24,7 @@ from netsim.scenario.reading import warn_once
 from netsim.scenario.scenario_file import ONE_PLACE, MeasureSettings, Scenario, SplitSettings
 from netsim.virtual.cohorts.base import Cohort, RoundLength, StackedCohort, UserDataset
 from netsim.virtual.cohorts.measuring import affordable_measure
-from netsim.virtual.cohorts.sequential import SequentialCohort
+from netsim.virtual.cohorts.sequential import Personal, SequentialCohort
 from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.population import Population
 from netsim.virtual.stacked.model import PairTask, StackedModel, can_measure
@@ -36,6 +36,7 @@ from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import Indices, Labels, groups_split, public_numbers, shards_split, split
 from peer.train.hardware.devices import choose_device
 from peer.train.local_task import LocalTask
+from peer.train.models.personal import SETTING, PersonalLayers
 from peer.train.oracles.base import (
     GradientOracle,
     ModelOracle,
@@ -235,7 +236,8 @@ class _CohortBuilder:
         self, task: Task, train: Data, test: Data, shares: list[Tensor], model: nn.Module, space: ParamSpace
     ) -> Cohort:
         each_round = self._pass(None)
-        if (stacked := _stacked(task, model, space, train)) is not None:
+        personal = self._personal(model, space)
+        if personal is None and (stacked := _stacked(task, model, space, train)) is not None:
             return StackedCohort(stacked, train, test, space.flatten(model), shares, each_round, threads=self.threads)
         config = self._trainer_config(len(test.targets))
         device = choose_device(self.scenario.world.device)
@@ -246,7 +248,7 @@ class _CohortBuilder:
             own = Data(train.inputs[share], train.targets[share])
             return ModelOracle(model, space, task, own, _ignore, test=test, config=config)
 
-        return SequentialCohort(model, space, oracle_of, shares, each_round, processes=self.threads)
+        return SequentialCohort(model, space, oracle_of, shares, each_round, processes=self.threads, personal=personal)
 
     @property
     def _public_size(self) -> tuple[int, int] | None:
@@ -305,14 +307,20 @@ class _CohortBuilder:
 
         cohort.sums_of = self._sums_of(model, space, oracle_of)
         cohort.own_set = own
-        cohort.site_loss = self._site_loss(own, shares, task, model, space)
+        cohort.site_loss = self._site_loss(cohort, own, shares, task, model, space)
         if measure.metrics:
             batch = own.test_batch(measure.test_samples or STREAMED)
             cohort.user_metrics = UserMetrics(measure.metrics, model, space, batch)
         return cohort
 
     def _site_loss(
-        self, own: UserDataset, shares: list[Tensor], task: LocalTask, model: nn.Module, space: ParamSpace
+        self,
+        cohort: Cohort,
+        own: UserDataset,
+        shares: list[Tensor],
+        task: LocalTask,
+        model: nn.Module,
+        space: ParamSpace,
     ) -> Callable[[int, Tensor], float | None]:
         config = self._trainer_config(DataSettings().measured)
 
@@ -322,6 +330,7 @@ class _CohortBuilder:
             return LocalOracle(model, space, task, sets, None, config, _device_of(model), _ignore)
 
         def loss(peer: int, x_D: Tensor) -> float | None:
+            cohort.take_turn(peer)
             measured = oracle_of(peer).on_all_held_out(x_D)
             return None if measured is None else loss_of(measured)
 
@@ -332,7 +341,8 @@ class _CohortBuilder:
     ) -> Cohort:
         each_round = self._pass(own.batch_size)
         # Peers that measure with running statistics of their local data cannot be stacked.
-        tensors = None if averaged_layers(model, space) else own.tensors()
+        personal = self._personal(model, space)
+        tensors = None if personal or averaged_layers(model, space) else own.tensors()
         if tensors is not None:
             train, test = tensors
             at_once = evaluated_at_once(task, model, train, each_round.batch_size)
@@ -347,7 +357,14 @@ class _CohortBuilder:
             return LocalOracle(model, space, task, own.of(share), own.test, config, device, _ignore)
 
         lasting = cache(oracle_of) if task.evaluated_at_once else oracle_of  # those oracles keep batches and statistics
-        return SequentialCohort(model, space, lasting, shares, each_round, processes=self.threads)
+        return SequentialCohort(model, space, lasting, shares, each_round, processes=self.threads, personal=personal)
+
+    def _personal(self, model: nn.Module, space: ParamSpace) -> Personal | None:
+        method = self.scenario.method
+        layers = PersonalLayers(model, space, method.selector)
+        if layers.frozen:
+            warn_once(f"{layers.warning} Set {SETTING} = true to train them.")
+        return Personal(layers, method.step) if layers.trained else None
 
     def own_first_model(self, task: Task | LocalTask, space: ParamSpace, common: Tensor, name: str) -> Tensor:
         """Return the `common` initial model [D] with its trained weights drawn again for the peer `name`."""

@@ -33,7 +33,9 @@ from netsim.virtual.cohorts.base import Cohort, RoundLength
 from netsim.virtual.stacked.training import finite_rows
 from peer.errors import TrainerError
 from peer.train.failures import as_trainer_error
+from peer.train.models.personal import PersonalLayers
 from peer.train.oracles.base import Count, GradientOracle, PublicOfRows, PublicSamples
+from topology.registry import ComponentSpec
 
 MIN_S = 0.1  # work that is worth forking for; forking takes about a tenth of this
 
@@ -120,6 +122,13 @@ class _Trained(NamedTuple):
     buffers: Named
 
 
+class Personal(NamedTuple):
+    """The layers that each peer trains for itself, and the local step of the scenario."""
+
+    layers: PersonalLayers
+    step: ComponentSpec
+
+
 class SequentialCohort(Cohort):
     """A `Cohort` whose oracles all use the module `model`. Each of the `processes` gets a copy of it."""
 
@@ -132,16 +141,21 @@ class SequentialCohort(Cohort):
         each_round: RoundLength,
         *,
         processes: int = 1,
+        personal: Personal | None = None,
     ) -> None:
         super().__init__(space, space.flatten(model).cpu(), shares, each_round)
         self._device = next(model.parameters()).device
         self._oracle_of = oracle_of
         self._tester = oracle_of(torch.empty(0, dtype=torch.int64))
-        self._buffers = _LocalBuffers(space, model)
+        self._personal = personal
+        self._buffers = _LocalBuffers(space, model, personal.layers.trained if personal else {})
         self._trainings, self._tests = Forks(processes), Forks(processes)
 
     def private_of(self, peer: int) -> Mapping[str, Tensor]:
         return self._buffers.of(peer)
+
+    def take_turn(self, peer: int) -> None:
+        self._buffers.load(self._buffers.of(peer))
 
     def set_private_state(self, peer: int, state: Mapping[str, Tensor]) -> None:
         self._buffers.keep(peer, {**self._buffers.of(None), **state})
@@ -168,6 +182,8 @@ class SequentialCohort(Cohort):
         self._buffers.load(self._buffers.of(peer))
         oracle = self._oracle_of(self._shares[peer])
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
+        if self._personal is not None:
+            oracle.after_gradient = self._personal.layers.new_round(self._personal.step, float(ctx.lr[0]))
         with torch_seeded(ctx.rng(0, "training").initial_seed(), self._device):
             loss = float(method.train(st, oracle, torch.tensor([num_steps]), ctx)[0])
         oracle.end_round()
@@ -250,11 +266,12 @@ class _RowEvaluators:
 
 
 class _LocalBuffers:
-    """Each peer's buffers that training changes but that are never sent, such as counters and private statistics."""
+    """Each peer's tensors that training changes but that are never sent: counters, statistics and `personal` layers."""
 
-    def __init__(self, space: ParamSpace, model: nn.Module) -> None:
+    def __init__(self, space: ParamSpace, model: nn.Module, personal: Mapping[str, Tensor]) -> None:
         local = space.local_state(model)
         self._live = {name: tensor for name, tensor in local.items() if not isinstance(tensor, nn.Parameter)}
+        self._live |= {name: parameter.data for name, parameter in personal.items()}
         self._first = self.copied()
         self._of: dict[int, Named] = {}
 

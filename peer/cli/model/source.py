@@ -58,10 +58,11 @@ class ModelSource(NamedTuple):
             return self._load_other()
         saved = SavedVersions.of(self.peer)
         if (found := version_file(self.peer, self.version)) is None:
-            return self._load_other()._replace(notes=tuple(saved.notes_on_newest_model()))
+            stored = self._load_other()
+            return stored._replace(notes=(*saved.notes_on_newest_model(), *stored.notes))
         version, path = found
         stored = load_model(self.peer, self.swarm, GivenSnapshot(path, version.round, version))
-        return stored._replace(notes=tuple(saved.notes(version)))
+        return stored._replace(notes=(*saved.notes(version), *stored.notes))
 
     def _load_other(self) -> StoredModel:
         from peer.learning.trainer_setup import round_of_secret_mean

@@ -104,7 +104,9 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
     if usual_bytes < trial.model_bytes:
         sent += f" on average; {bytes_(trial.model_bytes)} at most"
     samples = "a stream" if trial.is_stream else f"{trial.samples} to train on"
-    trained = "all" if trial.trained == trial.parameters else f"{trial.trained:,}"
+    num_trained = trial.trained + trial.personal
+    trained = "all" if num_trained == trial.parameters else f"{num_trained:,}"
+    personal = f", {trial.personal:,} of them personal" if trial.personal else ""
     deadline = f"  deadline    {_time(swarm.rounds.deadline_s)} for slower devices (rounds.deadline_s)"
     if only_embeds(swarm.method):
         return [
@@ -118,12 +120,12 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
         parameters = f"{trial.parameters:,} parameters" + ("" if trained == "all" else f", {trained} trained")
         return [
             f"  samples     {samples}; a round takes {_time(steps * trial.step_s)} on {trial.device}",
-            f"  model       {parameters}; {sent}",
+            f"  model       {parameters}{personal}; {sent}",
             *_traffic(swarm, trial),
         ]
     return [
         f"  samples     {samples}",
-        f"  parameters  {trial.parameters:,}; {trained} trained",
+        f"  parameters  {trial.parameters:,}; {trained} trained{personal}",
         f"  model       {sent}",
         *_traffic(swarm, trial),
         f"  step        {_time(trial.step_s)} for {trial.batch_size} samples on {trial.device}",

@@ -84,5 +84,8 @@ TRIAL: Final = "trial"
 UNLIKE: Final = "column_unlike_others"
 """Log event for a column that is far from the swarm's mean, probably because it has another unit."""
 
+FROZEN: Final = "personal_layers_frozen"
+"""Event for excluded layers that no device trains. It becomes a notice."""
+
 MISSED: Final = "client_failed"
 """Event for a call of a Flower client that has failed. It becomes a notice."""

@@ -51,7 +51,7 @@ class Trial(msgspec.Struct, frozen=True):
     has_own_batches: bool  # the team's DataLoader sets the batch size
     is_public: bool  # the task provides a public data set
     parameters: int
-    trained: int
+    trained: int  # and exchanged
     model_bytes: int  # of the largest message
     step_s: float
     device: str
@@ -60,6 +60,7 @@ class Trial(msgspec.Struct, frozen=True):
     rate: float | None = None  # the learning rate that suits the model; None: no rates were compared
     largest_weight: float = math.inf  # the magnitude of the largest trained parameter
     warnings: tuple[str, ...] = ()  # about the data and the model, each with its remedy
+    personal: int = 0  # parameters that are trained and not exchanged
     outputs: str = ""  # as `LocalTask.outputs`
     has_samples_first: bool = True
 

@@ -10,7 +10,7 @@ Frozen parameters that never change are not saved, because the hash of the layou
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
 from typing import Any
 
@@ -27,7 +27,8 @@ EXTRA = "_extra_state"  # torch's name for the result of `get_extra_state`
 class LocalState(Mapping[str, Tensor]):
     """The current tensors of `model` outside of `space`. It looks them up each time, because code may replace them."""
 
-    def __init__(self, model: nn.Module, space: ParamSpace) -> None:
+    def __init__(self, model: nn.Module, space: ParamSpace, personal: Iterable[Tensor] = ()) -> None:
+        self._personal = set(map(id, personal))
         self.changed: set[str] = set()  # canonical names of frozen parameters that have to be saved
         self._model = model
         written = written_names(model)
@@ -55,6 +56,14 @@ class LocalState(Mapping[str, Tensor]):
             return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
         tensor: Tensor = attrgetter(self._paths[name])(self._model)
         return tensor
+
+    def copied(self) -> dict[str, Tensor]:
+        """Return tensors that local steps do not change. Parameters are shared, unless they are `personal`."""
+        found = dict(self)
+        shared = {
+            name for name, one in found.items() if isinstance(one, nn.Parameter) and id(one) not in self._personal
+        }
+        return {name: one if name in shared else one.detach().clone() for name, one in found.items()}
 
     def fits(self, saved: Mapping[str, Tensor]) -> bool:
         """Return whether `saved` has all tensors. A buffer may have another shape, because code may replace it."""

@@ -175,6 +175,7 @@ class GradientOracle(ABC):
         self._on_progress = on_progress
         self._gradient: Tensor | None = None
         self._newest = -1
+        self.after_gradient: Callable[[], None] = ignore  # called once for each batch, while the model has its gradient
 
     @abstractmethod
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:
@@ -223,11 +224,14 @@ class GradientOracle(ABC):
             self._gradient = self._space.empty(self._model)
         loss = self._look(x, h, learns=True)
         self._space.gradients(self._model, out=self._gradient)
+        if h > self._newest:
+            self.after_gradient()
         self._keep_statistics(x, h)
         return self._gradient.to(x.device).unsqueeze(0), loss.to(x.device).reshape(1)
 
     def end_round(self) -> None:
         """Free the gradients until the next local steps, because mixing needs the memory."""
+        self.after_gradient = ignore
         if self._gradient is not None:
             self._space.clear_gradients(self._model)
             self._gradient = None

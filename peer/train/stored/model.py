@@ -47,6 +47,8 @@ from peer.train.hardware.devices import choose_device, device_for
 from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, note
 from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
+from peer.train.models.personal import PersonalLayers
+from peer.train.models.watch import named
 from peer.train.oracles.base import MAX_EVAL_SAMPLES
 from peer.train.stored.script_model import ScriptWeights
 from peer.train.task import Task, tasks
@@ -157,7 +159,10 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
             model.get_buffer(name).copy_(count)
     if isinstance(task, TableTask):
         task.compare_with(model)
-    return StoredModel(task, model.eval(), space, round, version=version, data_path=peer.data.path)
+    personal = PersonalLayers(model, space, swarm.method.selector)
+    notes = [f"It has this site's personal layers {named(personal.trained)}."] if personal.trained else []
+    notes += filter(None, [personal.warning])
+    return StoredModel(task, model.eval(), space, round, version=version, notes=tuple(notes), data_path=peer.data.path)
 
 
 def load_moments(peer: PeerFile, swarm: SwarmFile) -> dict[str, Tensor]:

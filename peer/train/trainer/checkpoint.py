@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import safetensors.torch
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from aggregation.store import Store
 from peer.errors import StoreError, TrainerError
@@ -107,7 +107,7 @@ class TrainerState:
         return 0 if found is None else int(found[0])
 
     def copy(self, into: TrainerState | None = None, *, mapped: Store | None = None) -> TrainerState:
-        """Return a copy that later steps do not change. It shares the parameters that are not exchanged.
+        """Return a copy that later steps do not change. It shares the parameters that no step trains.
 
         Local steps start with a copy, so this also records the copied model as `mixed`. `into` is an old copy whose
         memory is reused, because allocating memory takes longer than copying. `mapped` is a finished copy of
@@ -115,7 +115,7 @@ class TrainerState:
         """
         old = {} if into is None or into.is_mapped else into.store
         store = mapped or Store({name: _copied(tensor, old.get(name)) for name, tensor in self.store.items()})
-        local = {name: t if isinstance(t, nn.Parameter) else t.clone() for name, t in self.local.items()}
+        local = self.local.copied() if isinstance(self.local, LocalState) else self.local
         if not self.trained and self.gossip_step:
             self.mixed = store["x"]
         return TrainerState(

@@ -30,9 +30,10 @@ from aggregation.vector_pool import empty_like
 from peer.core.sources import Source
 from peer.errors import StoreError, TrainerError
 from peer.status.device import DataStatus
-from peer.train.client.settings import TrainConfig
+from peer.train.client.settings import FROZEN, TrainConfig
 from peer.train.data.saved_split import SavedSplit
 from peer.train.models.local_state import LocalState
+from peer.train.models.personal import SETTING, PersonalLayers
 from peer.train.models.statistics import MAX_STATISTIC
 from peer.train.oracles.base import Accuracy, GradientOracle, NoticeHook, ProgressHook, PublicSamples
 from peer.train.oracles.data_changes import DataSummary, data_notices
@@ -99,6 +100,9 @@ class Learner:
         self.model = setup.model
         self.space = setup.space
         self.judged = setup.judged or setup.space
+        self.personal = PersonalLayers(self.model, self.space, config.selector)
+        if self.personal.trained and config.privacy.epsilon:
+            raise TrainerError(f"{SETTING}: privacy.epsilon forbids layers that learn without noise; set it to false")
         self._warn_of_untrained_tensors()
 
         self.data = self._first_data()
@@ -108,7 +112,7 @@ class Learner:
         self._cached_norm: _Norm | None = None
 
         x_D = self._first_model()
-        self.local = LocalState(self.model, self.space)
+        self.local = LocalState(self.model, self.space, self.personal.trained.values())
         self.state = TrainerState(Store(x=x_D.unsqueeze(0)), self.local)
         self.message = MessageLayout(self.method.algorithm.channels, self.space)
         self.format = new_format(self)
@@ -287,7 +291,9 @@ class Learner:
         return method if self.setup.step is None else replace(method, step=self.setup.step)
 
     def _warn_of_untrained_tensors(self) -> None:
-        if forgotten := self.space.forgotten(self.model):
+        if self.personal.frozen and self.has_own_model:  # a script trains them itself
+            self.on_notice(FROZEN, self.personal.warning)
+        if forgotten := [name for name in self.space.forgotten(self.model) if name not in self.personal.trained]:
             self.on_notice(
                 "not_trained",
                 f"selector {self.config.selector.name!r} leaves out {len(forgotten)} tensors that the model wants "

@@ -52,6 +52,7 @@ class OwnSteps(LocalSteps):
             return fewer
 
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
+        oracle.after_gradient = learner.personal.new_round(config.step, self.rate)
         method = replace(learner.method, step=step_on_device(learner))
         began = self.worked_s()
         with learner.seeded("training", round=gossip_step // config.gossip_steps):  # for dropout and similar layers

@@ -92,12 +92,13 @@ class TrialTrainer:
             has_own_batches=self._has_own_batches,
             is_public=own is None,
             parameters=sum(parameter.numel() for parameter in parameters),
-            trained=sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
+            trained=sum(span.stop - span.start for span in self.learner.space.trained),
+            personal=sum(parameter.numel() for parameter in self.learner.personal.trained.values()),
             model_bytes=max(trained.size_bytes, self._message_bytes()),
             step_s=step_s,
             device=opened.device,
             mean_bytes=self._mean_bytes(),
-            warnings=(*of_data, *(own.warnings() if own else ())),
+            warnings=(*of_data, *filter(None, [self.learner.personal.warning]), *(own.warnings() if own else ())),
             outputs=own.task.outputs if own else "",
             has_samples_first=own is None or own.task.layout.has_samples_first,
             skipped_gpus=tuple(self._skipped_gpus),
@@ -111,8 +112,11 @@ class TrialTrainer:
         """Return a function that returns to the present model. It also resets the buffers that are not exchanged."""
         x_1D = self.learner.state.store["x"].clone()
         buffers = {name: buffer.clone() for name, buffer in self.learner.model.named_buffers()}
+        personal = [(parameter, parameter.detach().clone()) for parameter in self.learner.personal.trained.values()]
 
         def restart() -> Store:
+            for parameter, values in personal:
+                parameter.data.copy_(values)
             for name, buffer in buffers.items():
                 layer, _, attribute = name.rpartition(".")
                 setattr(self.learner.model.get_submodule(layer), attribute, buffer.clone())
@@ -143,6 +147,7 @@ class TrialTrainer:
         ctx = self.learner.ctx(round)
         ctx = replace(ctx, lr=torch.full_like(ctx.lr, rate))
         self.learner.oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), lambda _: steps)
+        self.learner.oracle.after_gradient = self.learner.personal.new_round(self.learner.config.step, rate)
         try:
             with self.learner.seeded("training", round=round):
                 return float(
