@@ -112,6 +112,18 @@ def frozen_layers(model: nn.Module) -> Iterable[tuple[str, nn.Module]]:
             yield name, layer
 
 
+def hold_still(layer: nn.Module) -> None:
+    """Let a frozen layer compute as in evaluation, while gradients may pass through it.
+
+    cuDNN has no backward pass for a recurrent layer in evaluation mode. So that one loses its dropout instead.
+    """
+    layer.eval()
+    for inner in layer.modules():
+        if isinstance(inner, torch.nn.RNNBase):
+            inner.dropout = 0.0
+            inner.train()
+
+
 def _hash_of(tensors: dict[str, Tensor]) -> bytes:
     """Return a hash over names, shapes, types and values."""
     digest = hashlib.sha256(b"murmuration/frozen/1\0")

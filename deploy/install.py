@@ -4,7 +4,8 @@ The result is that of `pip install -c constraints.txt -e '.[EXTRAS]'` without tw
 Murmuration never imports. pip has no option to leave a requirement out, so this file names all others.
 
 PyPI's torch for Linux brings gigabytes of CUDA. So a machine without a GPU gets the CPU build from the index in the
-variable TORCH_INDEX, by default PyTorch's. An empty value leaves the choice to pip.
+variable TORCH_INDEX, by default PyTorch's. An empty value leaves the choice to pip. That torch is built for CUDA 13,
+so an older driver or card of NVIDIA gets the build for CUDA 12.6.
 
 An installed torch stays if `pyproject.toml` admits it. A source that lacks the pinned one supplies an admitted one.
 """
@@ -27,6 +28,9 @@ ROOT = Path(__file__).resolve().parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 UNUSED = ("coincurve", "fastecdsa")  # the first cannot be built for Python 3.14; the second needs a compiler and GMP
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
+CUDA_12_INDEX = "https://download.pytorch.org/whl/cu126"
+CUDA_13_DRIVER, CUDA_13_CAPABILITY = 580, 7.5  # as in peer/train/hardware/drivers.py
+CUDA_12_DRIVER, CUDA_12_6_CAPABILITY = 525, 9.0
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 PINS = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
 PINNED_TORCH = next(line.removeprefix("torch==") for line in PINS if line.startswith("torch=="))
@@ -60,6 +64,35 @@ def has_gpu() -> bool:
     return shutil.which("nvidia-smi") is not None or Path("/dev/nvidiactl").exists()
 
 
+def nvidia_card() -> tuple[int, float] | None:
+    """Return the major version of the driver and the compute capability of the first card, if nvidia-smi has them."""
+    for fields in ("driver_version,compute_cap", "driver_version"):  # old drivers lack the capability
+        command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
+        try:
+            listed = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False)  # noqa: S603
+        except (OSError, subprocess.TimeoutExpired):
+            return None
+        if found := re.match(r"(\d+)[\d.]*(?:, (\d+\.\d+))?", listed.stdout):
+            return int(found[1]), float(found[2] or 0)
+    return None
+
+
+def index_for_gpu() -> str:
+    """Return the index with a torch for this machine's NVIDIA GPU, or "" for the usual one. Say if that is unusable."""
+    card = nvidia_card()
+    if card is None or (card[0] >= CUDA_13_DRIVER and card[1] >= CUDA_13_CAPABILITY):
+        return ""
+    driver, capability = card
+    if driver < CUDA_12_DRIVER or capability > CUDA_12_6_CAPABILITY:
+        show(f"No torch can use this GPU with NVIDIA's driver {driver}. Update it to {CUDA_13_DRIVER} or newer.")
+        return ""
+    show(f"With NVIDIA's driver {driver} and compute capability {capability}, torch must be built for CUDA 12.")
+    if not has_own_sources():
+        return CUDA_12_INDEX
+    show(f"pip has its own sources here. If their torch finds no GPU, uninstall it and set TORCH_INDEX={CUDA_12_INDEX}")
+    return ""
+
+
 def has_own_sources() -> bool:
     """Return whether pip's files or variables name where packages come from."""
     listed = subprocess.run([*PIP, "config", "list"], capture_output=True, text=True, check=True)  # noqa: S603  pip
@@ -70,7 +103,11 @@ def torch_index() -> str:
     """Return the index to try first for torch, or "" to leave the choice to pip."""
     if "TORCH_INDEX" in os.environ:
         return os.environ["TORCH_INDEX"]
-    return "" if sys.platform != "linux" or has_gpu() or has_own_sources() else CPU_INDEX
+    if sys.platform != "linux":
+        return ""
+    if has_gpu():
+        return index_for_gpu()
+    return "" if has_own_sources() else CPU_INDEX
 
 
 def numbers(version: str) -> tuple[int, ...]:

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from deploy import install
+from tests.gpu import nvidia_driver
 from tests.manual import ROOT, text_of
 
 PROJECT = """
@@ -94,6 +95,21 @@ def test_gpu_keeps_the_usual_torch_unless_an_index_is_named(index: Path, monkeyp
     assert install.torch_index() == ""
     monkeypatch.setenv("TORCH_INDEX", index.as_uri())
     assert install.torch_index() == index.as_uri()
+
+
+@pytest.mark.parametrize(
+    ("driver", "capability", "is_older"),
+    [
+        ("580.65.06", "8.6", False),
+        ("550.163.01", "8.6", True),
+        ("580.65.06", "7.0", True),
+        ("570.133.07", "12.0", False),
+    ],
+)
+def test_an_older_driver_or_card_gets_the_build_for_cuda_12(index, monkeypatch, driver, capability, is_older):
+    monkeypatch.setattr(install, "has_gpu", lambda: True)
+    monkeypatch.setenv("PATH", nvidia_driver(index, driver, capability)["PATH"])
+    assert install.torch_index() == (install.CUDA_12_INDEX if is_older else "")
 
 
 class Checkout:

@@ -25,7 +25,7 @@ from peer.status.notices import Notices
 from peer.status.waiting import Wait
 from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
-from peer.train.client.settings import FROZEN, MISSED, UNLIKE
+from peer.train.client.settings import FROZEN, GPU_NOT_USED, MISSED, UNLIKE
 from topology.errors import ComponentError
 
 LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
@@ -139,7 +139,7 @@ def notices_of_data(progress: LearningProgress) -> tuple[Notice, ...]:
 
 
 def note_report(notices: Notices, event: str, detail: str) -> None:
-    """Log a trainer's report. Show a notice for a failed client, frozen layers or an unusual column."""
+    """Log a trainer's report. Show a notice for a failed client, frozen layers, an unused GPU or an unusual column."""
     if event == MISSED:
         do = "The swarm has continued without it. This notice ends at the next start."
         notices.say("Flower client", f"This site has missed {detail}.", do)
@@ -148,6 +148,9 @@ def note_report(notices: Notices, event: str, detail: str) -> None:
         do = "To train them, continue in a new swarm: `murmuration swarm new NEW_DIR --from DIR`."
         notices.say("personal layers", detail, do)
         return
+    if event == GPU_NOT_USED:
+        do = 'Restart the device after a repair, or set train.device = "cpu". `murmuration doctor` checks the GPU.'
+        notices.say("GPU", f"Training skips a GPU, because {detail.removesuffix('.')}.", do)
     if event != UNLIKE:
         log.warning(event, detail=detail)
         return

@@ -1,8 +1,11 @@
 """A pretend GPU, which a CPU build of torch takes for `cuda`, `mps` or `xpu`. It needs g++.
 
 Its tensors have real values, CUDA's autocast rules apply, and its memory is counted and can run out. It rejects what
-real cards reject: mixed devices, CPU generators, float64 on `mps`, integer products on `cuda`. With `cuda:1`, every use
-of card 0 fails. It has no streams, NCCL, rounding or generator of its own, and its times mean nothing.
+real cards reject: mixed devices, CPU generators, float64 on `mps`, integer products on `cuda`, pinning a
+tensor of the card, and the backward pass of a recurrent layer in evaluation mode. With `cuda:1`, every use of card 0
+fails. `nvidia_driver` adds the driver of a card that torch cannot use.
+
+The card has no streams, NCCL, rounding or generator of its own, and its times mean nothing.
 
 The card must exist before torch is imported, so it needs another process:
 
@@ -46,6 +49,14 @@ def environment(device: str, *, memory_mb: int = 0, has_bfloat16: bool = True) -
         "PYTHONPATH": os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")])),
         "HF_HUB_OFFLINE": "1",
     }
+
+
+def nvidia_driver(folder: Path, driver: str, capability: str) -> dict[str, str]:
+    """Write an `nvidia-smi` into `folder`. Return the variables with which processes find it."""
+    tool = folder / "nvidia-smi"
+    tool.write_text(f'#!/bin/sh\necho "{driver}, {capability}"\n')
+    tool.chmod(0o755)
+    return {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
 
 
 def _library() -> Path:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,8 +11,10 @@ import pytest
 import torch
 
 from peer.errors import TrainerError
+from peer.monitoring.notice_texts import note_report
 from peer.train.hardware.devices import CPU, choose_device
 from peer.train.hardware.precision import converted, has_bfloat16, uses_bfloat16
+from tests.gpu import nvidia_driver
 from tests.train.team import opened, team
 
 SEEING = """
@@ -88,4 +92,26 @@ def test_auto_skips_a_gpu_that_cannot_compute(monkeypatch: pytest.MonkeyPatch) -
     assert choose_device("auto", lambda *notice: notices.append(notice)).type != "cuda"
     assert [event for event, _ in notices] == ["gpu_not_used"]
     with pytest.raises(TrainerError, match="cuda:0 cannot compute"):
+        choose_device("cuda")
+
+
+@pytest.mark.skipif(torch.version.cuda is not None, reason="this torch may have a GPU that works")
+@pytest.mark.parametrize(
+    ("driver", "capability", "remedy"),
+    [
+        ("580.65.06", "8.6", "pip install torch==.*cu130 --index-url"),
+        ("550.163.01", "8.6", "whl/cu126"),
+        ("580.65.06", "6.1", "whl/cu126"),
+        ("470.256.02", "7.0", "Update the driver"),
+        ("570.133.07", "12.0", "Update the driver"),
+    ],
+)
+def test_status_names_the_torch_for_a_gpu_that_is_not_found(tmp_path, monkeypatch, driver, capability, remedy):
+    monkeypatch.setenv("PATH", nvidia_driver(tmp_path, driver, capability)["PATH"])
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    said = []
+    notices = SimpleNamespace(say=lambda topic, says, do: said.append(says))
+    assert choose_device("auto", partial(note_report, notices)).type == "cpu"
+    assert re.search(remedy, said[0])
+    with pytest.raises(TrainerError, match=remedy):
         choose_device("cuda")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import shutil
 from collections.abc import Iterator
 from importlib.metadata import version
 
@@ -13,10 +12,10 @@ from peer.errors import TrainerError, need
 from peer.status.device import Finding, Status
 from peer.train.client.prewarming import environment_for
 from peer.train.failures import describe_error
+from peer.train.hardware.drivers import unused_gpu
 
 TOPIC = "GPU"
 REPAIR = 'Check the driver, and whether your build of torch supports this GPU. Or set train.device = "cpu".'
-TOOLS = {"nvidia-smi": "NVIDIA", "rocm-smi": "AMD", "xpu-smi": "Intel"}  # programs that come with a driver
 
 
 def gpu_findings(train: TrainSettings, status: Status | None) -> list[Finding]:
@@ -35,8 +34,11 @@ def gpu_findings(train: TrainSettings, status: Status | None) -> list[Finding]:
 
 
 def _tried(name: str) -> Iterator[Finding]:
-    from peer.train.hardware.devices import choose_device
+    from peer.train.hardware.devices import GPU_NAMES, choose_device, num_gpus
 
+    if name == "auto" and not any(map(num_gpus, GPU_NAMES)):
+        yield _without_gpu()
+        return
     failures: list[str] = []
     try:
         device = choose_device(name, lambda _event, detail: failures.append(detail))
@@ -47,16 +49,13 @@ def _tried(name: str) -> Iterator[Finding]:
         yield Finding(TOPIC, "note", f"Training skips a GPU. {failure}.", REPAIR)
     if device.type != "cpu":
         yield Finding(TOPIC, "fine", f"{device} works.")
-    elif not failures:
-        yield _without_gpu()
 
 
 def _without_gpu() -> Finding:
-    maker = next((maker for tool, maker in TOOLS.items() if shutil.which(tool)), "")
-    if not maker:
+    unused = unused_gpu()
+    if unused is None:
         return Finding(TOPIC, "fine", "torch finds no GPU, so training uses the CPU.")
-    says = f"This machine has {maker}'s driver, but torch {version('torch')} finds no GPU. Training uses the CPU."
-    return Finding(TOPIC, "note", says, "Install the build of torch for this GPU: https://pytorch.org/get-started")
+    return Finding(TOPIC, "note", f"Training uses the CPU, because {unused.says}.", unused.do)
 
 
 def compared_with_cpu(name: str) -> Iterator[Finding]:

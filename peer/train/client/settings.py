@@ -49,6 +49,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     max_members: Positive = 1000  # also the largest valid push-sum weight, because each member starts with 1
     privacy: PrivacySettings = PrivacySettings()
     has_secret_merge: bool = False
+    sends_changes: bool = False  # `changes` is set, and the other settings allow it
     secret: bytes = b""  # seeds the privacy noise; an attacker with this value can remove the noise
     attacker: AttackerSettings = AttackerSettings()
     plugins: tuple[Path, ...] = ()  # Python files that register further components; they run first
@@ -72,7 +73,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
 def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:
     """Return whether an open trainer can switch from the settings `before` to `after` without reopening."""
     different = {name for name in TrainConfig.__struct_fields__ if getattr(before, name) != getattr(after, name)}
-    different -= {"total_rounds", "norm_cap_factor", "max_members"}  # the trainer's copies from other tables
+    different -= {"total_rounds", "norm_cap_factor", "max_members", "sends_changes"}  # these follow from other tables
     needs_new_trainer = any(change_of(f"method.{name}") in ("never", "with a new trainer") for name in different)
     has_unfinished_work = traits_of(after.protocol).is_asynchronous or after.overlap
     return not needs_new_trainer and not has_unfinished_work
@@ -86,6 +87,8 @@ UNLIKE: Final = "column_unlike_others"
 
 FROZEN: Final = "personal_layers_frozen"
 """Event for excluded layers that no device trains. It becomes a notice."""
+GPU_NOT_USED: Final = "gpu_not_used"
+"""Event for a GPU on which the trainer cannot compute. It becomes a notice."""
 
 MISSED: Final = "client_failed"
 """Event for a call of a Flower client that has failed. It becomes a notice."""

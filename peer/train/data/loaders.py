@@ -139,7 +139,7 @@ def _loader(
         dataset,
         batch_size=None,  # the data set yields whole batches
         sampler=picks,
-        collate_fn=_unchanged,
+        collate_fn=_for_pinning if is_pinned else _unchanged,
         num_workers=workers,
         multiprocessing_context="forkserver" if workers else None,
         persistent_workers=workers > 0,
@@ -159,6 +159,29 @@ def _end_with_trainer(worker: int) -> None:  # noqa: ARG001  the interface of lo
         os._exit(1)
 
     threading.Thread(target=watch, name="end with trainer", daemon=True).start()
+
+
+class _Unpinned:
+    """A batch that the loader's pinning returns as it is."""
+
+    def __init__(self, batch: Any) -> None:
+        self._batch = batch
+
+    def pin_memory(self) -> Any:
+        return self._batch
+
+
+def _for_pinning(batch: Any) -> Any:
+    return batch if _can_be_pinned(batch) else _Unpinned(batch)
+
+
+def _can_be_pinned(batch: Any) -> bool:
+    """Return whether all tensors are dense and in main memory. A team's code may have moved some to the GPU."""
+    if isinstance(batch, Tensor):
+        return batch.is_cpu and batch.layout == torch.strided
+    if isinstance(batch, Mapping):
+        return all(map(_can_be_pinned, batch.values()))
+    return not isinstance(batch, tuple | list) or all(map(_can_be_pinned, batch))
 
 
 def _unchanged(batch: Any) -> Any:

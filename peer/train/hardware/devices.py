@@ -7,7 +7,9 @@ from collections.abc import Callable
 import torch
 
 from peer.errors import TrainerError
+from peer.train.client.settings import GPU_NOT_USED
 from peer.train.failures import describe_error
+from peer.train.hardware.drivers import remedy, unused_gpu
 
 CPU = torch.device("cpu")
 GPU_NAMES = {"cuda": "CUDA", "xpu": "Intel", "mps": "Apple"}
@@ -25,12 +27,14 @@ def choose_device(name: str, on_notice: Callable[[str, str], None] = _ignore) ->
     """
     if name != "auto":
         return _tried(name)
-    for kind in GPU_NAMES:
-        for index in range(num_gpus(kind)):
-            try:
-                return _tried(f"{kind}:{index}")
-            except TrainerError as error:
-                on_notice("gpu_not_used", str(error))
+    names = [f"{kind}:{index}" for kind in GPU_NAMES for index in range(num_gpus(kind))]
+    for gpu in names:
+        try:
+            return _tried(gpu)
+        except TrainerError as error:
+            on_notice(GPU_NOT_USED, str(error))
+    if not names and (unused := unused_gpu()) is not None:
+        on_notice(GPU_NOT_USED, f"{unused.says}. {unused.do}")
     return CPU
 
 
@@ -48,14 +52,18 @@ def _tried(name: str) -> torch.device:
     index, count = int(number or 0), num_gpus(kind)
     if index >= count:
         found = f"no {GPU_NAMES[kind]} GPU" if not count else f"only {', '.join(f'{kind}:{n}' for n in range(count))}"
-        raise TrainerError(f'device = {name!r}: torch finds {found} here; set train.device = "auto"')
+        unused = None if count else unused_gpu()
+        otherwise = "" if unused is None else f". {unused.do}"
+        raise TrainerError(f'device = {name!r}: torch finds {found} here; set train.device = "auto"{otherwise}')
     device = torch.device(kind, index)
     try:
         make_current(device)
         ones = torch.ones(8, 8, device=device)
         (ones @ ones).sum().item()
     except (RuntimeError, AssertionError) as error:  # torch raises both for a broken installation
-        raise TrainerError(f"{device} cannot compute: {describe_error(error)}") from error
+        lacks_kernels = kind == "cuda" and "no kernel image" in str(error)  # the card is too old or too new
+        do = f". {remedy('NVIDIA')}" if lacks_kernels else ""
+        raise TrainerError(f"{device} cannot compute: {describe_error(error)}{do}") from error
     return device
 
 
@@ -71,7 +79,7 @@ def device_for(
     reason = f"the model has tensors in float64, which {device} lacks"
     if name != "auto":
         raise TrainerError(f'{reason}; set train.device = "cpu"')
-    on_notice("gpu_not_used", reason)
+    on_notice(GPU_NOT_USED, reason)
     return CPU
 
 

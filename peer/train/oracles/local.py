@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Subset, default_collate
 
 from aggregation.param_space import ParamSpace
-from aggregation.selectors import frozen_layers
+from aggregation.selectors import frozen_layers, hold_still
 from peer.config.disclosure import MIN_SUMMED
 from peer.core.sources import Source
 from peer.errors import TrainerError
@@ -198,7 +198,7 @@ class LocalOracle(GradientOracle):
             if self._newest < 0 or not self._model.training:
                 self._model.train()
                 for layer in self._still:  # they keep the pretrained statistics, which are the same on every device
-                    layer.eval()
+                    hold_still(layer)
             return self._accumulate(self._fastest(self._batch), learns=learns)
 
         loss = self._within_memory(passed, self._batch)

@@ -16,7 +16,7 @@ from opacus import GradSampleModule  # type: ignore[import-untyped]  # it has no
 from torch import Tensor, nn
 
 from aggregation.param_space import ParamSpace
-from aggregation.selectors import frozen_layers
+from aggregation.selectors import frozen_layers, hold_still
 from peer.errors import TrainerError
 from peer.train.local_task import LocalTask
 
@@ -98,7 +98,7 @@ class SingleGradients:
         self._space.unflatten_(self._model, x_D)
         self._model.train()
         for layer in self._frozen:
-            layer.eval()
+            hold_still(layer)
         self._before = {name: tensor.detach().clone() for name, tensor in self._tensors().items()}
 
     def _tensors(self) -> dict[str, Tensor]:

@@ -15,7 +15,7 @@ from aggregation.algorithms.base import PublicCopies
 from aggregation.store import MessageLayout, Store
 from peer.store.privacy_ledger import PrivacyLedger
 from peer.train.client import protocol
-from peer.train.client.settings import TrainConfig
+from peer.train.client.settings import GPU_NOT_USED, TrainConfig
 from peer.train.client.trial import Trial, TrialRequest, batch_size_for
 from peer.train.data.splits import split_data
 from peer.train.evaluation.rate_search import USUAL_RUNS, rate_factor
@@ -55,7 +55,7 @@ class TrialTrainer:
         self.learner = self._trainer.learner
 
     def _notice(self, event: str, detail: str) -> None:
-        if event == "gpu_not_used":
+        if event == GPU_NOT_USED:
             self._skipped_gpus.append(detail)
 
     def _note(self, stage: str, _done: int, _total: int) -> None:

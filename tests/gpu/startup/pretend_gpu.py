@@ -168,7 +168,27 @@ def _exchange_current(index):
 
 def _pinned(tensor):
     _use()
+    if not tensor.is_cpu or tensor.layout != torch.strided:
+        raise RuntimeError(f"cannot pin '{tensor.type()}' only dense CPU tensors can be pinned")
     return tensor
+
+
+def _refuse_backward(_gradient):
+    raise RuntimeError("cudnn RNN backward can only be called in training mode")
+
+
+def _as_in_cudnn(forward):
+    """Return the forward pass of a recurrent layer that has no backward pass in evaluation mode."""
+
+    @functools.wraps(forward)
+    def checked(layer, *args, **named):
+        result = forward(layer, *args, **named)
+        for output in () if layer.training else tree_leaves(result):
+            if _is_on_card(output) and output.requires_grad:
+                output.register_hook(_refuse_backward)
+        return result
+
+    return checked
 
 
 def _reset_peak(*_):
@@ -215,3 +235,5 @@ torch.accelerator.set_device_index = _set_current
 torch._C._cuda_getCurrentRawStream = lambda _: 0  # bitsandbytes looks it up when it is imported
 torch.Tensor.pin_memory = _pinned
 torch.UntypedStorage.clone = _cloned
+for _layer in (torch.nn.LSTM, torch.nn.GRU, torch.nn.RNN) if KIND == "cuda" else ():
+    _layer.forward = _as_in_cudnn(_layer.forward)

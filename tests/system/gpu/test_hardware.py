@@ -122,3 +122,37 @@ def test_doctor_compares_an_intel_gpu_without_a_device(add_gpu, devices):
     assert report["ok"], report
     assert report["findings"][0]["says"] == "xpu:0 works."
     assert len(report["findings"]) == 3
+
+
+FROZEN_LSTM_ON_MOVED_BATCHES = """
+import torch
+from torch import nn
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.adapter, self.head = nn.Linear(3, 8), nn.Linear(8, 2)
+        self.pretrained = nn.LSTM(8, 8, num_layers=2, dropout=0.5, batch_first=True).requires_grad_(False)
+
+    def forward(self, x):
+        inputs = self.adapter(x)
+        states = self.pretrained(inputs)[0]
+        assert torch.equal(states, self.pretrained(inputs)[0]), "a frozen layer has no dropout"
+        return self.head(states[:, -1])
+
+def model():
+    return Net()
+
+def data(path):
+    x = torch.randn(40, 2, 3, generator=torch.Generator().manual_seed(0))
+    return torch.utils.data.TensorDataset(x, (x[:, -1, 0] > 0).long())
+
+def collate(samples):
+    return [part.to("cuda") for part in torch.utils.data.default_collate(samples)]
+"""
+
+
+@pytest.mark.parametrize("gpu", ["cuda"])
+def test_a_frozen_lstm_trains_on_batches_that_are_on_the_gpu_already(gpu, tmp_path):
+    trainer = Trainer(team(tmp_path, FROZEN_LSTM_ON_MOVED_BATCHES, train=TrainSettings(device=gpu)))
+    assert math.isfinite(trainer.train(0).loss)
