@@ -34,6 +34,7 @@ from aggregation.neighbourhood import Ctx, HeldOutEvaluator
 from aggregation.outer.round_momentum import NEXT_ROUND
 from aggregation.param_space import ParamSpace
 from aggregation.store import Store
+from aggregation.vector_pool import in_pieces, release_files
 
 # B nodes, D entries of the model
 
@@ -75,6 +76,7 @@ def resume(st: Store) -> None:
     """Replace the kept model with the iterate, before local steps."""
     if ITERATE in st:
         st["x"].copy_(st[ITERATE])
+        release_files()
 
 
 def keep(st: Store, ctx: Ctx) -> None:
@@ -99,18 +101,20 @@ def keep(st: Store, ctx: Ctx) -> None:
 
 def begin_mean(st: Store) -> None:
     """Start the running mean of a model without votes from x."""
-    st[ITERATE] = st["x"].clone()
-    st[MEAN] = st["x"].clone()
+    for name in (ITERATE, MEAN):
+        st.resting(name).copy_(st["x"])
+        release_files()
     st[MIXES] = st["x"].new_zeros(st.num_nodes, dtype=torch.int64)
 
 
 def keep_mean(st: Store, rounds: int) -> None:
     """Record the mixed model x as the iterate, and replace it with the mean of about `rounds` iterates."""
-    st[ITERATE].copy_(st["x"])
-    rate_B = (WARM_UP / (st[MIXES] + 1)).clamp(1 / rounds, 1.0)
-    st[MEAN].lerp_(st[ITERATE], rate_B[:, None])
+    x_BD, iterate_BD, mean_BD = st["x"], st.resting(ITERATE), st.resting(MEAN)
+    rate_B1 = (WARM_UP / (st[MIXES] + 1)).clamp(1 / rounds, 1.0)[:, None]
     st[MIXES] += 1
-    st["x"] = st[MEAN].clone()
+    for piece in in_pieces(slice(0, x_BD.shape[1])):
+        iterate_BD[:, piece] = x_BD[:, piece]
+        x_BD[:, piece] = mean_BD[:, piece].lerp_(x_BD[:, piece], rate_B1)
 
 
 def rounds_without_progress(st: Store) -> int | None:

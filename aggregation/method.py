@@ -2,7 +2,7 @@
 
     train     advance → local steps along direction(gradient) → the site's share of the progress → local_done
     outbox    the tensor to send on each channel
-    mix       score → weights → rule of each channel; after the last gossip step: finish → outer optimizer
+    mix       rounding → score → weights → rule of each channel; after the last gossip step: finish → outer optimizer
               → momentum → the best model, or the running mean
 
 The daemon calls a method with one row, and the simulator with all rows that act at one instant. Both get the same
@@ -20,10 +20,12 @@ import msgspec
 from aggregation import best_model
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
-from aggregation.algorithms.shared_squares import SharedSquares
+from aggregation.algorithms.shared_squares import ADDED, SHARED, SharedSquares
+from aggregation.codecs import changes
 from aggregation.errors import ConditionError
-from aggregation.lazy_torch import Tensor
+from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import registry as mixers
+from aggregation.mixers.averaging import ExactMean
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Meta
 from aggregation.outer import registry as outer
@@ -48,6 +50,11 @@ if TYPE_CHECKING:
 
 
 # B nodes, K slots, D entries of the model
+
+RESTING = frozenset(
+    {best_model.ITERATE, best_model.MEAN, round_momentum.LAST_MEAN, SHARED, ADDED, changes.BASE, changes.ERROR}
+)
+"""The state that components get from `Store.resting`."""
 
 
 class SlotWeights(NamedTuple):
@@ -76,6 +83,8 @@ class Method:
     """Whether x is the best model so far between two rounds (`aggregation.best_model`)."""
     mean_rounds: int = 1
     """With `keeps_best`, the memory of the running mean of a model without votes."""
+    sends_changes: bool = False
+    """Whether models are rounded so that their changes take four bits (`aggregation.codecs.changes`)."""
 
     def init(self, st: Store, ctx: Ctx) -> None:
         """Create the state of new nodes. `st["x"]` must exist."""
@@ -90,6 +99,10 @@ class Method:
             best_model.begin_mean(st)
         elif self.keeps_best:
             best_model.begin(st, space)
+        if self.sends_changes:
+            changes.begin(st)
+        else:
+            changes.forget(st)
 
     def _keeps_mean(self, space: ParamSpace) -> bool:
         return self.keeps_best and self.mean_rounds > 1 and not best_model.has_votes(space)
@@ -100,6 +113,7 @@ class Method:
             return H.new_zeros(H.shape).double()
         if self.keeps_best:
             best_model.resume(st)
+        changes.begin_steps(st)
         if self.ledger is not None:
             self.ledger.begin(st)
         scales_progress = any(site.progress < 1 for site in ctx.sites)
@@ -148,6 +162,12 @@ class Method:
         finishes the round. `catching_up` is explained at `weigh`.
         """
         usable_BK = inbox.meta.ok & self.has_enough_models(inbox.meta)[:, None]
+        if self.sends_changes:
+            usable_BK &= inbox.meta.age == 0  # the base of a late change is gone
+        if self.sends_changes and not catching_up:
+            mixes_B = usable_BK.any(dim=1)
+            has_other_base_B = torch.zeros_like(mixes_B) if inbox.has_other_base is None else inbox.has_other_base
+            changes.take_rounded(st, mixes_B, has_other_base_B, ctx.space)
         inbox = replace(inbox, meta=replace(inbox.meta, ok=usable_BK))
         if self.ledger is not None and not catching_up:
             self.ledger.update(st, inbox, ctx)
@@ -171,11 +191,15 @@ class Method:
         if catching_up:
             self._forget_models(st, ctx.space)
             return
-        round_momentum.extrapolate(st, ctx)
+        round_momentum.extrapolate(st, ctx, is_portable=self.sends_changes)
         if self._keeps_mean(ctx.space):
             best_model.keep_mean(st, self.mean_rounds)
         elif self.keeps_best:
             best_model.keep(st, ctx)
+        if self.sends_changes:
+            changes.begin_round(st)
+        else:
+            changes.forget(st)
 
     def _outer_step(self, st: Store, ctx: Ctx, *, catching_up: bool) -> None:
         assert self.outer is not None
@@ -239,11 +263,13 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
         mean_rounds: int = 1,
         squares_every: int = 0,
         squares_packed: bool = False,
+        sends_changes: bool = False,
     ) -> Method:
         """Return the method. `total_rounds` is the default length of the learning rate's schedule.
 
         `may_keep_best` means that steps and mixing take turns, and that held-out losses may leave a device.
-        With `squares_every`, `SharedSquares` replaces the algorithm, which must be plain gossip.
+        With `squares_every`, `SharedSquares` replaces the algorithm, which must be plain gossip. `sends_changes`
+        needs plain gossip too, and the plain mean.
 
         Raises `ComponentError` for unknown names, parameters, and rules for unknown channels.
         """
@@ -260,14 +286,16 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
             is_plain = Trait.LINEAR in declared_traits(mixers.piece(rules["x"].name))
             beta2 = step.config.beta2 if is_plain and isinstance(step, Adam) else None
             algorithm = SharedSquares(squares_every, beta2, squares_packed, total_rounds)
+        built = {name: mixers.build(rule.name, rule.params) for name, rule in rules.items()}
         return Method(
             algorithm=algorithm,
             step=step,
             weights=weights.build(self.weights.name, self.weights.params),
-            mixers={name: mixers.build(rule.name, rule.params) for name, rule in rules.items()},
+            mixers={"x": ExactMean()} if sends_changes else built,
             outer=None if self.outer is None else outer.build(self.outer.name, self.outer.params),
             step_count=None if count is None else step_counts.build(count.name, count.params),
             gossip_steps=self.gossip_steps,
             keeps_best=may_keep_best and is_gossip and self.outer is None,
             mean_rounds=mean_rounds,
+            sends_changes=sends_changes,
         )

@@ -11,7 +11,7 @@ import hashlib
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
 from operator import attrgetter
@@ -23,6 +23,8 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.vector_pool import empty_vector
 
 # B nodes, D entries of the flat vector
+
+BUNDLE_ENTRIES = 1 << 20
 
 Kind = Literal["weight", "bias", "norm", "buffer", "head", "lora_a", "lora_b", "manifold", "scores", "embedding"]
 """`weight`: kernels, two or more axes. `bias`: any other vector or scalar. `norm`: scale and shift of normalisation.
@@ -264,6 +266,24 @@ class ParamSpace:
         return self.spans(*(kind for kind in get_args(Kind) if kind != "buffer"))
 
     @cached_property
+    def buffers(self) -> tuple[slice, ...]:
+        """The spans of running statistics and other buffers."""
+        return self.spans("buffer")
+
+    @cached_property
+    def bundles(self) -> tuple[tuple[slice, ParamSpace], ...]:
+        """Runs of whole segments, each with its own layout. They bound the memory of work that goes tensor by tensor.
+
+        A run has at most `BUNDLE_ENTRIES`, unless it is a single segment.
+        """
+        runs: list[list[Segment]] = [[]]
+        for segment in self.segments:
+            if runs[-1] and segment.span.stop - runs[-1][0].offset > BUNDLE_ENTRIES:
+                runs.append([])
+            runs[-1].append(segment)
+        return tuple(_bundle(run) for run in runs if run)
+
+    @cached_property
     def kernels(self) -> tuple[Segment, ...]:
         """The trained weight matrices and kernels: tensors with at least two axes and two entries."""
         plain = ("bias", "norm", "buffer")
@@ -362,6 +382,11 @@ def _tensor_at(model: torch.nn.Module, name: str) -> Tensor | None:
 
 def _device(model: torch.nn.Module) -> torch.device:
     return next(chain(model.parameters(), model.buffers())).device
+
+
+def _bundle(run: Sequence[Segment]) -> tuple[slice, ParamSpace]:
+    start = run[0].offset
+    return slice(start, run[-1].span.stop), ParamSpace([replace(one, offset=one.offset - start) for one in run])
 
 
 def _joined(segments: Iterable[Segment]) -> tuple[slice, ...]:

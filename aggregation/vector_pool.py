@@ -3,6 +3,9 @@
 A round needs one vector besides the model: first for the gradient, then for the result of mixing. The previous model
 then becomes the next gradient. So the pool keeps only the memory that was freed last. The system may take that memory
 back at any time, and it counts as resident until then.
+
+A method may keep further copies of the model that it needs only once a round. A large one *rests* in a mapped file, if
+a shell has called `use_files`. `release_files` drops its pages from the process until the next access.
 """
 
 from __future__ import annotations
@@ -12,13 +15,20 @@ import math
 import mmap
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from aggregation.lazy_torch import Tensor, torch
 
 LARGE_BYTES = 32 << 20  # the C library reuses smaller blocks itself
+PIECE_ENTRIES = 1 << 18  # of a pass whose intermediate results should stay in the cache
+PIECES_PER_RELEASE = 16
+
+NewFile = Callable[[int], mmap.mmap]
+"""Returns a shared mapping of a new file with this many zero bytes. Raises `OSError`."""
 
 _free: deque[mmap.mmap] = deque(maxlen=1)
+_files: weakref.WeakValueDictionary[int, mmap.mmap] = weakref.WeakValueDictionary()  # by their address
+_new_file: NewFile | None = None
 
 
 def empty_vector(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:
@@ -36,6 +46,58 @@ def empty_vector(shape: Sequence[int], dtype: torch.dtype, device: torch.device)
 def empty_like(vector: Tensor) -> Tensor:
     """Return a contiguous `empty_vector` with the shape, dtype and device of `vector`."""
     return empty_vector(vector.shape, vector.dtype, vector.device)
+
+
+def use_files(new_file: NewFile | None) -> None:
+    """Keep large resting vectors in such files from now on. With None, they stay in memory."""
+    global _new_file
+    _new_file = new_file
+
+
+def resting_zeros(like: Tensor) -> Tensor:
+    """Return zeros with the shape of `like`, in a file if it is large and the disk has room."""
+    zeros = _zeros_in_file(like)
+    return like.new_zeros(like.shape) if zeros is None else zeros
+
+
+def _zeros_in_file(like: Tensor) -> Tensor | None:
+    if _new_file is None or like.nbytes < LARGE_BYTES or not like.is_cpu:
+        return None
+    try:
+        memory = _new_file(like.nbytes)
+    except OSError:
+        return None
+    zeros = torch.frombuffer(memoryview(memory), dtype=like.dtype).view(like.shape)
+    _files[zeros.data_ptr()] = memory
+    return zeros
+
+
+def resting(vector: Tensor) -> Tensor:
+    """Return `vector`, or a copy in a file if it belongs there."""
+    zeros = None if is_in_file(vector) else _zeros_in_file(vector)
+    return vector if zeros is None else zeros.copy_(vector)
+
+
+def is_in_file(vector: Tensor) -> bool:
+    """Return whether `vector` is a resting one in a file."""
+    return vector.is_cpu and vector.data_ptr() in _files
+
+
+def release_files() -> None:
+    """Drop the pages of all resting vectors from this process. Their values stay."""
+    for memory in _files.valuerefs() if _files else ():
+        if (mapped := memory()) is not None:
+            _advise(mapped, "MADV_DONTNEED")
+
+
+def in_pieces(*spans: slice) -> Iterator[slice]:
+    """Cut `spans` into pieces for a pass that may read resting vectors, and release those as it goes."""
+    for span in spans:
+        for number, start in enumerate(range(span.start, span.stop, PIECE_ENTRIES)):
+            yield slice(start, min(start + PIECE_ENTRIES, span.stop))
+            if number % PIECES_PER_RELEASE == PIECES_PER_RELEASE - 1:
+                release_files()
+    release_files()
 
 
 def _take(size_bytes: int) -> mmap.mmap:

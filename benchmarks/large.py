@@ -11,8 +11,10 @@ parameters (25 M, 100 MB) after each local step. The first round does not count.
     cpu_per_hivemind   CPU seconds as above, of those that hivemind's averager needs (see `large_hivemind`)
     hash_per_hivemind  CPU seconds of SHA-256 alone, for the sent and the received model, of those of hivemind
     peak_per_model     most memory that the trainer had, without that of an idle one, in models (float32)
+    change_per_half    bytes of a change without its squares, of those of the whole model in half precision
     written_per_model  bytes written to files, in models (float32)
 
+With `--adam`, the step is that of `swarm new`, so every fourth round shares squares. The floor still has SGD.
 With `--checkpoint-every-s 0`, each round has a checkpoint, as rounds of a minute or more have by default.
 Prints a table and one JSON line. `--side 5000` is a model of 100 M parameters, with 4 GB of memory and 8 GB of disk.
 """
@@ -29,18 +31,19 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from threading import Barrier
 from typing import NamedTuple
 
-import msgspec
 import psutil
 import torch
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from msgspec.structs import replace
 from rich.console import Console
 from rich.table import Table
 
@@ -211,13 +214,35 @@ class Round(NamedTuple):
     trainer_cpu_s: float
     written_bytes: float
     peak_bytes: int
+    change_bytes: int  # of the first round; 0: the swarm sends whole models
 
 
-def measure(
-    side: int, rounds: int, devices: int, folder: Path, codec: str = "", sampler: str = "", every_s: float | None = None
-) -> Round:
-    """Have `devices` daemons do `rounds` rounds, after one that does not count. `every_s` is between checkpoints."""
-    daemons = _founded(side, devices, folder, codec, sampler, every_s)
+class Choices(NamedTuple):
+    """The settings that differ from those of `swarm new`."""
+
+    codec: str = ""
+    sampler: str = ""
+    checkpoint_every_s: float | None = None
+    has_adam: bool = False
+
+
+def measure(side: int, rounds: int, devices: int, folder: Path, choices: Choices) -> Round:
+    """Have `devices` daemons do `rounds` rounds, after one that does not count."""
+    daemons = _founded(side, devices, folder, choices)
+    with on_loopback(daemons):
+        wait_for_rounds(daemons, 1)
+        change_bytes = max((path.stat().st_size for path in daemons[0].folder.rglob("changes/newest")), default=0)
+        before, began = [_usage(daemon) for daemon in daemons], time.monotonic()
+        wait_for_rounds(daemons, 1 + rounds)
+        after, wall_s = [_usage(daemon) for daemon in daemons], time.monotonic() - began
+    spent = [[b - a for a, b in zip(*pair, strict=True)] for pair in zip(before, after, strict=True)]
+    daemon_s, trainer_s, written, _ = (sum(column) / len(daemons) / rounds for column in zip(*spent, strict=True))
+    return Round(wall_s / rounds, daemon_s, trainer_s, written, max(usage.peak_bytes for usage in after), change_bytes)
+
+
+@contextmanager
+def on_loopback(daemons: list[LocalDaemon]) -> Iterator[None]:
+    """Run the daemons while the block runs. The others know the address of the first."""
     try:
         daemons[0].start()
         while not (status := daemons[0].status()) or not status.addresses:
@@ -226,33 +251,37 @@ def measure(
         for daemon in daemons[1:]:
             _set(daemon.folder, (status.addresses[0],))
             daemon.start()
-        _wait_for(daemons, 1)
-        before, began = [_usage(daemon) for daemon in daemons], time.monotonic()
-        _wait_for(daemons, 1 + rounds)
-        after, wall_s = [_usage(daemon) for daemon in daemons], time.monotonic() - began
+        yield
     finally:
         for daemon in daemons:
-            daemon.kill()
-    spent = [[b - a for a, b in zip(*pair, strict=True)] for pair in zip(before, after, strict=True)]
-    daemon_s, trainer_s, written, _ = (sum(column) / len(daemons) / rounds for column in zip(*spent, strict=True))
-    return Round(wall_s / rounds, daemon_s, trainer_s, written, max(usage.peak_bytes for usage in after))
+            if daemon.is_running:
+                daemon.cut_power()
 
 
-def _founded(side: int, count: int, folder: Path, codec: str, sampler: str, every_s: float | None) -> list[LocalDaemon]:
+def _founded(side: int, count: int, folder: Path, choices: Choices) -> list[LocalDaemon]:
     """Return `count` devices of a new swarm, which exchange after each local step."""
+    codec, sampler, every_s, has_adam = choices
     data = folder / "side.txt"
     data.write_text(str(side))
-    first, *others = devices = [folder / str(number) for number in range(count)]
+    devices = [folder / str(number) for number in range(count)]
+    first = devices[0]
     task = ["--task", large_task.__file__, "--param", f"side={side}", "--data", str(data)]
     _run(["swarm", "new", str(first), *task, "--admission", "open", "--listen", "/ip4/127.0.0.1/tcp/0", "-y"])
     swarm = read_swarm_file(first / "swarm.toml")
-    replace = msgspec.structs.replace
-    method = replace(swarm.method, local_steps=1, batch_size=32, step=ComponentSpec("sgd", {"lr": 0.1}))
+    method = replace(swarm.method, local_steps=1, batch_size=32)
+    if not has_adam:
+        method = replace(method, step=ComponentSpec("sgd", {"lr": 0.1}), squares_every=0)
     if codec:
         method = replace(method, codec=ComponentSpec(codec) if codec != "none" else None)
     rounds = replace(swarm.rounds, start_members=count, quorum=1.0, interval_s=0.0, versions=False)
     partners = ComponentSpec(sampler) if sampler else swarm.sampler
     (first / "swarm.toml").write_text(swarm_toml(replace(swarm, method=method, rounds=rounds, sampler=partners)))
+    return joined(devices, data, every_s)
+
+
+def joined(devices: list[Path], data: Path, every_s: float | None = None) -> list[LocalDaemon]:
+    """Create the further `devices` in the open swarm of the first. All read `data`, and save every `every_s`."""
+    first, *others = devices
     for device in others:
         _run(["init", str(device), "--swarm", str(first / "swarm.toml")])
     founder = read_peer_file(first / "peer.toml")
@@ -273,9 +302,9 @@ def _founded(side: int, count: int, folder: Path, codec: str, sampler: str, ever
 def _set(folder: Path, bootstrap: tuple[str, ...]) -> None:
     """Have a device stay on loopback, and know these addresses."""
     peer = read_peer_file(folder / "peer.toml")
-    peer = msgspec.structs.replace(
+    peer = replace(
         peer,
-        swarm=msgspec.structs.replace(peer.swarm, bootstrap=bootstrap),
+        swarm=replace(peer.swarm, bootstrap=bootstrap),
         net=NetSettings(profile="local", listen=("/ip4/127.0.0.1/tcp/0",)),
         reach=ReachSettings(portmap=False),
         discovery=DiscoverySettings(mdns="off"),
@@ -287,7 +316,7 @@ def _run(arguments: list[str]) -> None:
     subprocess.run([*MURMURATION, *arguments], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
-def _wait_for(daemons: list[LocalDaemon], rounds: int) -> None:
+def wait_for_rounds(daemons: list[LocalDaemon], rounds: int) -> None:
     """Wait until each device has mixed so often."""
     while min(daemon.log_path.read_bytes().count(b'"event": "round"') for daemon in daemons) < rounds:
         _check(daemons)
@@ -324,6 +353,7 @@ def ratios(found: Round, step: Cost, exchange: Cost, side: int, hivemind_cpu_s: 
         "wall_per_floor": found.wall_s / (step.wall_s + exchange.wall_s),
         **beside,
         "peak_per_model": (found.peak_bytes - idle) / model_bytes,
+        "change_per_half": found.change_bytes / (model_bytes / 2),
         "written_per_model": found.written_bytes / model_bytes,
         "transfer_mb_per_cpu_s": 2 * model_bytes / MB / found.daemon_cpu_s,
     }
@@ -339,13 +369,14 @@ def main() -> None:
     parser.add_argument("--sampler", default="", help="whom a device exchanges with; default: as a new swarm")
     parser.add_argument("--codec", default="", help="of snapshots; default: what a new swarm has; none: float32")
     parser.add_argument("--checkpoint-every-s", type=float, help="seconds; default: as a new device")
+    parser.add_argument("--adam", action="store_true", help="keep the local step and the squares of a new swarm")
     arguments = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
     with tempfile.TemporaryDirectory(prefix="murmuration-bench-") as name:
         folder = Path(name)
         before = measure_floor(arguments.side, folder, arguments.devices)
-        choices = arguments.codec, arguments.sampler, arguments.checkpoint_every_s
-        found = measure(arguments.side, arguments.rounds, arguments.devices, folder, *choices)
+        choices = Choices(arguments.codec, arguments.sampler, arguments.checkpoint_every_s, arguments.adam)
+        found = measure(arguments.side, arguments.rounds, arguments.devices, folder, choices)
         after = measure_floor(arguments.side, folder, arguments.devices)
     step, exchange = (mean(pair) for pair in zip(before, after, strict=True))
     width = large_task.LAYERS * (arguments.side**2 + arguments.side)

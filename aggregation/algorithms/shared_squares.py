@@ -8,17 +8,20 @@ site could raise them by the bound in each exchange. Adam has only one mean, so 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from aggregation.algorithms.coarse_squares import bounded_mean, coarse, disclosed, rounded, usable
 from aggregation.algorithms.gossip import Gossip
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
-from aggregation.neighbourhood import Ctx, Inbox
+from aggregation.neighbourhood import Ctx, Inbox, Values
+from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Delivery, Store, model_channel
+from aggregation.vector_pool import in_pieces, release_files
 
-# B nodes, K slots, M = K + 1 with the local node first, D entries of the model, E entries of a tensor
+# B nodes, K slots, M = K + 1 with the local node first, D entries of the model, E entries of a tensor,
+# C entries of a bundle of tensors
 
 SQUARES, STEPS = "adam.s", "adam.k"
 SHARED = "squares.shared"  # the result of the last mix, which depends only on coarse squares, [B, D]
@@ -64,60 +67,72 @@ class SharedSquares(Gossip):
         return (round + 1) % self.every == 0 or 0 < self.total_rounds <= round + 1
 
     def outbox(self, st: Store, ctx: Ctx, k_out: Tensor) -> dict[str, Tensor]:
-        if self.beta2 is None or not any(map(self.is_due, ctx.t.tolist())):
-            return {"x": st["x"], "s": torch.zeros_like(st["x"])}
-        sent_BD = self._sum_so_far(st, ctx)
-        return {"x": st["x"], "s": rounded(sent_BD, octaves=1) if self.as_bytes else sent_BD}
+        sent_BD = torch.zeros_like(st["x"])
+        if any(map(self.is_due, ctx.t.tolist())):
+            for span, sent_BC in self.squares_to_send(st, ctx.space):
+                sent_BD[:, span] = sent_BC
+        return {"x": st["x"], "s": sent_BD}
+
+    def squares_to_send(self, st: Store, space: ParamSpace) -> Iterator[tuple[slice, Tensor]]:
+        """Yield the channel s of a round that `is_due`, in pieces with their columns. It is 0 where nothing comes."""
+        for span, bundle in space.bundles if self.beta2 is not None else ():
+            sum_BC = self._sum_so_far(st, span, bundle)
+            for piece in in_pieces(slice(0, bundle.width)):
+                sent_BC = rounded(sum_BC[:, piece], octaves=1) if self.as_bytes else sum_BC[:, piece]
+                yield slice(span.start + piece.start, span.start + piece.stop), sent_BC
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         super().mix(st, inbox, mixers, ctx)
         has_squares_BK = inbox.meta.ok & inbox.first("s").isfinite()
         if self.beta2 is None or not has_squares_BK.any():
             return
-        shared_BD = self._mean(st, self._sum_so_far(st, ctx), inbox, has_squares_BK, ctx)
+        w_BK = inbox.meta.w.masked_fill(~inbox.meta.ok, 0.0)
+        w_BM = torch.cat([(1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0), w_BK], dim=1)
         has_any_B = has_squares_BK.any(dim=1)
-        st[SHARED] = _chosen(has_any_B, shared_BD, st[SHARED])
-        st[SUMMED_FOR] = (st[STEPS] + 1).where(has_any_B.cpu(), st[SUMMED_FOR])
+        for span, bundle in ctx.space.bundles:
+            shared_BC = st.resting(SHARED)[:, span]
+            own_BC = self._sum_so_far(st, span, bundle)
+            received = inbox.channels["s"].columns(span)
+            for part in (segment.span for segment in bundle.segments):
+                last_BE = shared_BC[:, part]
+                mean_BE = bounded_mean(_stacked(own_BC[:, part], received.columns(part), has_squares_BK, last_BE), w_BM)
+                last_BE.copy_(_chosen(has_any_B, mean_BE, last_BE))
+            release_files()
+        st[SUMMED_FOR] = (st[STEPS] + 1).where(has_any_B.cpu(), st.state(SUMMED_FOR, st[STEPS].cpu()))
 
     def finish(self, st: Store, ctx: Ctx) -> None:
         """Pass the shared squares to Adam, once for all hops of a round."""
         if SUMMED_FOR not in st or not (has_sum_B := has_sum(st)).any():
             return
-        local_BD = self.local_squares(st)
-        used_BD = usable(st.state(SHARED, local_BD), local_BD, disclosed(local_BD, ctx.space), ctx.space)
         filled_B1 = self._filled(st)
-        st[SQUARES] = _chosen(has_sum_B, used_BD * filled_B1, st[SQUARES])
-        st[ADDED] = _chosen(has_sum_B, used_BD.sub_(local_BD).mul_(filled_B1), st[ADDED])
+        for span, bundle in ctx.space.bundles:
+            local_BC = self.local_squares(st, span)
+            used_BC = usable(st.resting(SHARED)[:, span], local_BC, disclosed(local_BC, bundle), bundle)
+            squares_BC, added_BC = st[SQUARES][:, span], st.resting(ADDED)[:, span]
+            squares_BC.copy_(_chosen(has_sum_B, used_BC * filled_B1, squares_BC))
+            added_BC.copy_(_chosen(has_sum_B, used_BC.sub_(local_BC).mul_(filled_B1), added_BC))
+            del local_BC, used_BC  # before the next ones are made
+            release_files()
         st[MIXED_AT] = st[STEPS].where(has_sum_B, st[MIXED_AT])
         st[SUMMED_FOR] = torch.zeros_like(st[SUMMED_FOR])
 
-    def local_squares(self, st: Store) -> Tensor:
-        """Return the ŝ [B, D] of the local gradients alone."""
-        all_BD = st.state(SQUARES, st["x"])
-        added_BD = st.state(ADDED, all_BD) * self._left_after(_steps_since_mix(st)).to(all_BD)
-        local_BD = (all_BD - added_BD).maximum(PRECISION * all_BD)
-        return (local_BD / self._filled(st)).nan_to_num_()
+    def local_squares(self, st: Store, span: slice) -> Tensor:
+        """Return the ŝ of the local gradients alone, for the entries `span`."""
+        all_BC, added_BC = st.state(SQUARES, st["x"])[:, span], st.resting(ADDED)[:, span]
+        left_B1, filled_B1 = self._left_after(_steps_since_mix(st)).to(all_BC), self._filled(st)
+        local_BC = torch.empty_like(all_BC)
+        for piece in in_pieces(slice(0, all_BC.shape[1])):
+            own_BC = (all_BC[:, piece] - added_BC[:, piece] * left_B1).clamp_min_(PRECISION * all_BC[:, piece])
+            torch.nan_to_num(own_BC.div_(filled_B1), out=local_BC[:, piece])
+        return local_BC
 
-    def _sum_so_far(self, st: Store, ctx: Ctx) -> Tensor:
-        """Return the coarse squares after local steps, and the shared ones between two hops."""
-        shared_BD = st.state(SHARED, st["x"])
+    def _sum_so_far(self, st: Store, span: slice, bundle: ParamSpace) -> Tensor:
+        """Return the coarse squares of a bundle after local steps, and the shared ones between two hops."""
+        shared_BC = st.resting(SHARED)[:, span]
         has_trained_B = (_steps_since_mix(st) > 0) & ~has_sum(st)
         if not has_trained_B.any():
-            return shared_BD
-        return _chosen(has_trained_B, coarse(self.local_squares(st), ctx.space), shared_BD)
-
-    def _mean(self, st: Store, own_BD: Tensor, inbox: Inbox, has_squares_BK: Tensor, ctx: Ctx) -> Tensor:
-        """Return the new shared squares. The last ones replace those that a message of another round lacks."""
-        w_BK = inbox.meta.w.masked_fill(~inbox.meta.ok, 0.0)
-        w_BM = torch.cat([(1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0), w_BK], dim=1)
-        mean_BD = torch.empty_like(own_BD)
-        for span in (segment.span for segment in ctx.space.segments):
-            received = (inbox.channels["s"].slot(k, span, own_BD.device) for k in range(w_BK.shape[1]))
-            squares_BME = torch.stack([own_BD[:, span], *received], dim=1)
-            received_BKE = squares_BME[:, 1:].clamp_min_(0.0)
-            received_BKE.copy_(_chosen(has_squares_BK, received_BKE, st[SHARED][:, None, span]))
-            mean_BD[:, span] = bounded_mean(squares_BME, w_BM)
-        return mean_BD
+            return shared_BC
+        return _chosen(has_trained_B, coarse(self.local_squares(st, span), bundle), shared_BC)
 
     def _left_after(self, steps_B: Tensor) -> Tensor:
         """Return the share of Adam's mean that is left after these steps, float64 [B, 1]."""
@@ -133,6 +148,18 @@ def has_sum(st: Store) -> Tensor:
     """Return which nodes have mixed squares that Adam does not have yet, bool [B]."""
     steps_B = st[STEPS].cpu()
     return st.state(SUMMED_FOR, steps_B) == steps_B + 1
+
+
+def _stacked(own_BE: Tensor, received: Values, has_squares_BK: Tensor, last_BE: Tensor) -> Tensor:
+    """Return the squares of one tensor, [B, M, E]. The last shared ones replace those that a message lacks."""
+    b, k, width = received.shape
+    squares_BME = own_BE.new_empty(b, 1 + k, width)
+    squares_BME[:, 0] = own_BE
+    for slot in range(k):
+        for piece in in_pieces(slice(0, width)):
+            sent_BC = received.slot(slot, piece, own_BE.device).clamp_min(0.0)
+            squares_BME[:, 1 + slot, piece] = _chosen(has_squares_BK[:, slot], sent_BC, last_BE[:, piece])
+    return squares_BME
 
 
 def _chosen(is_chosen: Tensor, vectors: Tensor, others: Tensor) -> Tensor:

@@ -106,9 +106,9 @@ class _WholeBuffers(Codec):
         buffers = packet.fields["buffers"]
         inner = Packet(self._num_trained, {name: t for name, t in packet.fields.items() if name != "buffers"})
         v_BC = buffers.new_empty(len(buffers), columns.stop - columns.start)
-        for begin, end, place in _overlaps(self._buffers, columns):
+        for begin, end, place in overlaps(self._buffers, columns):
             v_BC[:, begin:end] = buffers[:, place : place + end - begin]
-        for begin, end, place in _overlaps(self._trained, columns):
+        for begin, end, place in overlaps(self._trained, columns):
             v_BC[:, begin:end] = self._inner.piece(inner, slice(place, place + end - begin))
         return v_BC
 
@@ -146,7 +146,7 @@ def _joined(whole_BW: Tensor, spans: tuple[slice, ...]) -> Tensor:
     return torch.cat([whole_BW[:, span] for span in spans], dim=1)
 
 
-def _overlaps(spans: tuple[slice, ...], columns: slice) -> Iterator[tuple[int, int, int]]:
+def overlaps(spans: tuple[slice, ...], columns: slice) -> Iterator[tuple[int, int, int]]:
     """Yield each overlap of `columns` and `spans`: its start and stop in `columns`, and its start in `_joined`."""
     start = 0
     for span in spans:

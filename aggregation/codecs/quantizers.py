@@ -72,7 +72,7 @@ class IdentityCodec(Codec):
         return packet.fields["values"].float(), None
 
 
-def _convert(values: Tensor, out: Tensor) -> Tensor:
+def converted(values: Tensor, out: Tensor) -> Tensor:
     """Copy between float32 and float16, and return `out`."""
     try:
         return out.copy_(values)
@@ -109,12 +109,12 @@ class Half(Codec, Component):
         values_BW = torch.empty(v.shape, dtype=torch.float16, device=v.device)
         largest = torch.finfo(torch.float16).max
         for rows, columns in self._pieces(*v.shape):
-            _convert(v[rows, columns].clamp(-largest, largest), out=values_BW[rows, columns])
+            converted(v[rows, columns].clamp(-largest, largest), out=values_BW[rows, columns])
         return {"values": values_BW}
 
     def _decode(self, packet: Packet) -> tuple[Tensor, Tensor | None]:
         values_BW = packet.fields["values"]
-        return _convert(values_BW, out=torch.empty_like(values_BW, dtype=torch.float32)), None
+        return converted(values_BW, out=torch.empty_like(values_BW, dtype=torch.float32)), None
 
 
 class BlockQuant(Codec):
@@ -174,9 +174,7 @@ class BlockQuant(Codec):
         seed_B = packet_seeds(ctx, v, "block-quant") if self.unbiased else None
         n = self.config.block
         for rows, columns in self._pieces(len(v), v.shape[1], multiple=n):
-            z_BMn = cut_blocks(v[rows, columns].float(), n)
-            m_BM = z_BMn.abs().amax(dim=2)
-            z_BC = (z_BMn / m_BM.masked_fill(m_BM == 0, 1.0)[:, :, None] * self._L).flatten(1)
+            m_BM, z_BC = scaled_blocks(v[rows, columns].float(), n, self._L)
             if seed_B is None:
                 q_BC = z_BC.round()
             else:
@@ -184,7 +182,7 @@ class BlockQuant(Codec):
                 q_BC.clamp_(-self._L, self._L)  # z + u may round up to L + 1
             q_BC = q_BC[:, : columns.stop - columns.start].to(torch.int8)
             fields["scale"][rows, columns.start // n : columns.start // n + m_BM.shape[1]] = m_BM
-            self._levels(fields["levels"], rows, columns)[:] = q_BC if self.config.bits == 8 else _paired(q_BC)
+            self._levels(fields["levels"], rows, columns)[:] = q_BC if self.config.bits == 8 else paired(q_BC)
         return fields
 
     def _decode(self, packet: Packet) -> tuple[Tensor, Tensor | None]:
@@ -192,14 +190,13 @@ class BlockQuant(Codec):
         v_BW = m_BM.new_empty(len(m_BM), packet.width)
         for rows, columns in self._pieces(len(v_BW), packet.width, multiple=n):
             part = self._levels(packet.fields["levels"], rows, columns)
-            q_BC = part if self.config.bits == 8 else _single(part, columns.stop - columns.start)
+            q_BC = part if self.config.bits == 8 else unpaired(part, columns.stop - columns.start)
             q_BMn = cut_blocks(q_BC.to(torch.int16), n)
             here_BM = m_BM[rows, columns.start // n : columns.start // n + q_BMn.shape[1]]
             top_BM = q_BMn.abs().amax(dim=2)
             if not torch.equal(top_BM, (here_BM > 0).to(top_BM) * self._L) or bool((here_BM < 0).any()):
                 raise PacketError(f"the largest level of a block is not {self._L}, or not 0 where its scale is 0")
-            v_BMn = q_BMn.float() / self._L * here_BM[:, :, None]
-            v_BW[rows, columns] = v_BMn.flatten(1)[:, : columns.stop - columns.start]
+            v_BW[rows, columns] = block_values(q_BMn, here_BM, self._L)[:, : columns.stop - columns.start]
         return v_BW, None
 
     def _levels(self, levels: Tensor, rows: slice, columns: slice) -> Tensor:
@@ -208,14 +205,26 @@ class BlockQuant(Codec):
         return levels[rows, columns.start // 2 : -(-columns.stop // 2)]
 
 
-def _paired(q_BC: Tensor) -> Tensor:
+def scaled_blocks(v_BC: Tensor, n: int, L: int) -> tuple[Tensor, Tensor]:
+    """Return the largest magnitude of each block of `n`, [B, M], and the entries in units of levels, [B, M·n]."""
+    z_BMn = cut_blocks(v_BC, n)
+    m_BM = z_BMn.abs().amax(dim=2)
+    return m_BM, (z_BMn / m_BM.masked_fill(m_BM == 0, 1.0)[:, :, None] * L).flatten(1)
+
+
+def block_values(q_BMn: Tensor, m_BM: Tensor, L: int) -> Tensor:
+    """Return the entries [B, M·n] that the levels `q_BMn` stand for."""
+    return (q_BMn.float() / L * m_BM[:, :, None]).flatten(1)
+
+
+def paired(q_BC: Tensor) -> Tensor:
     """Pack two levels into a byte, the first in the low half; as 4-bit two's complement."""
     q_BC = torch.nn.functional.pad(q_BC, (0, q_BC.shape[1] % 2)).view(torch.uint8) & 15
     return q_BC[:, ::2] | q_BC[:, 1::2] << 4
 
 
-def _single(pairs: Tensor, n: int) -> Tensor:
-    """Undo `_paired`, and return `n` levels."""
+def unpaired(pairs: Tensor, n: int) -> Tensor:
+    """Undo `paired`, and return `n` levels."""
     q_BC = torch.stack([pairs & 15, pairs >> 4], dim=2).flatten(1)
     if bool(q_BC[:, n:].any()):
         raise PacketError("the half byte after the last level is not zero")

@@ -36,7 +36,7 @@ typedef struct {
     int64_t K, width, threads;
     void *out; /* contiguous, for all pieces unless the pass states otherwise */
     union {
-        const double *a; /* of `mean`: the coefficients of all nodes */
+        const double *a; /* of `mean` and `exact_mean`: the coefficients of all nodes */
         struct {         /* of `middle` */
             const int32_t *wires;
             int64_t num_wires, trim;
@@ -202,6 +202,118 @@ int32_t mean(const neighbourhood *h) {
     free(shares);
     return fine;
 }
+
+/* `averaging.ExactMean`. Each node has K + 1 coefficients, its own first ------------------------------------------------ */
+
+static int32_t exact_mean_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+    const double *counts = h->a + (h->top + b) * (h->K + 1);
+    double total = 0, sums[BLOCK];
+    EACH(m, h->K + 1) total += counts[m];
+    double factor = 1 / total;
+    for (int64_t i = from; i < to; i += BLOCK) {
+        int64_t num = fewer(BLOCK, to - i);
+        const float *x = own_of(h, b) + i;
+        float *out = out_of(h, b) + i;
+        EACH(c, num) sums[c] = counts[0] * x[c];
+        EACH(k, h->K) {
+            const float *v = slot_of(h, b, k) + i;
+            double count = counts[k + 1];
+            if (count > 0) EACH(c, num) sums[c] += count * v[c];
+        }
+        EACH(c, num) out[c] = (float)(sums[c] * factor);
+    }
+    return 1;
+}
+
+int32_t exact_mean(const neighbourhood *h) {
+    if (h->B == 1 && h->W >= LONG_ROW) map_pages(out_of(h, 0), h->W);
+    return in_threads(h, exact_mean_job, NULL);
+}
+
+/* The changes of `codecs.changes`. The compiler vectorizes the loops over one block ------------------------------------- */
+
+enum { CHANGE_BLOCK = 64, LEVELS = 7, MAX_HALF = 0x477fe000, MIN_NORMAL_HALF = 113 << 23, SIGN = INT32_MIN };
+
+/* `kernels._change` writes it. A pointer that a pass does not need is NULL. */
+typedef struct {
+    int64_t num, threads, adds_error;
+    float *x, *error;
+    const float *base;
+    uint16_t *values;
+    float *scale;
+    uint8_t *levels;
+} change;
+
+static inline int32_t bits_of(float a) { return ((union { float f; int32_t i; }){.f = a}).i; }
+static inline float float_of(int32_t a) { return ((union { int32_t i; float f; }){.i = a}).f; }
+
+/* Round to float16, and write the bits of that. Adding 2^13 times the entry's power of two drops the further digits. */
+static inline float in_half(float a, int32_t *half) {
+    int32_t sign = bits_of(a) & SIGN, size = bits_of(a) & ~SIGN;
+    size = size < MAX_HALF ? size : MAX_HALF;
+    int32_t power = size & 0x7f800000;
+    power = power > MIN_NORMAL_HALF ? power : MIN_NORMAL_HALF;
+    float large = float_of(power + (13 << 23)), sum = float_of(size) + large;
+    *half = (int32_t)((uint32_t)sign >> 16) | (((power - MIN_NORMAL_HALF) >> 13) + bits_of(sum) - bits_of(large));
+    return float_of(bits_of(sum - large) | sign);
+}
+
+static inline __attribute__((always_inline)) void round_block(const change *c, int64_t at, int64_t num) {
+    float exact[CHANGE_BLOCK], v[CHANGE_BLOCK];
+    int32_t q[CHANGE_BLOCK] = {0}, half[CHANGE_BLOCK];
+    float *restrict x = c->x + at, *restrict error = c->error + at;
+    if (c->adds_error) EACH(i, num) exact[i] = x[i] + error[i];
+    else EACH(i, num) exact[i] = x[i];
+    if (c->base) {
+        const float *base = c->base + at;
+        int32_t most = 0;
+        EACH(i, num) {
+            int32_t size = bits_of(v[i] = exact[i] - base[i]) & ~SIGN;
+            most = size > most ? size : most;
+        }
+        float m = float_of(most), divisor = most ? m : 1, whole = 12582912; /* 1.5 * 2^23 has no digits after the point */
+        EACH(i, num) q[i] = (int32_t)(v[i] / divisor * LEVELS + whole - whole);
+        EACH(i, num) v[i] = in_half(base[i] + (float)q[i] / LEVELS * m, half + i);
+        if (c->scale) {
+            uint8_t *restrict levels = c->levels + at / 2;
+            c->scale[at / CHANGE_BLOCK] = m;
+            EACH(i, CHANGE_BLOCK / 2) levels[i] = (q[2 * i] & 15) | (q[2 * i + 1] & 15) << 4;
+        }
+    } else EACH(i, num) v[i] = in_half(exact[i], half + i);
+    uint16_t *values = c->values;
+    if (values) EACH(i, num) values[at + i] = half[i];
+    else if (c->adds_error) EACH(i, num) error[i] = exact[i] - v[i], x[i] = v[i];
+    else EACH(i, num) error[i] += exact[i] - v[i], x[i] = v[i];
+}
+
+static inline __attribute__((always_inline)) void add_block(const change *c, int64_t at, int64_t num) {
+    int32_t q[CHANGE_BLOCK], half;
+    const uint8_t *levels = c->levels + at / 2;
+    const float *restrict base = c->base + at;
+    float *restrict out = c->x + at, m = c->scale[at / CHANGE_BLOCK];
+    EACH(i, CHANGE_BLOCK / 2) q[2 * i] = ((levels[i] & 15) ^ 8) - 8, q[2 * i + 1] = ((levels[i] >> 4) ^ 8) - 8;
+    EACH(i, num) out[i] = in_half(base[i] + (float)q[i] / LEVELS * m, &half);
+}
+
+static int32_t round_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+    for (; from + CHANGE_BLOCK <= to; from += CHANGE_BLOCK) round_block(with, from, CHANGE_BLOCK);
+    if (from < to) round_block(with, from, to - from);
+    return 1;
+}
+
+static int32_t add_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+    for (; from + CHANGE_BLOCK <= to; from += CHANGE_BLOCK) add_block(with, from, CHANGE_BLOCK);
+    if (from < to) add_block(with, from, to - from);
+    return 1;
+}
+
+/* `in_threads` counts K + 1 vectors to choose the number of threads. */
+static int32_t run_change(const change *c, job run) {
+    return in_threads(&(neighbourhood){.K = 7, .threads = c->threads, .B = 1, .W = c->num}, run, c);
+}
+
+int32_t round_change(const change *c) { return run_change(c, round_job); }
+int32_t add_change(const change *c) { return run_change(c, add_job); }
 
 /* The squared lengths of `stats._add_lengths` -------------------------------------------------------------------------- */
 

@@ -1,4 +1,4 @@
-"""Calls the C code in `kernels.c`, which does the passes of mixing rules over float32 vectors on the CPU.
+"""Calls the C code in `kernels.c`, which does the passes of mixing and rounding over float32 vectors on the CPU.
 
 Each function returns None or False if C cannot do the work, also for NaN and infinity. The caller then uses torch,
 which gives the same bits. The C code uses as many threads as torch, and their number changes no bit.
@@ -41,6 +41,38 @@ def mean(h: Neighbourhood, a_BK: Tensor) -> Tensor | None:
         return None
     a_BK, out_BW = a_BK.double().contiguous(), vector_pool.empty_like(h.own)
     return out_BW if _run(_library.mean, h, _chunks(h), out_BW, a_BK.data_ptr()) else None
+
+
+def exact_mean(h: Neighbourhood, counts_BM: Tensor) -> Tensor | None:
+    """Return the result of `averaging.ExactMean`. `counts_BM`, float64, has the weights with the local one first."""
+    if _library is None or not _fits(h):
+        return None
+    counts_BM, out_BW = counts_BM.contiguous(), vector_pool.empty_like(h.own)
+    return out_BW if _run(_library.exact_mean, h, _chunks(h), out_BW, counts_BM.data_ptr()) else None
+
+
+def round_change(
+    x_C: Tensor, error_C: Tensor, base_C: Tensor | None, results: Sequence[Tensor], *, adds_error: bool
+) -> bool:
+    """Do `codecs.changes._round_in_torch`. `results` are the contiguous values, scales and levels, as far as wanted."""
+    if _library is None or not all(_is_plain(one) for one in (x_C, error_C, base_C) if one is not None):
+        return False
+    outputs = (*(one.data_ptr() for one in results), 0, 0, 0)[:3]
+    inputs = x_C.data_ptr(), error_C.data_ptr(), 0 if base_C is None else base_C.data_ptr()
+    return bool(_library.round_change(_change(len(x_C), adds_error, *inputs, *outputs)))
+
+
+def add_change(base_C: Tensor, scale_M: Tensor, levels: Tensor, out_C: Tensor) -> bool:
+    """Write the result of `codecs.changes._add_change_in_torch` to `out_C`."""
+    if _library is None or not all(map(_is_plain, (base_C, scale_M, out_C))) or not levels.is_contiguous():
+        return False
+    pointers = out_C.data_ptr(), 0, base_C.data_ptr(), 0, scale_M.data_ptr(), levels.data_ptr()
+    return bool(_library.add_change(_change(len(base_C), 0, *pointers)))
+
+
+def _change(num_entries: int, *fields: int) -> bytes:
+    """Return the struct `change` of the C code."""
+    return array("q", (num_entries, torch.get_num_threads(), *fields)).tobytes()
 
 
 def lengths(h: Neighbourhood, block: int) -> Tensor | None:

@@ -14,25 +14,30 @@ from __future__ import annotations
 
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store
+from aggregation.vector_pool import in_pieces
 
-# B nodes, D entries of the model
+# B nodes, D entries of the model, C entries of a piece
 
 LAST_MEAN = "round-momentum.mean"
 NEXT_ROUND = "round-momentum.round"  # the round that may use `LAST_MEAN`, int64 [B]; 0: none
 
 
-def extrapolate(st: Store, ctx: Ctx) -> None:
-    """Record the mean in x, and move x on by each site's momentum."""
+def extrapolate(st: Store, ctx: Ctx, *, is_portable: bool = False) -> None:
+    """Record the mean in x, and move x on by each site's momentum. `is_portable`: all processors get the same bits."""
     if not any(site.momentum for site in ctx.sites):
         return
     y_BD = st["x"]
-    last_BD, next_B = st.state(LAST_MEAN, y_BD), st.state(NEXT_ROUND, ctx.t)
+    last_BD, next_B = st.resting(LAST_MEAN), st.state(NEXT_ROUND, ctx.t)
     follows_B = (next_B == ctx.t) & (next_B > 0)
     momentum_B1 = (y_BD.new_tensor([site.momentum for site in ctx.sites]) * follows_B.to(y_BD))[:, None]
-    st[LAST_MEAN] = y_BD.clone()
     st[NEXT_ROUND] = ctx.t + 1
-    for span in ctx.space.trained:
-        y_BD[:, span].lerp_(last_BD[:, span], -momentum_B1)
+    for span in ctx.space.untrained:
+        last_BD[:, span] = y_BD[:, span]
+    for piece in in_pieces(*ctx.space.trained):
+        y_BC, last_BC = y_BD[:, piece], last_BD[:, piece]
+        moved_BC = (y_BC - last_BC).mul_(momentum_B1).add_(y_BC) if is_portable else y_BC.lerp(last_BC, -momentum_B1)
+        last_BC.copy_(y_BC)
+        y_BC.copy_(moved_BC)
 
 
 def forget(st: Store) -> None:

@@ -65,7 +65,7 @@ from netsim.virtual.sites import SiteSizes
 from netsim.virtual.workload import counts_work
 from netsim.virtual.world import World
 from peer.config.protocols import Pairs, protocols, traits_of
-from peer.config.sites import counts_rows, hops_of, site_rule, squares_every
+from peer.config.sites import counts_rows, hops_of, sends_changes, site_rule, squares_every
 from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
@@ -428,6 +428,7 @@ def _new_learning(world: World, threads: int) -> RoundModels:
         mean_rounds=method.mean_rounds,
         squares_every=squares_every(scenario),
         squares_packed=method.squares_packed,
+        sends_changes=sends_changes(scenario, scenario.topology.method_graph, scenario.topology.sampler),
     )
     composition = with_scoring(composition, method.contribution, method.contribution_every)
     by_events = traits_of(scenario.protocol.name).is_asynchronous

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 _Component = TypeVar("_Component")
 
 SCRIPT_TASK = "script"
+PRETRAINED_TASKS = ("images", "text", "language")
 COUNT_FILE = "privacy"  # in the folder of snapshots; counts the rounds that have spent privacy
 
 PRIVATE_PROTOCOLS = tuple(name for name in protocols.builtin_names() if traits_of(name).allows_noise)

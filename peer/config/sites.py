@@ -12,7 +12,7 @@ from typing import Protocol, cast
 from msgspec.structs import asdict
 
 from aggregation.sites import SiteRule, Way
-from peer.config.components import SCRIPT_TASK
+from peer.config.components import PRETRAINED_TASKS, SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Rounds, protocols, traits_of
 from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings
@@ -25,6 +25,7 @@ from topology.registry import ComponentSpec
 from topology.traits import Trait
 
 HIDDEN = "the swarm hides each site's data and size"
+HALF = ComponentSpec("half")
 
 
 class SharedSettings(Protocol):
@@ -68,7 +69,8 @@ def pace_of(settings: SharedSettings, topology: ComponentSpec, sampler: Componen
     has_leaves = settings.rounds.leaves and not why_no_leaves(settings)
     if family is None or not Disclosure.for_swarm(settings).allows(Source.SPEED) or not (growth or has_leaves):
         return None
-    return Pace(family, max_growth=growth, has_leaves=has_leaves)
+    has_strides = settings.task.name not in PRETRAINED_TASKS  # a higher rate makes a pretrained model forget
+    return Pace(family, max_growth=growth, has_leaves=has_leaves, has_strides=has_strides)
 
 
 def why_no_growth(settings: SharedSettings) -> str:
@@ -119,6 +121,23 @@ def why_no_hops(settings: SharedSettings, sampler: ComponentSpec) -> str:
     method = settings.method
     of_scores = _first({"method.contribution is set": method.contribution})
     return _why_not_mixer(method, Trait.LINEAR) or _why_no_common_mix(settings, sampler) or of_scores
+
+
+def sends_changes(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> bool:
+    """Return whether members send changes in four bits (`aggregation.codecs.changes`), instead of whole models."""
+    return settings.method.changes and not why_no_changes(settings, topology, sampler)
+
+
+def why_no_changes(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> str:
+    """Return why members have no common base for changes, or ""."""
+    method = settings.method
+    reasons = {
+        f"topology is {topology.name!r}": topology.name != "hops",
+        "method.codec is not 'half'": method.codec != HALF,
+        f"rounds.quorum is {settings.rounds.quorum:g}": settings.rounds.quorum < 1,
+        "method.outer is set": method.outer,
+    }
+    return _first(reasons) or why_no_hops(settings, sampler)
 
 
 def why_no_momentum(settings: SharedSettings, sampler: ComponentSpec) -> str:

@@ -270,6 +270,15 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.6.0",
         ),
     ] = False
+    changes: Annotated[
+        bool,
+        setting(
+            "Whether members send only the change of a round, in four bits a parameter. A member with another model "
+            "gets the whole one. Only with hops, codec half and a quorum of 1.",
+            used_if="mixes_in_rounds",
+            since="0.7.0",
+        ),
+    ] = False
     mean_rounds: Annotated[
         int,
         setting(

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from peer.config.protocols import traits_of, unused_by_protocol
 from peer.config.sites import (
     SharedSettings,
+    why_no_changes,
     why_no_growth,
     why_no_hops,
     why_no_leaves,
@@ -65,6 +66,8 @@ def _turned_off(settings: SharedSettings, topology: ComponentSpec, sampler: Comp
         yield "rounds.leaves", without_hops or why_no_leaves(settings)
     if method.squares_every:
         yield "method.squares_every", why_no_squares(settings)
+    if method.changes:
+        yield "method.changes", why_no_changes(settings, topology, sampler)
     if method.mean_rounds > 1:
         yield "method.mean_rounds", why_no_running_mean(settings)
 

@@ -35,6 +35,7 @@ from peer.core.step_throttle import StepThrottle
 from peer.core.timers import Backoff, UnitTime
 from peer.errors import ConfigError
 from peer.identity import is_authentic, peer_id_of, signed
+from peer.learning.parts.changes import ChangeFiles
 from peer.learning.parts.endings import FinalModel, Freeze, GroupMerge, SecretMerge
 from peer.learning.parts.flower_app import AppEnding, AppServer, AppTurn
 from peer.learning.parts.newest_model import Adoption, NewestModel
@@ -325,6 +326,8 @@ class LearningFactory:
         node = self._node
         core = self._core(protocol, opened)
         files = WholeFiles(node, supervisor)
+        if isinstance(core, HopCore) and self._swarm.method.changes:
+            files = ChangeFiles(node, supervisor, core)
         exchange: RoundExchange
         if isinstance(core, HopCore) and self._pacer is not None:
             exchange = PacedExchange(node, core, self._sites, files, self._plan_hops, self._pacer)

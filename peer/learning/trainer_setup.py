@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
-from peer.config.sites import squares_every
+from peer.config.sites import sends_changes, squares_every
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
 from peer.learning.protocols.round_partners import kept_snapshots
@@ -60,6 +60,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         max_members=swarm.limits.max_members,
         privacy=swarm.privacy.at_most(peer.train.max_epsilon),
         has_secret_merge=policy.has_secret_merge,
+        sends_changes=sends_changes(swarm, swarm.topology, swarm.sampler),
         secret=identity.secret_for("noise") if swarm.privacy.noise else b"",
         attacker=peer.attack,
     )

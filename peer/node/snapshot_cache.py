@@ -76,12 +76,12 @@ class SnapshotCache:
             await self.forget(oldest)
         return stored.digest
 
-    async def add_difference(self, path: Path) -> bytes:
-        """Copy an update of this device's public copy into the store, and return its digest. Raises `StoreError`."""
+    async def add_difference(self, path: Path, num_kept: int = KEPT_DIFFERENCES) -> bytes:
+        """Copy a change or a public copy's update into the store, and return its digest. Raises `StoreError`."""
         add = partial(self._store.add_file, path, in_place=False, durable=False)
         stored: StoredObject = await self._offload(add)
         self._differences.append(stored.digest)
-        if len(self._differences) > KEPT_DIFFERENCES:
+        while len(self._differences) > num_kept:
             await self.forget(self._differences.popleft())
         return stored.digest
 

@@ -17,10 +17,11 @@ from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import traits_of
 from peer.config.reading import settings_of
 from peer.config.recipes import DEFAULT, IN_SWARM, PLAIN
+from peer.config.sites import hops_of
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
-from peer.planning.hop_fits import for_model_size, for_task, in_half_precision, without_hops
+from peer.planning.hop_fits import CHANGE_SHARE, LARGE_MODEL, for_model_size, for_task, with_fewer_bytes, without_hops
 from peer.planning.method_fits import ROUND_S, SHORT_ROUND_S, with_fitted_method
 from peer.planning.recipe_fits import fit
 from peer.planning.site_fits import BOUNDED, counted_by_rows, with_every_site
@@ -34,8 +35,6 @@ PATIENCE = 200  # `rounds.patience` of new swarms
 LONG_ROUND_S = 600.0
 SHORT_STEPS, SHORT_BATCH = 5, 192  # for a table's network; longer rounds lose on unlike sites
 SHORT_REST_S = 3600.0  # its best model is kept, so rounds without news gain nothing
-LARGE_MODEL = 10_000_000
-"""From this many trained parameters, models are by default sent in half precision and to one neighbour a round."""
 
 BETWEEN, UNBOUNDED = "between", 1_000_000  # the step count of new swarms, and its `most` if there is no limit
 
@@ -57,7 +56,7 @@ def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
     """Return the final settings of a new swarm. `trial` is None if the task was not tried, as with a script."""
     if trial is None:
         return with_every_site(draft, None)
-    swarm = in_half_precision(with_every_site(settings_after(draft, trial), trial.model_bytes), trial)
+    swarm = with_fewer_bytes(with_every_site(settings_after(draft, trial), trial.model_bytes), trial)
     return for_model_size(swarm, trial.model_bytes)
 
 
@@ -124,7 +123,8 @@ def settings_after(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     swarm = _for_large_models(swarm, trial)
     method = _for_few_samples(swarm.method, trial) if may_fit_batches(swarm) else swarm.method
     sending_s = 4 * trial.model_bytes / LINE_BYTES_PER_S
-    method = _for_slow_steps(_for_long_sending(method, trial, sending_s), trial)
+    usual_s = CHANGE_SHARE * sending_s if swarm.recipe == DEFAULT else sending_s
+    method = _for_slow_steps(_for_long_sending(method, trial, usual_s), trial)
     swarm = replace(swarm, method=method)
     if (
         not trial.is_public
@@ -158,11 +158,11 @@ def with_size_limit(swarm: SwarmFile, trial: Trial) -> SwarmFile:
 
 
 def _for_large_models(swarm: SwarmFile, trial: Trial) -> SwarmFile:
-    """Reduce the traffic of a large model, if the method allows it and the founder has chosen nothing else."""
+    """Send a large model in half precision, and under plain gossip to one neighbour, unless the founder has chosen."""
     if trial.trained < LARGE_MODEL:
         return swarm
     replace = msgspec.structs.replace
-    if swarm.recipe == DEFAULT:
+    if swarm.recipe == DEFAULT and hops_of(swarm, swarm.topology, swarm.sampler) is None:
         swarm = without_hops(swarm)
     if swarm.recipe in ("", PLAIN) and _exchange(swarm) == _exchange(SwarmFile(name=swarm.name, task=swarm.task)):
         swarm = replace(swarm, sampler=ONE_NEIGHBOUR)

@@ -41,6 +41,7 @@ EVENTS = {
     "members_suspected": "Members that did not answer, and were suspected by this device or others.",
     "messages_unexpected": "MoDeST: messages that belong to another protocol.",
     "mixings_refused": "Rounds without a mix, because too few models arrived for the mixing rule's guarantee.",
+    "changes_received": "Received models of which only the change was fetched.",
     "models_admitted": "Received models that were accepted for mixing.",
     "models_ignored": "MoDeST: trained models that arrived too late, or for a finished round.",
     "models_late": "Answers to requests that had been abandoned.",

@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import copy
 import ctypes
+import errno
 import math
 import mmap
+import os
+import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -19,6 +22,7 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
+from aggregation import vector_pool
 from aggregation.codecs.base import Field, Packet
 from aggregation.codecs.models import ModelCodec
 from aggregation.neighbourhood import Ctx, Dense, Values, VectorValues, block
@@ -30,11 +34,12 @@ from peer.train.hardware.devices import CPU
 from peer.train.models.layout import unwrapped
 from peer.train.models.statistics import BoundedSpace
 
-PIECE_BYTES = 64 << 20
+PIECE_BYTES = 16 << 20
+FREE_FILES = 32  # free disk space for a resting vector, so that checkpoints of all of them still fit
 
 
-class OnDevice:
-    """Reads a GPU tensor in pieces, so that main memory never needs a whole copy of the model.
+class OutsideMemory:
+    """Reads a tensor from a GPU or from its file in pieces, so that main memory never needs a whole copy of it.
 
     `tensor` must not change until it is read.
     """
@@ -47,7 +52,9 @@ class OnDevice:
         return len(self._bytes_N)
 
     def __iter__(self) -> Iterator[memoryview]:
-        return (piece.cpu().numpy().data for piece in torch.split(self._bytes_N, PIECE_BYTES))
+        for piece in torch.split(self._bytes_N, PIECE_BYTES):
+            yield piece.cpu().numpy().data
+            vector_pool.release_files()
 
 
 PIECE_ENTRIES = 1 << 17  # entries read at once from a mapped file; they fit in the L2 cache
@@ -74,13 +81,27 @@ def tensor_file(tensors: Mapping[str, Tensor]) -> TensorFile:
 def copy_to_file(store: Store, folder: Path) -> Store:
     """Copy the CPU tensors of `store` into an unnamed file in `folder`, and map the copies. Raises `OSError`.
 
-    The file disappears with the last of the copies, or with the process.
+    The file disappears with the last of the copies, or with the process. Tensors that rest in files are not copied,
+    because local steps never write them.
     """
+    resting = {name: tensor for name, tensor in store.items() if vector_pool.is_in_file(tensor)}
+    store = Store({name: tensor for name, tensor in store.items() if name not in resting})
     content = tensor_file(store)
     with tempfile.TemporaryFile(dir=folder) as file:
         file.writelines(content.pieces())
         file.flush()
-        return map_copies(store, file, content.layout)
+        return Store(map_copies(store, file, content.layout) | resting)
+
+
+def new_mapped_file(folder: Path, size_bytes: int) -> mmap.mmap:
+    """Map a new file of zeros in `folder`, which has no name. Raises `OSError` unless the disk has ample room."""
+    if shutil.disk_usage(folder).free < FREE_FILES * size_bytes:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+        zeros = memoryview(bytes(PIECE_BYTES))
+        while (missing := size_bytes - file.tell()) > 0:  # a hole would end the process if the disk fills up
+            file.write(zeros[:missing])
+        return mmap.mmap(file.fileno(), size_bytes)
 
 
 def map_copies(store: Store, file: IO[bytes], layout: FileLayout, prefix: str = "") -> Store:
@@ -150,10 +171,11 @@ def encoded_file(codec: ModelCodec, st: Store, x: Tensor, ctx: Ctx) -> TensorFil
 def map_packet(path: Path, fields: Sequence[Field], width: int, layout: FileLayout) -> Packet:
     """Memory-map the packet in a file that passed `layout.check`. The limits of `map_snapshot` apply."""
     whole = torch.from_file(str(path), shared=False, size=layout.size_bytes, dtype=torch.uint8)
-    return _packet_in(whole, fields, width, layout)
+    return packet_in(whole, fields, width, layout)
 
 
-def _packet_in(whole: Tensor, fields: Sequence[Field], width: int, layout: FileLayout) -> Packet:
+def packet_in(whole: Tensor, fields: Sequence[Field], width: int, layout: FileLayout) -> Packet:
+    """Return views of the tensors in `whole`, the bytes of a file."""
     tensors = {}
     for field in fields:
         begin, end = layout.place(field.name)
@@ -230,7 +252,7 @@ class Snapshots(VectorValues):
     def __init__(self, paths: Sequence[Path], width: int) -> None:
         size_bytes = snapshot_size(width)
         self._begin = size_bytes - 4 * width
-        self._maps = [_mapped(path, size_bytes) for path in paths]
+        self._maps = [mapped_file(path, size_bytes) for path in paths]
         super().__init__([_vector(whole, self._begin, width) for whole in self._maps], width)
 
     def slot(self, k: int, columns: slice, device: torch.device) -> Tensor:
@@ -246,9 +268,9 @@ class EncodedSnapshots:
     def __init__(self, paths: Sequence[Path], codec: ModelCodec, layout: FileLayout) -> None:
         self._codec = codec
         self._columns = slice(0, codec.width)
-        self._maps = [_mapped(path, layout.size_bytes) for path in paths]
+        self._maps = [mapped_file(path, layout.size_bytes) for path in paths]
         bytes_of = [torch.frombuffer(whole, dtype=torch.uint8) for whole in self._maps]
-        self._packets = [_packet_in(whole, codec.fields, codec.width, layout) for whole in bytes_of]
+        self._packets = [packet_in(whole, codec.fields, codec.width, layout) for whole in bytes_of]
 
     @property
     def shape(self) -> tuple[int, int, int]:
@@ -289,7 +311,8 @@ def distances(x: Tensor, others: Values, spans: Sequence[slice] | None = None) -
     return found
 
 
-def _mapped(path: Path, size_bytes: int) -> mmap.mmap:
+def mapped_file(path: Path, size_bytes: int) -> mmap.mmap:
+    """Map a file. A write to the mapping does not change it."""
     with path.open("rb") as file:
         return mmap.mmap(file.fileno(), size_bytes, access=mmap.ACCESS_COPY)  # torch warns about read-only buffers
 
@@ -299,7 +322,7 @@ def _vector(whole: mmap.mmap, begin: int, width: int) -> Tensor:
 
 
 def _data(tensor: Tensor) -> TensorData:
-    data = _bytes_of(tensor) if tensor.is_cpu else OnDevice(tensor)
+    data = _bytes_of(tensor) if tensor.is_cpu and not vector_pool.is_in_file(tensor) else OutsideMemory(tensor)
     return TensorData(_WORDS[tensor.dtype], tuple(tensor.shape), data)
 
 

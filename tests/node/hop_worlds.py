@@ -3,9 +3,10 @@
     python -m tests.node.hop_worlds 100          play the seeds 0 .. 99
     python -m tests.node.hop_worlds --seed 17    play one
 
-With nine devices, each failure takes the swarm to the complete graph and back. The rounds outlast the faults.
+With nine devices, each failure takes the swarm to the complete graph and back. The rounds outlast the faults. Odd seeds
+send changes in four bits, and half of these have groups of two.
 
-Further invariant: all surviving devices end with the same mean.
+Further invariant: all surviving devices end with the same mean. With changes, it has the same bits.
 """
 
 import dataclasses
@@ -27,6 +28,7 @@ from topology.registry import ComponentSpec
 METHOD = MethodSettings(
     step=ComponentSpec("adam"), local_steps=1, site_weights="rows", round_momentum=0.7, squares_every=4, mean_rounds=8
 )
+WITH_CHANGES = replace(METHOD, codec=ComponentSpec("half"), squares_packed=True, changes=True)
 
 
 def drawn(seed):
@@ -35,6 +37,9 @@ def drawn(seed):
     rounds = RoundSettings(total=14, deadline_s=5.0, quorum=1.0, max_wait_s=60.0, start_members=count - 1)
     exchange = {"topology": "hops", "protocol": "rounds", "sampler": "static"}
     swarm = replace(plan.swarm, method=METHOD, rounds=rounds, **{key: ComponentSpec(exchange[key]) for key in exchange})
+    if seed % 2:
+        groups = ComponentSpec("hops", {"complete_up_to": 3, "group": 2}) if seed % 4 == 3 else swarm.topology
+        swarm = replace(swarm, method=WITH_CHANGES, topology=groups)
     speeds = [rng.uniform(4.0, 8.0) for _ in range(count)]
     data = [DataSettings(how="iid", of=rng.choice((12, 60, 200)), index=index) for index in range(count)]
     return dataclasses.replace(plan, swarm=swarm, speeds=speeds, data=data)
@@ -49,7 +54,7 @@ async def play(plan, folder):
     survivors = await worlds.play(plan, folder)
     first, *others = (last_mean(device) for device in survivors)
     for mean in others:
-        torch.testing.assert_close(mean, first)
+        torch.testing.assert_close(mean, first, **({"rtol": 0, "atol": 0} if plan.swarm.method.changes else {}))
     return survivors
 
 

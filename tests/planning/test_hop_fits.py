@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from peer.config.changes import changed
 from peer.config.sites import hops_of, pace_of, site_rule, squares_every
 from peer.planning.choices import with_own_settings
-from peer.planning.fitting import draft_settings
-from peer.planning.hop_fits import for_model_size, in_half_precision
+from peer.planning.fitting import draft_settings, fit_settings
+from peer.planning.hop_fits import for_model_size, with_fewer_bytes
 from peer.train.client.trial import Trial
 from topology.registry import ComponentSpec
 
@@ -53,19 +53,38 @@ def test_a_larger_model_leaves_the_complete_graph_sooner():
 TRIAL = Trial(1000, False, 32, False, False, 250_000, 250_000, 1_000_000, 0.01, "cpu", largest_weight=1.0)
 
 
+LARGE = {"trained": 25_000_000, "model_bytes": 100_000_000}
+
+
 @pytest.mark.parametrize(
-    ("change", "found", "is_halved"),
+    ("change", "found", "sent"),
     [
-        ({}, {}, True),
-        ({}, {"model_bytes": 30_000}, False),
-        ({}, {"largest_weight": 1000.0}, False),
-        ({"method.step.lr": 1e-5}, {}, False),
-        ({"protocol": {"name": "rounds", "group": True}}, {}, False),
+        ({}, {}, "changes"),
+        ({"method.step.lr": 1e-5}, {}, "changes"),
+        ({}, LARGE | {"largest_weight": 20.0}, "changes"),
+        ({"rounds.quorum": 0.5}, {}, "half"),
+        ({"method.mixer": {"name": "median"}}, {}, "half"),
+        ({"rounds.quorum": 0.5, "method.step.lr": 1e-5}, {}, "float32"),
+        ({}, {"model_bytes": 30_000}, "float32"),
+        ({}, {"largest_weight": 1000.0}, "float32"),
+        ({"protocol": {"name": "rounds", "group": True}}, {}, "float32"),
+        ({"protocol": {"name": "rounds", "group": True, "secret": True}}, {}, "float32"),
+        ({"privacy.noise": 1.0}, {}, "float32"),
     ],
 )
-def test_half_precision_needs_a_large_model_whose_steps_survive_the_rounding(change, found, is_halved):
-    codec = in_half_precision(with_own_settings(NEW, change), replace(TRIAL, **found)).method.codec
-    assert codec == (ComponentSpec("half") if is_halved else None)
+def test_models_are_rounded_only_if_they_are_large_and_their_steps_survive_it(change, found, sent):
+    method = with_fewer_bytes(replace(changed(NEW, change), recipe="hops"), replace(TRIAL, **found)).method
+    half = ComponentSpec("half")
+    assert (method.codec, method.changes) == {"changes": (half, True), "half": (half, False), "float32": (None, False)}[
+        sent
+    ]
+
+
+def test_a_large_model_has_the_method_of_a_small_one_in_groups_of_two():
+    small, large = (fit_settings(NEW, replace(TRIAL, **found)) for found in ({}, LARGE))
+    assert in_effect(large) == in_effect(small) == (True, 0.8, 4)
+    assert large.method.mean_rounds == small.method.mean_rounds
+    assert (small.topology.params, large.topology.params) == ({"complete_up_to": 8}, {"complete_up_to": 3, "group": 2})
 
 
 @pytest.mark.parametrize(

@@ -79,10 +79,12 @@ class Hops:
     stable: ClassVar[bool] = False
 
     class Config(Parameters, frozen=True):
-        """The size from which a round has several hops."""
+        """The size from which a round has several hops, and that of the groups."""
 
         complete_up_to: Annotated[int, msgspec.Meta(ge=3, le=64)] = 8
         """Up to this many members, each sends its model to all others. Larger: fewer round trips, more bytes."""
+        group: Annotated[int, msgspec.Meta(ge=2, le=MAX_GROUP)] = MAX_GROUP
+        """The most members that send each other their models in the first hop. Larger: fewer hops, more bytes."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -173,10 +175,10 @@ class Hops:
             block, other = (first, second) if place in first else (second, first)
             offset = (place - block.start) % len(other)
             spare = offset ^ 1 if offset ^ 1 < len(other) else offset - 1  # mostly mutual, which saves links
-            yield (Part(order, other, (order[other[offset]], order[other[spare]])),)
+            yield (Part(order, other, tuple(dict.fromkeys((order[other[offset]], order[other[spare]])))),)
         yield tuple(Part(order, range(mate, mate + 1), (order[mate],)) for mate in block if mate != place)
 
     def _num_halvings(self, num_members: int) -> int:
         if num_members <= self.config.complete_up_to:
             return 0
-        return max(1, ((num_members - 1) // MAX_GROUP).bit_length())
+        return max(1, ((num_members - 1) // self.config.group).bit_length())

@@ -7,15 +7,19 @@ Each peer measures its speeds, and all peers know the published ones at once.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 
 from aggregation.sites import UNWEIGHTED, Weighting
 from netsim.virtual.exchanges.rounds import RoundPeer, RoundProtocol
+from netsim.virtual.model_interface import version_of
+from netsim.virtual.models.bases import BaseNames
+from netsim.virtual.models.rounds import PlannedRounds
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Rounds
 from peer.config.sites import pace_of, site_rule
-from peer.core.messages import Message, PeerId, Working
+from peer.core.messages import FileHeader, FileRequest, Message, PeerId, Working
+from peer.core.rounds.changes import base_is_coming
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.pace import Pace, SpeedMeter, Tempo, is_mostly_relayed
@@ -37,12 +41,13 @@ class _Paced(dict[Weighting, Weighting]):
 class HopPeer(RoundPeer):
     """The shell of one peer."""
 
-    __slots__ = ("_hosts", "_is_relayed", "_meter")
+    __slots__ = ("_delayed", "_hosts", "_is_relayed", "_meter")
     protocol: HopProtocol
 
     def __init__(self, protocol: HopProtocol, index: int, config: ExchangeConfig, interval_s: float) -> None:
         super().__init__(protocol, index, config, interval_s)
         self._hosts: Mapping[PeerId, PeerId] = {}  # of the leaves in the newest plan
+        self._delayed: list[tuple[int, FileRequest]] = []  # until the next mix gives their base
         self._meter = SpeedMeter()  # outlasts a crash, as a daemon's published speeds do
         population = self.world.population
         others = (other for other in range(len(population.names)) if other != index) if population.has_nats else ()
@@ -65,6 +70,29 @@ class HopPeer(RoundPeer):
             self.core.receive_message(message, self.world.names[sender], self.world.queue.now)
         else:
             super().receive(sender, message)
+
+    def stop(self) -> None:
+        super().stop()
+        self._delayed.clear()
+
+    def send(self, to: int, message: Message) -> None:
+        if type(message) is FileRequest and self.protocol.bases is not None and self._base_is_coming(to):
+            self._delayed.append((to, message))
+        else:
+            super().send(to, message)
+
+    def _base_is_coming(self, author: int) -> bool:
+        core, name = self.core, self.world.names[author]
+        if not isinstance(core, HopCore) or (feed := core.delivery.feeds.of.get(name)) is None or feed.current is None:
+            return False
+        return base_is_coming(core, name, feed.current.round)
+
+    def lacks_bytes(self, provider: int, model: FileHeader) -> int:
+        bases = self.protocol.bases
+        change_bytes = None if bases is None else bases.change_bytes(self.index, version_of(model.sha256))
+        if change_bytes is not None and self.core is not None:
+            self.core.delivery.counts.changes_received += 1
+        return change_bytes or super().lacks_bytes(provider, model)
 
     def take_neighbours(self) -> None:
         if isinstance(self.core, HopCore):
@@ -111,6 +139,9 @@ class HopPeer(RoundPeer):
     def _mix(self, core: ExchangeCore, ready: RoundReady, now: float) -> None:
         self._publish_speeds()
         super()._mix(core, ready, now)
+        delayed, self._delayed = self._delayed, []
+        for to, request in delayed:
+            self.send(to, request)
 
     def _publish_speeds(self) -> None:
         if self.protocol.pace is not None:
@@ -147,6 +178,12 @@ class HopProtocol(RoundProtocol):
         for other in self.peers if self.peers[peer].life > 1 else ():
             if other.core is not None and name in other.core.neighbours:
                 self.world.wire.connect(other.index, peer)
+
+    @cached_property
+    def bases(self) -> BaseNames | None:
+        """The bases of all peers, if they send changes."""
+        learning = self.world.learning
+        return learning.bases if isinstance(learning, PlannedRounds) else None
 
     def _online(self) -> list[int]:
         return [peer.index for peer in self.peers if peer.is_online]

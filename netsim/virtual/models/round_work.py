@@ -43,6 +43,7 @@ class Mixing(msgspec.Struct, frozen=True):
     site: Weighting
     is_bare: bool  # all its snapshots are
     has_shares: bool  # it is a hop
+    has_other_base: bool  # one of its snapshots could not be fetched as a change
 
 
 class Crafting(msgspec.Struct, frozen=True):

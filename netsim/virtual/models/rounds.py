@@ -26,7 +26,7 @@ from aggregation.algorithms.base import PublicCopies
 from aggregation.algorithms.gossip import Gossip
 from aggregation.attacks.base import Attack, AttackView
 from aggregation.best_model import BEST, CANDIDATE, MEAN
-from aggregation.codecs import Codec
+from aggregation.codecs import Codec, changes
 from aggregation.codecs.models import ModelCodec
 from aggregation.method import Method, SlotWeights
 from aggregation.mixers.averaging import Linear
@@ -40,6 +40,7 @@ from aggregation.step_counts.base import StepCount
 from aggregation.store import MessageLayout, Store, model_channel
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
+from netsim.virtual.models.bases import BaseNames
 from netsim.virtual.models.checks import are_valid, norms, sizes
 from netsim.virtual.models.round_work import Averaging, Crafting, Encoding, Mixing, Training, kind_of, slot_mask
 from netsim.virtual.models.work import MIN_WINDOW, DeferredModels, ModelRows, batches, put_rows
@@ -47,10 +48,12 @@ from netsim.virtual.sites import SiteSizes
 from netsim.virtual.tally import WeightTally
 from peer.train.tensors import check_message, mean_of, norm, packet_layout
 from peer.train.trainer.mixing import VIEW
+from peer.train.trainer.parts.changes import message_layouts
 from peer.train.trainer.snapshots import MultiChannelFormat, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
-MIXING_STATE = {shared_squares.SHARED, shared_squares.ADDED, LAST_MEAN, MEAN, CANDIDATE, BEST}  # no local step uses it
+# No local step uses these:
+MIXING_STATE = {shared_squares.SHARED, shared_squares.ADDED, LAST_MEAN, MEAN, CANDIDATE, BEST, changes.ERROR}
 
 
 class StepCounts:
@@ -158,6 +161,14 @@ class PlannedRounds(DeferredModels):
         self._format = form = snapshot_form(self._codec, self._message)
         self.model_bytes, self._sizes_bytes = form.size_bytes, form.sizes_bytes
         self.difference_bytes = 0 if self._public is None else self._difference_bytes(self._public)
+        self.bases: BaseNames | None = None
+        self._change_bytes: list[int] = []  # without and with the squares
+        if method.sends_changes:
+            assert self._codec is not None
+            first_BD = self._rows.matrix[self._row_of[:2]]
+            self.bases = BaseNames(n, start_alike=torch.equal(first_BD[0], first_BD[-1]))
+            _, layouts = message_layouts(self._codec, cohort.space, has_squares=self._squares is not None)
+            self._change_bytes = [packet_layout(fields).size_bytes for fields in layouts]
         self.num_refused = 0
         self._has_hops = False  # until the first one is mixed
         self._newest_round = 0
@@ -208,6 +219,8 @@ class PlannedRounds(DeferredModels):
         if self._trained[peer] == round:
             return  # after a crash the model already has these steps
         self._trained[peer] = round
+        if self.bases is not None:
+            self.bases.train(peer)
         if self._has_hops and round > self._newest_round:
             self._newest_round = round
             self._compute_whole_levels()  # a full window would split the batches of all hops
@@ -239,6 +252,8 @@ class PlannedRounds(DeferredModels):
             size_bytes = self._format.size_with(self._level(round), lengths)
         row, level = self._written(peer, round)
         version = self._new_snapshot(peer, row, level, size_bytes, is_bare=self._is_bare(round))
+        if self.bases is not None and not self._is_final(round):
+            self.bases.publish(peer, version, self._change_bytes[0 if self._is_bare(round) else -1])
         if not self._attackers:
             return version
         if peer in self._sent:
@@ -248,6 +263,9 @@ class PlannedRounds(DeferredModels):
             return self._craft(peer, round)
         self.hold(version)
         return version
+
+    def _is_final(self, round: int) -> bool:
+        return 0 < self._total_rounds <= round
 
     def _lacks_squares(self, round: int) -> bool:
         """Return whether the honest messages of `round` leave out the shared squares."""
@@ -261,10 +279,11 @@ class PlannedRounds(DeferredModels):
         """Return the state that a message or a hop needs besides the model, or None for all. Copying it is slow."""
         if not self._is_plain:
             return None
+        of_changes = () if self.bases is None else changes.STATE
         if is_bare or self._squares is None:
-            return ()
+            return of_changes
         have_sums = shared_squares.SUMMED_FOR in self._state and shared_squares.has_sum(self._state)[peers].all()
-        return shared_squares.SUM_STATE if have_sums else shared_squares.STATE
+        return (*of_changes, *(shared_squares.SUM_STATE if have_sums else shared_squares.STATE))
 
     def _size(self, exchange: int) -> int:
         return self._sizes_bytes[self._level(exchange)]
@@ -315,6 +334,8 @@ class PlannedRounds(DeferredModels):
 
     def _drop(self, version: Version) -> None:
         snapshot = self._snapshots.pop(version)
+        if self.bases is not None:
+            self.bases.drop(version)
         self._rows_of(snapshot.is_bare).release(snapshot.row)
 
     def verdict(self, peer: int, version: Version) -> str:
@@ -362,7 +383,12 @@ class PlannedRounds(DeferredModels):
             site,
             is_bare,
             has_shares,
+            has_other_base=self.bases is not None and self.bases.mix(peer, degree, received),
         )
+        if self.bases is not None and catching_up:
+            self.bases.replace(peer)
+        elif self.bases is not None and last:
+            self.bases.finish(peer, round, has_momentum=site.momentum > 0)
         self._add_work(level, Mixing, mixing)
         self._last_mix[peer] = level
         self._ready[peer] = level
@@ -390,6 +416,8 @@ class PlannedRounds(DeferredModels):
         self._rows.release(self._row_of[peer])
         self._row_of[peer] = row
         self._trained[peer] = -1
+        if self.bases is not None:
+            self.bases.replace(peer)
 
     def _averaged(
         self, versions: Sequence[Version], peer: int = -1, weights: tuple[float, ...] = ()
@@ -471,14 +499,14 @@ class PlannedRounds(DeferredModels):
         sub = self._take(peers, [one.row for one in work], used)
         ctx = self._round_ctx(peers, rounds, [0] * len(work))
         ahead = [b for b, one in enumerate(work) if one.start >= 0]
-        changes = self._take_back(sub["x"], ahead, [work[b].start for b in ahead]) if ahead else None
+        mixed = self._take_back(sub["x"], ahead, [work[b].start for b in ahead]) if ahead else None
         before = sub["x"].clone() if self._noise is not None else sub["x"]
         weighted = replace(ctx.stretched([one.stretch for one in work]), sites=[one.site for one in work])
         loss = self._cohort.train(self._method, sub, peers, weighted, [one.steps for one in work])
         if self._noise is not None:
             self._noise.hide(before, sub["x"], ctx, [b for b, peer in enumerate(peers) if self._cohort.num_steps(peer)])
-        if changes is not None:
-            sub["x"][ahead] += self._overlap * changes
+        if mixed is not None:
+            sub["x"][ahead] += self._overlap * mixed
         self._put(peers, torch.tensor([one.into for one in work]), sub)
         for one in work:
             if one.into != one.row:
@@ -490,11 +518,11 @@ class PlannedRounds(DeferredModels):
     def _take_back(self, x_BD: Tensor, ahead: list[int], rows: list[int]) -> Tensor:
         """Reset the models `ahead` to their starting `rows`, and return the changes that mixing has made since."""
         starts = self._rows.matrix[rows]
-        changes = x_BD[ahead] - starts
+        mixed = x_BD[ahead] - starts
         x_BD[ahead] = starts
         for row in rows:
             self._rows.release(row)
-        return changes
+        return mixed
 
     def _encode(self, work: Sequence[Encoding]) -> None:
         """Write the messages as receivers decode them. NaN marks entries that the codec does not send."""
@@ -510,16 +538,25 @@ class PlannedRounds(DeferredModels):
                 ctx = self._round_ctx(peers, [one.round // steps for one in work], [0] * len(work))
             channels = self._method.outbox(sub, ctx, torch.ones(len(work), dtype=torch.int64))
             if self._codec is not None:
-                channels["x"], _ = self._codec.decode(self._codec.encode(sub, channels["x"], ctx))
+                channels["x"], _ = self._decoded(sub, channels["x"], ctx)
             values = self._message.pack(channels)
             self._message.shorten(values, torch.tensor([self._level(one.round) for one in work]))
         else:
-            values, sent = self._codec.decode(self._codec.encode(sub, sub["x"], ctx))
+            values, sent = self._decoded(sub, sub["x"], ctx)
             if sent is not None:
                 values.masked_fill_(~sent, torch.nan)
         put_rows(self._sent_rows.matrix, torch.tensor([one.into for one in work]), values)
         for one in work:
             self._rows.release(one.row)
+
+    def _decoded(self, sub: Store, x_BD: Tensor, ctx: Ctx) -> tuple[Tensor, Tensor | None]:
+        """Return the models as receivers decode them, and which entries were sent."""
+        assert self._codec is not None
+        packet = self._codec.encode(sub, x_BD, ctx)
+        for row, round in enumerate(ctx.t.tolist()) if self.bases is not None else ():
+            if not self._is_final(round):
+                packet.fields["values"][row] = changes.rounded_model(sub, row, self._cohort.space).values
+        return self._codec.decode(packet)
 
     def _mix(self, work: Sequence[Mixing]) -> None:
         peers, rounds = [one.peer for one in work], [one.round for one in work]
@@ -541,6 +578,8 @@ class PlannedRounds(DeferredModels):
         if num_held_back := int(too_few_B.sum()):
             self._counters["mixings_refused"] += num_held_back
         inbox = Inbox(meta, self._channels(ids, is_bare=first.is_bare), self._arrived(ids))
+        if self.bases is not None:
+            inbox = replace(inbox, has_other_base=torch.tensor([one.has_other_base for one in work]))
         if first.has_shares:
             shares = [[header.share for _, header in one.slots] + [0.0] * (most - len(one.slots)) for one in work]
             inbox = replace(inbox, shares=torch.tensor(shares, dtype=torch.float64))

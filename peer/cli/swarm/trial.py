@@ -14,9 +14,11 @@ from peer.cli.formatting import bytes_, seconds
 from peer.cli.init import relative_path
 from peer.config.peer_file import DEVICES, PeerFile, TrainSettings
 from peer.config.protocols import traits_of
+from peer.config.sites import sends_changes
 from peer.config.swarm_file import SwarmFile
 from peer.errors import need_to_train
 from peer.planning.fitting import ONE_NEIGHBOUR, only_embeds, steps_in
+from peer.planning.hop_fits import CHANGE_SHARE
 from peer.planning.plan import SwarmPlan
 from peer.planning.trial import try_task
 from peer.system.imports import long_lived_objects
@@ -101,7 +103,9 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
     receivers = "one" if swarm.sampler == ONE_NEIGHBOUR else "each"
     usual_bytes = trial.mean_bytes[-1][1] if trial.mean_bytes else trial.model_bytes
     sent = f"{bytes_(usual_bytes)} to {receivers} neighbour in each round"
-    if usual_bytes < trial.model_bytes:
+    if sends_changes(swarm, swarm.topology, swarm.sampler):
+        sent += f", or only its change of {bytes_(round(2 * CHANGE_SHARE * usual_bytes))}"  # of half precision
+    elif usual_bytes < trial.model_bytes:
         sent += f" on average; {bytes_(trial.model_bytes)} at most"
     samples = "a stream" if trial.is_stream else f"{trial.samples} to train on"
     num_trained = trial.trained + trial.personal
@@ -147,7 +151,8 @@ def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
         packed = 0.5 if swarm.method.codec == ComponentSpec("half") else 0.25
         of_model = packed if swarm.method.squares_packed else 1.0
         squares = of_model / swarm.method.squares_every if swarm.method.squares_every else 0.0
-        return bytes_(round(2 * (1 + squares) * trial.bytes_in(swarm.method.gossip_steps * count)))
+        of_whole = 2 * CHANGE_SHARE if sends_changes(swarm, swarm.topology, swarm.sampler) else 1.0
+        return bytes_(round(2 * (of_whole + squares) * trial.bytes_in(swarm.method.gossip_steps * count)))
 
     each = "" if swarm.sampler == ONE_NEIGHBOUR else " for each neighbour"
     if rounds.total:

@@ -117,12 +117,16 @@ class _Lines(NamedTuple):
 
 
 class Pace:
-    """The published speeds of all members. `max_growth` and `has_leaves` are the swarm's settings."""
+    """The published speeds of all members. `max_growth` and `has_leaves` are the swarm's settings.
 
-    def __init__(self, family: Hops, *, max_growth: float, has_leaves: bool) -> None:
+    With `has_strides`, a slow device does fewer steps at a higher rate.
+    """
+
+    def __init__(self, family: Hops, *, max_growth: float, has_leaves: bool, has_strides: bool = True) -> None:
         self._family = family
         self._max_growth = max_growth
         self._has_leaves = has_leaves
+        self._has_strides = has_strides
         self._speeds: dict[PeerId, deque[Speeds]] = {}  # the newest last
         self._members: Sequence[PeerId] = ()  # for which the following results are valid
         self._lines: dict[int, _Lines] = {}  # of the last rounds that were asked for
@@ -179,7 +183,7 @@ class Pace:
         if tempo.exchange_s > max(SHORT_EXCHANGE_S, tempo.slowest_step_s):
             filling = math.ceil(tempo.exchange_s / tempo.step_s)
             site = msgspec.structs.replace(site, filling=filling, growth=self._max_growth)
-        if step_s <= PATIENCE * tempo.step_s:
+        if not self._has_strides or step_s <= PATIENCE * tempo.step_s:
             return site
         smallness = sum(map(site.counted, rows().values())) / site.counted(site.rows)
         slowness = max(1.0, min(step_s / (PATIENCE * tempo.step_s), MAX_PULL * smallness, MAX_STRIDE))

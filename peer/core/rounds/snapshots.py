@@ -136,6 +136,7 @@ class ExchangeCounts:
     requests_unknown: int = 0
     models_served: int = 0
     models_received: int = 0
+    changes_received: int = 0  # of `models_received`
     models_late: int = 0
     models_admitted: int = 0
     models_refused: int = 0

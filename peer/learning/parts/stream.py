@@ -21,7 +21,7 @@ from peer.core.rounds.stream import DeltaOffer, FetchPlan, StreamCore, StreamDel
 from peer.core.uploads import UploadLimits
 from peer.errors import FetchError, StoreError
 from peer.learning.protocols.round_exchange import RoundExchange
-from peer.learning.protocols.snapshot_files import fetch_file
+from peer.learning.protocols.snapshot_files import SnapshotFiles, fetch_file
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
@@ -86,8 +86,8 @@ class StreamExchange(RoundExchange):
             super().send_to(peer, message)
 
 
-class CopyFiles:
-    """Rebuilds the neighbours' copies from their differences; implements `SnapshotFiles`.
+class CopyFiles(SnapshotFiles):
+    """Rebuilds the neighbours' copies from their differences.
 
     The trainer keeps one file for each neighbour's copy, and the files that are being mixed. After a restart, each copy
     is fetched whole once.

@@ -137,6 +137,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
     def mixed(self) -> None:
         """End the gossip step or the hop, whose snapshots the trainer has mixed."""
         self.core.mixed()
+        self.files.note_mixed()
         self.node.flush()
 
     def publish_final(self, manifest: Manifest) -> None:
@@ -187,6 +188,8 @@ class RoundExchange(CoreShell[ExchangeCore]):
                 core.link_up(peer, now)
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
+        if self.files.takes(message, sender):
+            return
         if isinstance(message, Offer) and sender not in self._started:
             self._note_start(sender, message.manifest.round, now)
         if not isinstance(message, self.side_messages):
@@ -221,6 +224,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def send(self, messages: Sequence[tuple[PeerId, Message]]) -> None:
         for peer, message in messages:
+            self.files.before_sending(peer, message)
             self.send_to(peer, message)
 
     def send_to(self, peer: PeerId, message: Message) -> None:
@@ -243,6 +247,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
         The core sees the request, because it also confirms that the offer has arrived.
         """
+        want = self.files.as_snapshot_request(want)
         if not self.node.snapshot_cache.is_own(want.sha256):
             return None
         now = trio.current_time()
@@ -252,7 +257,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
             if isinstance(message, FileHeader) and to == peer and message.request_id == want.request_id:
                 may_serve = True
             elif not isinstance(message, FileRefused):
-                self.send_to(to, message)
+                self.send([(to, message)])
         return may_serve
 
     def _queue_check(self, check: CheckModel, now: float) -> None:

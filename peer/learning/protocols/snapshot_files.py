@@ -11,7 +11,7 @@ from typing import Protocol
 
 import msgspec
 
-from peer.core.messages import FileRequest, Manifest, PeerId
+from peer.core.messages import FileRequest, Manifest, Message, PeerId
 from peer.core.rounds.snapshots import CheckModel
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.content.download import FetchSpec
@@ -45,6 +45,22 @@ class SnapshotFiles(Protocol):
     def release(self, manifest: Manifest, *, was_refused: bool) -> None:
         """Remove a snapshot that the core no longer needs."""
 
+    def before_sending(self, peer: PeerId, message: Message) -> None:
+        """Send what `peer` must know before a message of the core. By default there is nothing."""
+        del peer, message
+
+    def takes(self, message: Message, sender: PeerId) -> bool:  # noqa: ARG002  by default there is no such message
+        """Handle a message that `before_sending` has sent, and return whether it is one."""
+        return False
+
+    def as_snapshot_request(self, want: FileRequest) -> FileRequest:
+        """Return the request for the local snapshot that a requested file replaces, or else `want`."""
+        return want
+
+    def note_mixed(self) -> None:
+        """Record that a gossip step or a hop has ended."""
+        return
+
 
 async def fetch_file(node: Node, peer: PeerId, sha256: bytes, request_id: int, size_bytes: int) -> HeldSnapshot:
     """Fetch one file of an exchange from `peer`. Raises `FetchError`, `StoreError`."""
@@ -52,8 +68,8 @@ async def fetch_file(node: Node, peer: PeerId, sha256: bytes, request_id: int, s
     return await node.snapshot_cache.hold(stored)
 
 
-class WholeFiles:
-    """Each snapshot is sent as one file; implements `SnapshotFiles`."""
+class WholeFiles(SnapshotFiles):
+    """Each snapshot is sent as one file."""
 
     def __init__(self, node: Node, supervisor: TrainerSupervisor) -> None:
         self._node = node
@@ -115,7 +131,8 @@ class SnapshotWriter:
             written = await self._supervisor.executor.do(request)
             describe = self.describe(written, gossip_step)
             digest = await self._node.snapshot_cache.add_own(written.path, describe, written.chunks)
+            written = msgspec.structs.replace(written, sha256=digest)
             await files.keep(written)
-            return msgspec.structs.replace(written, sha256=digest)
+            return written
 
         return await self._supervisor.retry_until_done(write_and_add)

@@ -59,6 +59,14 @@ class DifferenceFile(msgspec.Struct, frozen=True):
     state: Digest  # and after it
 
 
+class ChangeFile(msgspec.Struct, frozen=True):
+    """A file that gives a snapshot's values to a receiver with the same `base`. The next one overwrites it."""
+
+    path: Path
+    size_bytes: int
+    base: Digest
+
+
 class GradientHealth(msgspec.Struct, frozen=True):
     """Signs of a mistake in a site's data."""
 
@@ -78,6 +86,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     chunks: bytes = b""  # the SHA-256 of each chunk of the file, concatenated
     saved: SavedCheckpoint | None = None  # None: no checkpoint was due since the previous answer
     difference: DifferenceFile | None = None  # set if the swarm sends differences; `path` is then the public copy
+    change: ChangeFile | None = None  # set if the snapshot can be sent as a change
     own_accuracy: EvaluationResult | None = None  # on local held-out data, if there is any
     privacy: PrivacyStatus | None = None
     is_alone: bool = False  # the model has learned only from this device's data, and other members can `Measure` it
@@ -134,6 +143,7 @@ class Mixed(msgspec.Struct, frozen=True):
     label_doubts: LabelSuspects = LabelSuspects()
     weights: dict[PeerId, ModelWeight] = {}  # of the models that the mixing rule has seen
     rounds_without_progress: int | None = None  # by the held-out loss of all sites; None: no best model is kept
+    base: bytes = b""  # names the model from which the next local steps start, if the swarm sends changes
 
 
 class Train(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
@@ -230,6 +240,7 @@ class TrainerOpened(msgspec.Struct, frozen=True):
     accuracy: float
     is_whole: bool = True  # a snapshot contains the whole model, so a new member can start from one
     initial: bytes = b""  # SHA-256 of the initial public copy, if the swarm sends differences
+    base: bytes = b""  # as in `Mixed`
     own_accuracy: EvaluationResult | None = None  # on local held-out data, if there is any
     has_common_test: bool = True  # `accuracy` in all answers is on the common test set; False: on held-out data
     privacy: PrivacyStatus | None = None  # None: the swarm adds no privacy noise

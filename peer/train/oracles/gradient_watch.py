@@ -10,6 +10,7 @@ from aggregation.algorithms import Algorithm
 from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SHARED, SQUARES, STEPS, SharedSquares
 from aggregation.steps.optimizers import Adam
 from aggregation.store import Store
+from aggregation.vector_pool import in_pieces
 from peer.train.client.requests import GradientHealth
 
 REMEMBERED_ROUNDS = 10  # after steps that gave NaN, because not every round meets the faulty record
@@ -42,9 +43,15 @@ class GradientWatch:
             if self._has_new_data and _is_outdated(before, after, algorithm.beta2):
                 for name in after.keys() & {*Adam.moments, ADDED, MIXED_AT, SHARED}:
                     after[name].zero_()
-            scale = _rounded_root(float(algorithm.local_squares(after).mean(dtype=torch.float64)))
+            scale = _rounded_root(_mean_square(algorithm, after))
         self._has_new_data = False
         self.health = GradientHealth(scale, has_nan=self._finite_rounds < REMEMBERED_ROUNDS)
+
+
+def _mean_square(algorithm: SharedSquares, st: Store) -> float:
+    width = st["x"].shape[1]
+    pieces = (algorithm.local_squares(st, piece) for piece in in_pieces(slice(0, width)))
+    return sum(float(piece.sum(dtype=torch.float64)) for piece in pieces) / width
 
 
 def _is_outdated(before: Store, after: Store, beta2: float) -> bool:

@@ -31,6 +31,7 @@ from peer.train.local_task import LocalTask
 from peer.train.stored.model import as_local
 from peer.train.stored.records import MIN_INPUTS, RecordSearch, Trace
 from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.parts.changes import ChangeFormat
 from peer.train.trainer.setup import share_of_public_set, task_setup
 from topology.registry import ComponentSpec
 
@@ -132,9 +133,13 @@ class Rehearsal:
             if not self._learner.state.trained:
                 best_model.resume(self._learner.state.store)  # neighbours know the iterate, from which the steps start
             before_D = self._learner.x.clone()
-            path = self._trainer.train(gossip_step, site).path
+            written = self._trainer.train(gossip_step, site)
+            path = written.path
             sent = self._received(path, before_D)
             traces += self._traces(sent, earlier, before_D)
+            if written.change is not None:  # it can be finer than the snapshot in half precision
+                change_D = cast(ChangeFormat, self._learner.format).change_alone(written.change.path)
+                traces += self._traces({"x": before_D + change_D}, {}, before_D)
             earlier |= sent
             if (gossip_step + 1) % steps == 0:
                 yield self._learner.x.clone(), traces

@@ -26,6 +26,8 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from aggregation import vector_pool
+from aggregation.method import RESTING
 from aggregation.store import Store
 from peer.errors import StoreError, TrainerError
 from peer.store.content_folder import MAX_BYTES
@@ -124,7 +126,7 @@ class TrainerState:
 
     def restore(self, before: TrainerState) -> None:
         """Return to a state from `copy`. That copy must not be used again."""
-        self.store = before.store.copied() if before.is_mapped else before.store
+        self.store = _own_copy(before.store) if before.is_mapped else before.store
         self.restore_local(before)
         self.gossip_step = before.gossip_step
         self.steps = before.steps
@@ -137,6 +139,16 @@ class TrainerState:
         """Restore only the tensors that are not exchanged."""
         assert isinstance(self.local, LocalState), "a copy is never restored"
         self.local.load(before.local)
+
+
+def _own_copy(mapped: Mapping[str, Tensor]) -> Store:
+    """Copy tensors out of a mapped file. Those that may rest in files of their own never take main memory."""
+    store = Store()
+    for name, tensor in mapped.items():
+        resting = vector_pool.resting(tensor) if name in RESTING else tensor
+        store[name] = resting if vector_pool.is_in_file(resting) else tensor.clone()
+        vector_pool.release_files()
+    return store
 
 
 def _copied(tensor: Tensor, old: Tensor | None) -> Tensor:
@@ -175,7 +187,7 @@ def load_checkpoint(snapshot: StoredSnapshot, state: TrainerState) -> bool:
     tensors = safetensors.torch.load_file(snapshot.path)
     x = state.store["x"]
     # Copy the tensors out of the mapped file, because the last bits of a sum depend on memory alignment.
-    store = {n.removeprefix(STORE): t.clone() for n, t in tensors.items() if n.startswith(STORE)}
+    store = _own_copy({n.removeprefix(STORE): t for n, t in tensors.items() if n.startswith(STORE)})
     local = {name.removeprefix(LOCAL): t for name, t in tensors.items() if name.startswith(LOCAL)}
     assert isinstance(state.local, LocalState)
     fits = "x" in store and store["x"].shape == x.shape and state.local.fits(local)
@@ -185,7 +197,7 @@ def load_checkpoint(snapshot: StoredSnapshot, state: TrainerState) -> bool:
     mixed = tensors[MIXED].clone() if MIXED in tensors else None
     loss = float(tensors[_LOSS])
     state.restore(
-        TrainerState(Store(store), local, header.round, header.steps, header.trained, loss, mixed, _ALONE in tensors)
+        TrainerState(store, local, header.round, header.steps, header.trained, loss, mixed, _ALONE in tensors)
     )
     return SORTED in tensors
 

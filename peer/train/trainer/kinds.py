@@ -17,6 +17,7 @@ from peer.train.trainer.merges.figures import VersionFigures
 from peer.train.trainer.merges.masking import MaskedFiles
 from peer.train.trainer.merges.versions import VersionFiles
 from peer.train.trainer.part import LocalSteps, Part
+from peer.train.trainer.parts.changes import ChangeFormat, ChangeWriter, has_change_format
 from peer.train.trainer.parts.data import DataRequests
 from peer.train.trainer.parts.overlap import OverlappingSteps
 from peer.train.trainer.parts.pairs import PairRequests, pair_format
@@ -40,6 +41,7 @@ class Kind(NamedTuple):
 _COMMON = (DataRequests, VersionFiles, VersionFigures, MaskedFiles)
 ROUNDS = Kind(round_format, _COMMON)
 STREAM = Kind(stream_format, (*_COMMON, StreamRequests))
+CHANGES = Kind(ChangeFormat, (*_COMMON, ChangeWriter))
 PAIRS = Kind(pair_format, (*_COMMON, PairRequests))
 PUSHES = Kind(push_format, (*_COMMON, PushRequests))
 
@@ -74,6 +76,8 @@ def trainer_kind(config: TrainConfig) -> Kind:
     """Return the kind of trainer for the protocol and the algorithm of `config`."""
     if (delivery := traits_of(config.protocol).delivery) is not None:
         return {Delivery.PAIR: PAIRS, Delivery.MASS: PUSHES}[delivery]
+    if has_change_format(config):
+        return CHANGES
     return STREAM if _sends_differences(config.algorithm) and not config.overlap else ROUNDS
 
 

@@ -71,7 +71,9 @@ class Mixing:
         if learner.config.disclosure.data_may_steer:  # an evaluator reads local data without noise
             evaluator = learner.oracle.evaluator(ctx.rng(0, "samples to judge by"))
         arrived = {} if mix.received.arrived is None else {"x": mix.received.arrived}
-        inbox = Inbox(meta, learner.message.unpack(mix.received.models), arrived, _hop_weights(slots, is_behind))
+        channels = learner.message.unpack(mix.received.models)
+        has_other_base_B = torch.tensor([mix.received.has_other_base])
+        inbox = Inbox(meta, channels, arrived, _hop_weights(slots, is_behind), has_other_base_B)
         self._check_labels(inbox, slots, ctx)
         is_last_step = (mix.gossip_step + 1) % learner.config.gossip_steps == 0
         ends_round = is_last_step and not (learner.is_over(mix.gossip_step) or mix.has_more_hops)

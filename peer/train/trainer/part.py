@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from aggregation.store import Store
-from peer.train.client.requests import Handlers, SavedCheckpoint, Slot, SnapshotWritten, TrainerOpened
+from peer.train.client.requests import Handlers, Mixed, SavedCheckpoint, Slot, SnapshotWritten, TrainerOpened
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState
 from peer.train.trainer.snapshots import ReceivedMessages
 
@@ -47,6 +47,10 @@ class Part:
 
     def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:
         """Change the mixed model. Without `has_mixed`, there were no models, or too few for the rule."""
+
+    def mixed(self, mixed: Mixed) -> Mixed:
+        """Complete the answer to a request that has ended a gossip step."""
+        return mixed
 
     def interrupt(self) -> None:
         """Drop unfinished local steps, because their settings, their data or their module will change."""

@@ -397,6 +397,7 @@ class Trainer:
         if learner.state.gossip_step == next_step and not has_more_hops:
             return self._finish_mix(slots)
         self._train_once(gossip_step, site)  # does nothing, unless the trainer has crashed since `train`
+        slots = [slot for slot in slots if learner.format.can_read(slot.path)]
         slots = sorted(slots, key=lambda slot: slot.manifest.author)  # the sum must not depend on the order of arrival
         received = self._mixing.read(slots)
         disagreement = self._mixing.disagreement(received)
@@ -448,7 +449,7 @@ class Trainer:
     def _finish_mix(self, slots: Sequence[Slot], disagreement: float = 0.0, *, heard_enough: bool = True) -> Mixed:
         """Evaluate the mixed model, start a due checkpoint, and return the answer to `Mix`."""
         learner = self.learner
-        return Mixed(
+        mixed = Mixed(
             round=learner.state.gossip_step,
             num_mixed=len(slots) if heard_enough else 0,
             accuracy=learner.accuracy(),
@@ -460,3 +461,6 @@ class Trainer:
             label_doubts=self._mixing.label_suspects,
             rounds_without_progress=rounds_without_progress(learner.state.store),
         )
+        for part in self._parts:
+            mixed = part.mixed(mixed)
+        return mixed

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
+from aggregation import vector_pool
 from aggregation.contribution import with_scoring
 from aggregation.method import Composition, Method
 from aggregation.param_space import ParamSpace
@@ -40,6 +42,7 @@ from peer.train.oracles.base import (
 from peer.train.oracles.local import LocalOracle
 from peer.train.task import Data, Task, task_traits, tasks
 from peer.train.team.plugins import run_plugins
+from peer.train.tensors import new_mapped_file
 from peer.train.trainer.attacker import Attacker
 
 
@@ -100,7 +103,8 @@ def _zero_single_layer(model: nn.Module) -> None:
 
 
 def load_extensions(config: TrainConfig, on_notice: NoticeHook) -> None:
-    """Load the C code for mixing, and the team's own components."""
+    """Load the C code for mixing and the team's own components, and give large resting vectors their folder."""
+    vector_pool.use_files(partial(new_mapped_file, config.folder.parent))
     if why := speed_up_mixing():
         on_notice("mixing_is_slower", f"mixing gives the same results but takes longer: {why}")
     run_plugins(config.plugins)
@@ -124,6 +128,7 @@ def build_method(config: TrainConfig) -> Method:
         mean_rounds=mean_rounds,
         squares_every=config.squares_every,
         squares_packed=config.squares_packed,
+        sends_changes=config.sends_changes,
     )
     return with_scoring(method, config.contribution, config.contribution_every)
 

@@ -58,6 +58,7 @@ class ReceivedMessages(NamedTuple):
 
     models: Values
     arrived: Tensor | None
+    has_other_base: bool = False  # the swarm sends changes, but one of these models was fetched whole
 
 
 class SnapshotFormat(ABC):
@@ -81,6 +82,10 @@ class SnapshotFormat(ABC):
 
     def note_sent(self, st: Store, x: Tensor, ctx: Ctx) -> None:  # noqa: B027  optional
         """Update the sender's state after an exchange in which it sent `x` [1, W]."""
+
+    def can_read(self, path: Path) -> bool:  # noqa: ARG002  a subclass reads it
+        """Return whether a file that passed `look` is still of use."""
+        return True
 
     @abstractmethod
     def look(self, path: Path, space: ParamSpace) -> tuple[str, float]:
@@ -179,7 +184,7 @@ class MultiChannelFormat(SnapshotFormat):
                 case "u8":
                     values = values.to(torch.uint8)
                 case "exponent":
-                    values = (values.view(torch.int32) >> FRACTION_BITS).to(torch.uint8)
+                    values = exponents_of(values)
             tensors[channel.name] = values
         return tensor_file(tensors)
 
@@ -232,11 +237,21 @@ class MultiChannelFormat(SnapshotFormat):
             if channel.dtype in ("bit", "sign"):
                 values = unpack_bits(values, span.stop - span.start)
             elif channel.dtype == "exponent":
-                values = (values.int() << FRACTION_BITS).view(torch.float32)
+                values = powers_of_two(values)
             elif channel.lengths:
                 values = torch.cat([values, values.new_zeros(span.stop - span.start - len(values))])
             row[span] = values.float() * 2 - 1 if channel.dtype == "sign" else values.float()
         return row
+
+
+def exponents_of(powers: Tensor) -> Tensor:
+    """Return a byte for each float32 that is 0 or a power of 2."""
+    return (powers.view(torch.int32) >> FRACTION_BITS).to(torch.uint8)
+
+
+def powers_of_two(exponents: Tensor) -> Tensor:
+    """Undo `exponents_of`."""
+    return exponents.int().bitwise_left_shift_(FRACTION_BITS).view(torch.float32)
 
 
 def _field(channel: Channel, span: slice) -> Field:

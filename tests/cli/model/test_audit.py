@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from peer.cli.model.audit_view import meaning, records_meaning
-from peer.config.swarm_file import MethodSettings, PrivacySettings
+from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings
 from peer.core.sources import Source
 from peer.evaluation.audits import AuditResult, RecordCount, RecordTest
 from tests.cli.trained_device import file_task, make_device, trained
@@ -77,11 +77,11 @@ def wide(says, monkeypatch):
     """Return a function that audits a wide perceptron under a method."""
     monkeypatch.setattr("peer.cli.model.audit._why_no_attack", lambda _: "it takes long")
 
-    def audit(privacy=None, **method):
+    def audit(privacy=None, swarm=None, **method):
         Path("none").touch()
         task, data = file_task(Path("one"), WIDE), Path("none").absolute()
         settings = MethodSettings(local_steps=2, **method)
-        make_device(Path("one"), task, data=data, method=settings, privacy=privacy or PrivacySettings())
+        make_device(Path("one"), task, data=data, method=settings, privacy=privacy or PrivacySettings(), **swarm or {})
         before = files(Path("one"))
         said = says("audit", "one")
         assert files(Path("one")) == before
@@ -110,6 +110,14 @@ def test_records_are_found_in_the_weights_of_momentum_sgd(wide, decay):
     assert used > unused == 0
     assert mentions(said, "can recognise single records")
     assert "--epsilon" in said
+
+
+def test_records_are_found_in_changes_of_four_bits(wide):
+    step = ComponentSpec("sgd", {"lr": 0.01, "momentum": 0.9})
+    in_hops = {"topology": ComponentSpec("hops"), "rounds": RoundSettings(quorum=1.0)}
+    said = wide(swarm=in_hops, step=step, codec=ComponentSpec("half"), changes=True)
+    used, unused = recognisable(said, Source.MODEL)
+    assert used > unused == 0
 
 
 def test_no_record_is_found_under_epsilon_and_no_budget_is_spent(wide, monkeypatch):

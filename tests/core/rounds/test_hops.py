@@ -131,6 +131,17 @@ def test_all_get_the_exact_mean_from_few_transfers(count):
     assert swarm.num_transfers <= count * (count - 1 if count <= 8 else (count - 1).bit_length() + 1)
 
 
+@pytest.mark.parametrize("hosts", [None, {"m001": "m000"}])
+@pytest.mark.parametrize("count", [3, 4, 5, 7, 16, 21])
+def test_groups_of_two_give_the_exact_mean_from_the_fewest_transfers(count, hosts, monkeypatch):
+    monkeypatch.setattr(FAMILY, "config", Hops.Config(complete_up_to=3, group=2))
+    swarm = Swarm(count, hosts=hosts)
+    mean = swarm.mean(swarm.names)
+    assert swarm.play_round(swarm.names) == pytest.approx([mean] * count)
+    assert swarm.now == 0
+    assert swarm.num_transfers <= count * (count - 1).bit_length()
+
+
 @pytest.mark.parametrize("gone", range(17))
 def test_a_crashed_member_costs_no_time_and_no_other_model(gone):
     swarm = Swarm(17)

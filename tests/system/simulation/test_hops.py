@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from aggregation.best_model import ITERATE
 from aggregation.outer.round_momentum import LAST_MEAN
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import learning_of
@@ -10,7 +11,7 @@ from netsim.virtual.world import World
 from topology.families.hops import Hops
 
 
-def played(count, total, **tables):
+def unplayed(count, total, **tables):
     whole = {
         "name": "hops",
         "recipe": "hops",
@@ -21,7 +22,11 @@ def played(count, total, **tables):
         "rounds": {"total": total, "quorum": 1.0, "deadline_s": 5.0, "max_wait_s": 60.0},
         "world": {"step_s": {"name": "constant", "value": 1.0}},
     }
-    world = World(scenario_of(whole | tables, "test"), 1, lambda world: learning_of(world, 1))
+    return World(scenario_of(whole | tables, "test"), 1, lambda world: learning_of(world, 1))
+
+
+def played(count, total, **tables):
+    world = unplayed(count, total, **tables)
     world.play()
     return world
 
@@ -51,3 +56,38 @@ def test_all_have_the_same_mean_again_after_a_fault(event, membership):
     world = played(12, 22, timeline=[{"at_round": 3, "event": EVENTS[event]}], world=settings)
     means = world.learning.method_state[LAST_MEAN]
     torch.testing.assert_close(means, means[:1].expand_as(means))
+
+
+CHANGES = {"step": {"name": "adam"}, "local_steps": 2, "codec": {"name": "half"}, "changes": True}
+PAIRS = {"family": {"name": "hops", "complete_up_to": 3, "group": 2}}
+
+
+@pytest.mark.parametrize(("count", "topology"), [(3, PAIRS), (7, PAIRS), (11, {"family": {"name": "hops"}})])
+def test_without_faults_all_transfers_are_changes(count, topology):
+    squares = {"squares_every": 2, "squares_packed": True}
+    world = played(count, 6, method=CHANGES | squares, topology=topology, world={"spread": 0.5})
+    counters = world.all_counters()
+    assert counters["changes_received"] >= counters["models_admitted"] - count * (count - 1) * (count <= 3) > 0
+    bases = world.learning.method_state[ITERATE]
+    assert torch.equal(bases, bases[:1].expand_as(bases))
+
+
+@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize("count", [3, 7])
+def test_bases_have_equal_names_only_with_equal_bits_and_agree_again_after_a_fault(count, event):
+    world = unplayed(count, 20, method=CHANGES, topology=PAIRS, timeline=[{"at_round": 3, "event": EVENTS[event]}])
+    num_bases = []
+
+    def compare(_round):
+        learning = world.learning
+        bits = {}
+        for peer, base in enumerate(learning.method_state[ITERATE]):
+            assert torch.equal(bits.setdefault(learning.bases.base_of(peer), base), base)
+        num_bases.append(len(bits))
+
+    world.on_round(compare)
+    world.play()
+    compare(20)
+    assert max(num_bases) > 1 == num_bases[-1]
+    counters = world.all_counters()
+    assert 0.5 < counters["changes_received"] / counters["models_admitted"] < 1

@@ -1,4 +1,4 @@
-"""Whole devices measure their lines, and slow or relayed ones become leaves. They send half precision."""
+"""Whole devices measure their lines, and slow or relayed ones become leaves. They send changes in four bits."""
 
 from itertools import combinations
 
@@ -12,16 +12,19 @@ from peer.config.swarm_file import RoundSettings
 from peer.identity import Identity
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import hop_worlds, worlds
-from topology.registry import ComponentSpec
 
 COUNT, TOTAL = 5, 14
-METHOD = replace(hop_worlds.METHOD, local_steps=0, max_growth=3.0, squares_packed=True, codec=ComponentSpec("half"))
+METHOD = replace(hop_worlds.WITH_CHANGES, local_steps=0, max_growth=3.0)
 
 
 async def until_round(round, device):
     while device.learning is None or device.learning.round < round:  # noqa: ASYNC110  time is virtual
         assert trio.current_time() < 1000
         await trio.sleep(0.1)
+
+
+def num_whole_models(device):
+    return device.learning.counters["models_received"] - device.learning.counters["changes_received"]
 
 
 def devices_of(plan, folder, network):
@@ -36,13 +39,16 @@ async def relayed_members_become_leaves(plan, folder):
     async with trio.open_nursery() as nursery:
         for device in devices:
             nursery.start_soon(device.run)
+        await until_round(TOTAL - 3, devices[0])  # the change of plan has left different bases for two rounds
+        before = [num_whole_models(device) for device in devices]
         await until_round(TOTAL, devices[0])
         await trio.sleep(10)
         direct = {device.identity.peer_id for device in devices[3:]}
         assert [set(one.learning.exchange.core.plan.hosts) for one in devices] == [direct] * 3 + [set()] * 2
         first, *others = map(hop_worlds.last_mean, devices)
         for mean in others:
-            torch.testing.assert_close(mean, first, rtol=0, atol=1e-3)
+            torch.testing.assert_close(mean, first, rtol=0, atol=0)
+        assert [num_whole_models(device) for device in devices] == before
         nursery.cancel_scope.cancel()
 
 
@@ -72,7 +78,7 @@ async def a_slow_member_becomes_a_leaf_and_outlasts_its_host(plan, folder):
         assert sum(leaf.identity.peer_id in mix for mix in mixes) >= TOTAL - 9
         await trio.sleep(10)
         for device in others:
-            torch.testing.assert_close(hop_worlds.last_mean(device), hop_worlds.last_mean(leaf), rtol=0, atol=1e-3)
+            torch.testing.assert_close(hop_worlds.last_mean(device), hop_worlds.last_mean(leaf), rtol=0, atol=0)
         nursery.cancel_scope.cancel()
 
 

@@ -1,0 +1,154 @@
+"""Fine-tuning of real pretrained models at three unlike sites, with and without momentum and shared squares.
+
+    python -m benchmarks.tuning --fashion FOLDER --texts FOLDER [--cases all lora ...] [--seeds 1] [--ways new ...]
+
+Each site has its own third of the classes. The models come from Hugging Face. `--texts` has `test.csv` and further
+files, with the columns `text` and `category`. All ways get `ROUNDS` rounds of `STEPS` steps, so equal gradients.
+
+    all, head         ResNet-18 on Fashion-MNIST in 32 × 32 pixels: all weights, or the last layer
+    lora, sentence    MiniLM on the texts: adapters, or one layer on sentence embeddings
+
+    new        simulated with the settings of `swarm new`
+    plain      the same without momentum and squares, and with whole models, as in 0.6.0 below 10 million parameters
+    one-place  one simulated device has all data, and batches of three times the size
+    daemons    three real daemons with the settings of `swarm new`. One is killed and started again. The figure is
+               that of their version
+"""
+
+from __future__ import annotations
+
+import argparse
+import gzip
+import json
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pandas as pd
+from PIL import Image
+
+import murmuration
+from benchmarks.gossip import Settings
+from benchmarks.large import MURMURATION, joined, on_loopback, wait_for_rounds
+from benchmarks.real_data import new_swarm
+from netsim.local_swarm import LocalDaemon
+from peer.config.reading import read_peer_file
+from peer.config.template import peer_toml
+
+SITES, ROUNDS, STEPS, BATCH = 3, 12, 10, 16
+IMAGES, TESTS = 150, 50  # of each class
+RESNET, MINILM = "microsoft/resnet-18", "sentence-transformers/all-MiniLM-L6-v2"
+CASES = ("all", "head", "lora", "sentence")
+WAYS: dict[str, Settings] = {
+    "new": {},
+    "plain": {"method.round_momentum": 0.0, "method.squares_every": 0, "method.changes": False},
+    "one-place": {"method.round_momentum": 0.0, "method.changes": False, "method.batch_size": SITES * BATCH},
+}
+
+
+def write_images(fashion: Path, folder: Path, seed: int) -> None:
+    """Write the folders `site-N`, `all` and `test`."""
+    site_of = np.random.default_rng(seed).permutation(10) % SITES
+    for part, count in (("train", IMAGES), ("t10k", TESTS)):
+        pixels = np.frombuffer(gzip.decompress((fashion / f"{part}-images-idx3-ubyte.gz").read_bytes())[16:], np.uint8)
+        labels = np.frombuffer(gzip.decompress((fashion / f"{part}-labels-idx1-ubyte.gz").read_bytes())[8:], np.uint8)
+        for label in range(10):
+            for name in (f"site-{site_of[label]}", "all") if part == "train" else ("test",):
+                (target := folder / name / f"class-{label}").mkdir(parents=True)
+                for row in np.flatnonzero(labels == label)[:count]:
+                    Image.fromarray(pixels.reshape(-1, 28, 28)[row]).save(target / f"{row}.png")
+
+
+def write_texts(texts: Path, folder: Path, seed: int) -> None:
+    """Write the files `site-N.csv`, `all.csv` and `test.csv`."""
+    rows = pd.concat(pd.read_csv(file) for file in sorted(texts.glob("*.csv")) if file.name != "test.csv")
+    classes = np.random.default_rng(seed).permutation(sorted(set(rows.category)))
+    for site in range(SITES):
+        rows[rows.category.isin(classes[site::SITES])].to_csv(folder / f"site-{site}.csv", index=False)
+    rows.to_csv(folder / "all.csv", index=False)
+    pd.read_csv(texts / "test.csv").to_csv(folder / "test.csv", index=False)
+
+
+def found(folder: Path, case: str, suffix: str) -> None:
+    """Create the swarm in `folder`/founder."""
+    task = ["images", "--param", f"model={RESNET}", "--param", "size=32"]
+    if suffix:
+        task = ["text", "--param", f"model={MINILM}"]
+    chosen = {"method.local_steps": STEPS, "method.batch_size": BATCH, "rounds.total": ROUNDS}
+    options = ["--task", *task, "--param", f"train={case}", "--admission", "open", "--start-members", str(SITES)]
+    options += [word for path, value in chosen.items() for word in ("--set", f"{path}={value}")]
+    new_swarm(folder / "founder", folder / f"all{suffix}", [*options, "--listen", "/ip4/127.0.0.1/tcp/0"])
+
+
+def simulated(folder: Path, way: str, suffix: str, seed: int) -> float:
+    """Return the accuracy of the mean of all models after the last round."""
+    sites, count = ("all", 1) if way == "one-place" else ("site-*", SITES)
+    scenario = folder / f"{way}.toml"
+    scenario.write_text(
+        f'swarm = "founder/swarm.toml"\ndata = {{ path = "{sites}{suffix}", test = "test{suffix}" }}\n'
+        f"peers.count = {count}\nrounds.start_members = 1\nstop.version = false\n"
+        f"measure = {{ every_rounds = {ROUNDS}, adaptive = false }}\n"
+    )
+    runs = murmuration.simulate(scenario, WAYS[way], seeds=[seed], out=folder / "runs", workers=1, progress=False)
+    last = runs.totals().sort_values("at_s").iloc[-1]
+    return float(last.accuracy_mean)
+
+
+def with_daemons(folder: Path, suffix: str) -> float:
+    """Return the accuracy of the version that three real daemons make, through one kill."""
+    daemons = joined([folder / "founder", *(folder / f"member-{site}" for site in range(1, SITES))], folder)
+    for site, daemon in enumerate(daemons):
+        peer = read_peer_file(daemon.folder / "peer.toml")
+        data = msgspec.structs.replace(peer.data, path=folder / f"site-{site}{suffix}")
+        (daemon.folder / "peer.toml").write_text(peer_toml(msgspec.structs.replace(peer, data=data)))
+    with on_loopback(daemons):
+        wait_for_rounds(daemons, ROUNDS // 3)
+        daemons[-1].cut_power()
+        daemons[-1].start()
+        while not has_version(daemons[0]):
+            time.sleep(1.0)
+    command = [*MURMURATION, "evaluate", str(folder / "founder"), str(folder / f"test{suffix}"), "--version", "1"]
+    answer = subprocess.run([*command, "--json"], check=True, capture_output=True, text=True)
+    return float(json.loads(answer.stdout.splitlines()[0])["value"])
+
+
+def has_version(daemon: LocalDaemon) -> bool:
+    """Return whether the members have agreed on a version. Raises `SystemExit` if the daemon has ended."""
+    if not daemon.is_running:
+        raise SystemExit(f"a daemon has ended:\n{daemon.log_tail()}")
+    return b'"event": "version_agreed"' in daemon.log_path.read_bytes()
+
+
+def main() -> None:
+    """Print one JSON line for each case, seed and way."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--fashion", type=Path, required=True, help="folder with the files of Fashion-MNIST")
+    parser.add_argument("--texts", type=Path, required=True, help="folder with labelled texts")
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--seeds", type=int, nargs="+", default=(1, 2, 3))
+    parser.add_argument("--ways", nargs="+", choices=(*WAYS, "daemons"), default=(*WAYS, "daemons"))
+    given = parser.parse_args()
+    for case in given.cases:
+        suffix = "" if case in ("all", "head") else ".csv"
+        for seed in given.seeds:
+            with tempfile.TemporaryDirectory(prefix="tuning-") as name:
+                folder = Path(name)
+                if suffix:
+                    write_texts(given.texts, folder, seed)
+                else:
+                    write_images(given.fashion, folder, seed)
+                found(folder, case, suffix)
+                for way in given.ways:
+                    accuracy = (
+                        with_daemons(folder, suffix) if way == "daemons" else simulated(folder, way, suffix, seed)
+                    )
+                    print(
+                        json.dumps({"case": case, "seed": seed, "way": way, "accuracy": round(accuracy, 4)}), flush=True
+                    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,128 @@
+"""Trainers that send changes in four bits, and keep their further copies in files."""
+
+import shutil
+
+import pytest
+import safetensors.torch
+import torch
+
+from aggregation import param_space, vector_pool
+from aggregation.best_model import ITERATE
+from aggregation.sites import Weighting
+from peer.core.messages import Manifest
+from peer.train.client.requests import Slot
+from peer.train.tensors import tensor_file
+from peer.train.trainer import checkpoint
+from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.snapshots import snapshot_form
+from tests.train.samples import digits
+from topology.registry import ComponentSpec
+
+SITE = Weighting(momentum=0.5)
+METHOD = {
+    "step": ComponentSpec("adam"),
+    "codec": ComponentSpec("half"),
+    "squares_every": 2,
+    "squares_packed": True,
+    "mean_rounds": 4,
+    "changes": True,
+    "sends_changes": True,
+}
+
+
+def trainer_in(folder, name, **changes):
+    (folder / name).mkdir(parents=True, exist_ok=True)
+    return new_trainer(digits(folder / name / "snapshots", node=name, **METHOD | changes))
+
+
+def slot(written, number, *, is_change):
+    blank = bytes(32)
+    manifest = Manifest(blank, blank, bytes([number]) * 32, 0, 0, written.steps, 100, 1, written.size_bytes, blank)
+    return Slot(written.change.path if is_change else written.path, manifest, 0)
+
+
+def play(trainers, rounds, *, as_changes=True):
+    for round in rounds:
+        written = [trainer.train(round, SITE) for trainer in trainers]
+        for own, trainer in enumerate(trainers):
+            other = slot(written[1 - own], 1 - own, is_change=as_changes)
+            assert not trainer.admit(other.path).reason
+            mixed = trainer.mix(round, round + 1, 1, [other], SITE)
+            assert mixed.num_mixed == 1
+    return trainers[0].learner.state.store
+
+
+def pair(folder, **changes):
+    return [trainer_in(folder, name, **changes) for name in "ab"]
+
+
+def assert_same(one, other):
+    assert one.keys() == other.keys()
+    assert [name for name in one if not torch.equal(one[name], other[name])] == []
+
+
+@pytest.mark.parametrize("mean_rounds", [1, 4])
+def test_changes_and_whole_snapshots_give_the_same_bits(tmp_path, mean_rounds):
+    changing, whole = (pair(tmp_path / name, mean_rounds=mean_rounds) for name in ("changes", "whole"))
+    assert_same(play(changing, range(3)), play(whole, range(3), as_changes=False))
+    assert len({trainer.open().base for trainer in changing + whole}) == 1
+
+
+def test_a_snapshot_has_the_layout_of_the_codec_half(tmp_path):
+    trainers = pair(tmp_path)
+    learner = trainers[0].learner
+    released = snapshot_form(learner.model_codec(), learner.message)
+    for round in range(2):
+        path = trainers[0].train(round, SITE).path
+        rows = [form.read([path], learner.x).models.slot(0, slice(None), "cpu") for form in (released, learner.format)]
+        torch.testing.assert_close(*rows, rtol=0, atol=0, equal_nan=True)
+        play(trainers, [round])
+
+
+def test_a_change_whose_base_is_gone_is_left_out(tmp_path):
+    one, other = pair(tmp_path)
+    late = slot(other.train(0), 1, is_change=True)
+    one.mix(0, 1, 1, [])
+    assert not one.admit(late.path).reason
+    assert one.mix(1, 2, 1, [late]).num_mixed == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [("scale", torch.nan, "not_finite"), ("scale", 1e30, "norm_too_large"), ("s", 255, "not_finite")],
+)
+def test_a_bad_change_is_rejected(tmp_path, name, value, reason):
+    one, other = trainers = pair(tmp_path)
+    play(trainers, [0])
+    tensors = safetensors.torch.load(other.train(1).change.path.read_bytes())
+    tensors[name][0] = value
+    (tmp_path / "bad").write_bytes(b"".join(tensor_file(tensors).pieces()))
+    assert one.admit(tmp_path / "bad").reason == reason
+
+
+def test_a_restart_keeps_the_base_and_the_error(tmp_path):
+    trainers = pair(tmp_path / "restarted")
+    play(trainers, range(2))
+    for trainer in trainers:
+        trainer.close()
+    assert_same(play(pair(tmp_path / "restarted"), range(2, 4)), play(pair(tmp_path / "steady"), range(4)))
+
+
+def test_copies_in_files_change_no_bit(tmp_path, monkeypatch):
+    in_memory = play(pair(tmp_path / "memory"), range(4))
+    monkeypatch.setattr(vector_pool, "LARGE_BYTES", 1000)
+    monkeypatch.setattr(vector_pool, "PIECE_ENTRIES", 256)
+    monkeypatch.setattr(param_space, "BUNDLE_ENTRIES", 100)
+    monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1000)
+    in_files = play(pair(tmp_path / "files", checkpoint_every_rounds=2), range(4))
+    assert sum(map(vector_pool.is_in_file, in_files.values())) == 6
+    assert_same(in_files, in_memory)
+    resumed = trainer_in(tmp_path / "files", "a").learner.state.store
+    assert sum(map(vector_pool.is_in_file, resumed.values())) == 6
+
+
+def test_copies_stay_in_memory_if_the_disk_is_nearly_full(tmp_path, monkeypatch):
+    monkeypatch.setattr(vector_pool, "LARGE_BYTES", 1000)
+    nearly_full = shutil.disk_usage(tmp_path)._replace(free=10_000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: nearly_full)
+    assert not vector_pool.is_in_file(play(pair(tmp_path), range(2))[ITERATE])
