@@ -43,8 +43,8 @@ typedef struct {
 
 typedef struct { /* as in `peer.core.rounds.snapshots` */
     int64_t offers_sent, offers_received, offers_repeated, offers_replayed, requests_sent, requests_refused, requests_timed_out,
-        requests_failed, requests_unknown, models_served, models_received, models_late, models_admitted, models_refused,
-        rounds_skipped;
+        requests_failed, requests_unknown, models_served, models_received, changes_received, models_late, models_admitted,
+        models_refused, rounds_skipped;
 } counts;
 
 typedef struct { /* the digests of a public copy, and of the states before its last differences, the newest first */
