@@ -107,6 +107,12 @@ def begin_mean(st: Store) -> None:
     st[MIXES] = st["x"].new_zeros(st.num_nodes, dtype=torch.int64)
 
 
+def restart_mean(st: Store) -> None:
+    """Let the next mixed model replace the running mean, if there is one."""
+    if MIXES in st:
+        st[MIXES].zero_()
+
+
 def keep_mean(st: Store, rounds: int) -> None:
     """Record the mixed model x as the iterate, and replace it with the mean of about `rounds` iterates."""
     x_BD, iterate_BD, mean_BD = st["x"], st.resting(ITERATE), st.resting(MEAN)

@@ -84,17 +84,24 @@ def join(
     keep: Sequence[Stateful] = (),
     by_epochs: bool | None = None,
     unfreezes: bool | None = None,
+    batch_size: int | None = None,
+    higher_is_better: bool | None = None,
 ) -> ScriptSession:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
 
-    `samples` is the number of local training samples. `evaluate(model)` returns a score, and larger is better. It is
-    called in evaluation mode, without gradients. `murmuration status` shows the score under the function's name.
-    All devices must start with the same weights: load pretrained ones, or call `torch.manual_seed` before you build
-    the model.
+    `samples` is the number of local training samples. `evaluate(model)` returns a score. It is called in evaluation
+    mode, without gradients. `murmuration status` shows the score under the function's name. A higher score is better,
+    so pass `higher_is_better=False` for a loss. All devices get the same first weights in place of their random ones.
 
-    Call `step(loss)` after each optimizer step. A round has `method.local_steps` steps, or `local_epochs` epochs over
-    `samples` in batches of `batch_size`. After each round, the neighbours' models are mixed into `model`, in place.
-    The optimizer is not changed, unless it has master weights.
+    Call `step(loss)` after each optimizer step. A round is an epoch over `samples`, or an equal part of a long one.
+    `batch_size` is the number of samples in a step, with all accumulated batches and all processes. By default it is
+    read from the model's input in the first step. After each round, the neighbours' models are mixed into `model`, in
+    place. Adam also gets the swarm's shared squares.
+
+    Between two mixes, `model` drifts towards the local data. Validate and save the swarm's model instead:
+
+        with swarm.shared():
+            score = validate(model)
 
     Pass `unfreezes=True` if the script unfreezes layers later. All frozen parameters are then exchanged from the
     start. With `False` they never are. By default they are exchanged if that costs little and the model has no LoRA
@@ -129,11 +136,24 @@ def join(
     check_packages(FOR_TRAINING)
     from peer.train.script.session import join_swarm
 
-    return join_swarm(model, samples, evaluate, keep, by_epochs=by_epochs, unfreezes=unfreezes)
+    return join_swarm(
+        model,
+        samples,
+        evaluate,
+        keep,
+        by_epochs=by_epochs,
+        unfreezes=unfreezes,
+        batch_size=batch_size,
+        higher_is_better=higher_is_better,
+    )
 
 
 def callback(
-    *, samples: int | None = None, evaluate: Callable[[nn.Module], float] | None = None, unfreezes: bool | None = None
+    *,
+    samples: int | None = None,
+    evaluate: Callable[[nn.Module], float] | None = None,
+    unfreezes: bool | None = None,
+    higher_is_better: bool | None = None,
 ) -> Any:
     """Return a callback that makes the `Trainer` of transformers train in the swarm.
 
@@ -150,13 +170,17 @@ def callback(
     need("transformers")
     from transformers import TrainerCallback
 
-    from murmuration.callbacks import TransformersSwarm
+    from murmuration.callbacks import CallbackOptions, TransformersSwarm
 
-    return TransformersSwarm.with_base(TrainerCallback, samples, evaluate, unfreezes)
+    return TransformersSwarm.with_base(TrainerCallback, CallbackOptions(samples, evaluate, unfreezes, higher_is_better))
 
 
 def lightning_callback(
-    *, samples: int | None = None, evaluate: Callable[[nn.Module], float] | None = None, unfreezes: bool | None = None
+    *,
+    samples: int | None = None,
+    evaluate: Callable[[nn.Module], float] | None = None,
+    unfreezes: bool | None = None,
+    higher_is_better: bool | None = None,
 ) -> Any:
     """Return a callback that makes the `Trainer` of Lightning train in the swarm.
 
@@ -168,9 +192,9 @@ def lightning_callback(
     optimizers, the schedules and the epoch continue, unless the script passes `ckpt_path`.
     """
     check_packages(FOR_TRAINING)
-    from murmuration.callbacks import LightningSwarm, lightning_base
+    from murmuration.callbacks import CallbackOptions, LightningSwarm, lightning_base
 
-    return LightningSwarm.with_base(lightning_base(), samples, evaluate, unfreezes)
+    return LightningSwarm.with_base(lightning_base(), CallbackOptions(samples, evaluate, unfreezes, higher_is_better))
 
 
 def flower(

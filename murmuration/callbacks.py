@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from peer.errors import TrainerError
 from peer.train.script.process import Stateful
@@ -19,38 +20,76 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 
+class CallbackOptions(NamedTuple):
+    """The arguments of both callbacks."""
+
+    samples: int | None
+    evaluate: Evaluate | None
+    unfreezes: bool | None
+    higher_is_better: bool | None
+
+
+class Loop(NamedTuple):
+    """The training loop of a library. `Script` describes the fields."""
+
+    loader: Callable[[], Any]
+    keep: Sequence[Stateful]
+    is_resumed: bool
+    by_epochs: bool
+    batch_size: int | None
+    epoch_steps: int | None
+
+
 class SwarmCallback:
     """The part of a callback that is the same for all libraries."""
 
-    def __init__(self, samples: int | None, evaluate: Evaluate | None, unfreezes: bool | None) -> None:
-        self._samples, self._evaluate, self._unfreezes = samples, evaluate, unfreezes
+    def __init__(self, options: CallbackOptions) -> None:
+        self._options = options
         self._swarm: ScriptSession | None = None  # while the loop runs
+        self._shared = ExitStack()  # open while the model has the swarm's weights
+        self._validated_round: int | None = None
 
     @classmethod
-    def with_base(cls, base: type, samples: int | None, evaluate: Evaluate | None, unfreezes: bool | None) -> Any:
+    def with_base(cls, base: type, options: CallbackOptions) -> Any:
         """Return a callback that is also an instance of the library's class `base`."""
-        return type(cls.__name__, (cls, base), {})(samples, evaluate, unfreezes)
+        return type(cls.__name__, (cls, base), {})(options)
 
-    def _join(
-        self,
-        model: nn.Module,
-        loader: Callable[[], Any],
-        keep: Sequence[Stateful],
-        *,
-        is_resumed: bool,
-        by_epochs: bool,
-    ) -> int:
-        """Join the swarm, and return the number of steps so far. If `is_resumed`, the script has loaded its state."""
+    def _join(self, model: nn.Module, loop: Loop) -> int:
+        """Join the swarm, and return the number of steps so far."""
+        options = self._options
         if self._swarm is None:  # a library may begin again, for example with a smaller batch
-            samples = _count_samples(loader()) if self._samples is None else self._samples
-            parts = [_Saved(part, is_resumed) for part in keep]
             self._swarm = join_swarm(
-                model, samples, self._evaluate, parts, by_epochs=by_epochs, unfreezes=self._unfreezes
+                model,
+                _count_samples(loop.loader()) if options.samples is None else options.samples,
+                options.evaluate,
+                [_Saved(part, loop.is_resumed) for part in loop.keep],
+                by_epochs=loop.by_epochs,
+                unfreezes=options.unfreezes,
+                batch_size=loop.batch_size,
+                epoch_steps=loop.epoch_steps,
+                higher_is_better=options.higher_is_better,
+                is_resumed=loop.is_resumed,
             )
         return self._swarm.steps
 
+    def _show_shared(self) -> None:
+        """Give the model the swarm's weights until `_show_local`, because the library validates or saves it next."""
+        if self._swarm is not None and self._swarm.is_fitted:
+            self._shared.enter_context(self._swarm.shared())
+
+    def _show_local(self) -> None:
+        self._shared.close()
+
+    def _repeats_validation(self) -> bool:
+        """Note a validation. Return whether the last one has seen the same weights, so that it cannot improve."""
+        if self._swarm is None or not self._swarm.is_fitted:
+            return False
+        before, self._validated_round = self._validated_round, self._swarm.num_mixes
+        return before == self._validated_round
+
     def _step(self, loss: Tensor | float) -> bool:
         """Count a step, and return whether the loop may continue."""
+        self._show_local()
         if self._swarm is not None:
             try:
                 self._swarm.step(loss)
@@ -59,6 +98,7 @@ class SwarmCallback:
         return self._swarm is not None
 
     def _finish(self) -> None:
+        self._show_local()
         swarm, self._swarm = self._swarm, None
         if swarm is not None:
             swarm.finish()
@@ -78,6 +118,17 @@ class _Saved:
             self._part.load_state_dict(state)
 
 
+def _length_of(loader: Any) -> float:
+    try:
+        return len(loader)
+    except TypeError:
+        return math.inf
+
+
+def _epoch_steps(num_batches: float, accumulated: int) -> int | None:
+    return math.ceil(num_batches / accumulated) if 0 < num_batches < math.inf else None
+
+
 def _count_samples(loader: Any) -> int:
     try:
         return len(loader.dataset)
@@ -94,21 +145,39 @@ class TransformersSwarm(SwarmCallback):
             # A lambda, because a deep copy of the model would also copy the object of a bound method.
             self._hook = model.register_forward_hook(lambda *call: self._note_loss(*call), with_kwargs=True)
         self._args = args
-        keep, is_resumed = [more["optimizer"], more["lr_scheduler"]], state.global_step > 0
-        steps = self._join(
-            model, lambda: more["train_dataloader"], keep, is_resumed=is_resumed, by_epochs=args.max_steps <= 0
+        loader, is_resumed = more["train_dataloader"], state.global_step > 0
+        accumulated = args.gradient_accumulation_steps
+        loop = Loop(
+            lambda: loader,
+            [more["optimizer"], more["lr_scheduler"]],
+            is_resumed,
+            by_epochs=args.max_steps <= 0,
+            batch_size=args.train_batch_size * accumulated * args.world_size,
+            epoch_steps=_epoch_steps(_length_of(loader), accumulated),
         )
+        steps = self._join(model, loop)
         if not is_resumed:
             state.global_step = steps  # the Trainer stops when this reaches `max_steps`, also with epochs
 
-    def on_step_end(self, _args: Any, _state: Any, control: Any, **_: Any) -> None:
+    def on_step_begin(self, *_: Any, **__: Any) -> None:
+        self._show_local()
+
+    def on_step_end(self, args: Any, _state: Any, control: Any, **_: Any) -> None:
         losses, self._losses = self._losses, []
         if not self._step(sum(losses) if losses else math.nan):
             control.should_training_stop = True
-        if (
-            control.should_training_stop
-        ):  # now, so that the Trainer's last evaluation and checkpoint get the final model
-            self._finish()
+        if control.should_training_stop:
+            self._finish()  # now, so that the Trainer's last evaluation and checkpoint get the final model
+        self._prepare_validation(args, control)
+
+    def on_epoch_end(self, args: Any, _state: Any, control: Any, **_: Any) -> None:
+        self._prepare_validation(args, control)
+
+    def _prepare_validation(self, args: Any, control: Any) -> None:
+        if control.should_evaluate and self._repeats_validation() and args.metric_for_best_model:
+            control.should_evaluate = False  # early stopping would count it as a failure to improve
+        if control.should_evaluate or control.should_save:
+            self._show_shared()
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         self._finish()
@@ -131,16 +200,34 @@ class LightningSwarm(SwarmCallback):
     """The hooks of `lightning.Callback`."""
 
     def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
-        def loader() -> Any:
-            trainer.fit_loop.setup_data()
-            return trainer.train_dataloader
-
+        trainer.fit_loop.setup_data()
         schedules = [config.scheduler for config in trainer.lr_scheduler_configs]
-        keep = [*trainer.optimizers, *schedules, trainer.fit_loop]
-        by_epochs = trainer.max_steps == -1 and trainer.max_epochs != -1
-        self._join(module, loader, keep, is_resumed=trainer.ckpt_path is not None, by_epochs=by_epochs)
+        accumulated = trainer.accumulate_grad_batches
+        batch_size = getattr(trainer.train_dataloader, "batch_size", None)
+        loop = Loop(
+            lambda: trainer.train_dataloader,
+            [*trainer.optimizers, *schedules, trainer.fit_loop],
+            is_resumed=trainer.ckpt_path is not None,
+            by_epochs=trainer.max_steps == -1 and trainer.max_epochs != -1,
+            batch_size=batch_size and batch_size * accumulated * trainer.world_size,
+            epoch_steps=_epoch_steps(trainer.num_training_batches, accumulated),
+        )
+        self._join(module, loop)
+
+    def on_validation_start(self, trainer: Any, *_: Any) -> None:
+        if not trainer.sanity_checking and self._repeats_validation():
+            for stopping in trainer.early_stopping_callbacks:
+                stopping.wait_count -= 1  # it will count this validation as a failure to improve
+        self._show_shared()
+
+    def on_train_epoch_end(self, *_: Any) -> None:
+        self._show_shared()
+
+    def on_save_checkpoint(self, *_: Any) -> None:
+        self._show_shared()  # the checkpoint has the model's own tensors, which change in place
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        self._show_local()
         self._steps_before = trainer.global_step
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:

@@ -13,9 +13,9 @@ import click
 from peer.cli.brief import note_made
 from peer.cli.passphrases import new_passphrase
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in
-from peer.config.peer_file import MAX_NAME, IdentitySettings, PeerFile, StoreSettings, SwarmSettings
+from peer.config.peer_file import MAX_NAME, IdentitySettings, PeerFile, SwarmSettings
 from peer.config.reading import read_swarm_file
-from peer.config.swarm_file import SwarmFile, example_swarm, swarm_id
+from peer.config.swarm_file import example_swarm, swarm_id
 from peer.config.template import peer_toml, swarm_toml
 from peer.errors import ConfigError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_in, write_new
@@ -122,14 +122,6 @@ def data_given(text: str, *, example: str) -> Path:
         if path_exists(path):
             return path
         click.echo(f"{given}: no such file or folder")
-
-
-def store_for(swarm: SwarmFile) -> StoreSettings:
-    """Return disk limits that leave room for several of the swarm's models with their optimizer state."""
-    plain, largest = StoreSettings(), swarm.limits.model_max_bytes
-    return StoreSettings(
-        max_bytes=max(plain.max_bytes, 8 * largest), content_bytes=max(plain.content_bytes, 16 * largest)
-    )
 
 
 def relative_path(path: Path) -> Path:

@@ -107,7 +107,7 @@ def _score_needs_data(c: ComponentChoice) -> bool:
 CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
     "script": {
         "step {step!r}: each script has its own optimizer; leave method.step out": (
-            lambda c: c.method.step != MethodSettings().step
+            lambda c: c.method.step != MethodSettings().step and not is_sam_for_script(c.method.step)
         ),
         "step_count: a script keeps its learning rate and speed to itself; choose 'between', or leave step_count out": (
             lambda c: c.method.step_count is not None and c.method.step_count.name != "between"
@@ -118,7 +118,7 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
         "algorithm {algorithm!r} looks at samples, which a script keeps to itself; choose another": _embeds,
     },
     "own first weights": {
-        "a script brings its own model": lambda c: c.task == SCRIPT_TASK,
+        "a script brings its own model": lambda c: c.task == SCRIPT_TASK and c.method.script_fit == "off",
         "protocol {protocol!r} needs one initial model for all members": lambda c: (
             not traits_of(c.protocol).all_members_train
         ),
@@ -258,6 +258,11 @@ def codec_name(method: MethodSettings) -> str:
 def needs_script(peer: PeerFile, swarm: SwarmFile) -> bool:
     """Return whether a device trains with its user's script."""
     return peer.train.enabled and swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)
+
+
+def is_sam_for_script(step: ComponentSpec) -> bool:
+    """Return whether `step` only asks for SAM's second gradient, and leaves the update to a script's optimizer."""
+    return step.name == "sam" and step.params.keys() <= {"rho", "adaptive"}
 
 
 def has_flower_app(swarm: SwarmFile) -> bool:

@@ -558,3 +558,11 @@ class PeerFile(Section, frozen=True, kw_only=True):
     def announced(self) -> tuple[str, ...]:
         """The addresses that the operator has set for other members to dial."""
         return (*self.net.announce, *self.reach.announce)
+
+
+def store_for(model_bytes: int) -> StoreSettings:
+    """Return disk limits that leave room for several models of at most `model_bytes`, with their optimizer state."""
+    plain = StoreSettings()
+    return StoreSettings(
+        max_bytes=max(plain.max_bytes, 8 * model_bytes), content_bytes=max(plain.content_bytes, 16 * model_bytes)
+    )

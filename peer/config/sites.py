@@ -48,7 +48,7 @@ def site_rule(settings: SharedSettings, sampler: ComponentSpec) -> SiteRule | No
     method = settings.method
     if method.site_weights == "off" or _is_hidden(settings):
         return None
-    momentum = 0.0 if why_no_momentum(settings, sampler) else method.round_momentum
+    momentum = 0.0 if why_no_momentum(settings, sampler) else method.round_momentum or method.script_momentum
     if method.site_weights == "equal" or why_not_by_rows(settings):
         return SiteRule("equal", momentum=momentum)
     stretch = 1.0 if why_no_stretch(settings) else method.max_stretch
@@ -69,7 +69,8 @@ def pace_of(settings: SharedSettings, topology: ComponentSpec, sampler: Componen
     has_leaves = settings.rounds.leaves and not why_no_leaves(settings)
     if family is None or not Disclosure.for_swarm(settings).allows(Source.SPEED) or not (growth or has_leaves):
         return None
-    has_strides = settings.task.name not in PRETRAINED_TASKS  # a higher rate makes a pretrained model forget
+    # A higher rate makes a pretrained model forget, and a script sets its rate itself.
+    has_strides = settings.task.name not in (*PRETRAINED_TASKS, SCRIPT_TASK)
     return Pace(family, max_growth=growth, has_leaves=has_leaves, has_strides=has_strides)
 
 
@@ -78,7 +79,10 @@ def why_no_growth(settings: SharedSettings) -> str:
     count = settings.method.step_count
     if count is not None and count.name != "between":
         return f"method.step_count is {count.name!r}"
-    return _first({"method.local_steps is set": settings.method.local_steps}) or why_no_stretch(settings)
+    if settings.method.local_steps:
+        return "method.local_steps is set"
+    is_counted_script = settings.task.name == SCRIPT_TASK and settings.method.script_rounds == "counted"
+    return "" if is_counted_script else why_no_stretch(settings)
 
 
 def why_no_leaves(settings: SharedSettings) -> str:
@@ -111,7 +115,7 @@ def _why_no_channel(settings: SharedSettings) -> str:
 def why_no_squares(settings: SharedSettings) -> str:
     """Return why members do not share Adam's squares, or ""."""
     method = settings.method
-    lacks_them = Trait.ADAM_MOMENTS not in traits_in(method, "step")
+    lacks_them = Trait.ADAM_MOMENTS not in traits_in(method, "step") and method.script_fit == "off"
     of_step = _first({f"step {method.step.name!r} has no squares": lacks_them})
     return _why_no_channel(settings) or _why_not_mixer(method, Trait.LINEAR) or of_step
 
@@ -133,11 +137,16 @@ def why_no_changes(settings: SharedSettings, topology: ComponentSpec, sampler: C
     method = settings.method
     reasons = {
         f"topology is {topology.name!r}": topology.name != "hops",
-        "method.codec is not 'half'": method.codec != HALF,
+        "method.codec is not 'half'": (method.codec or _codec_of_script(method)) != HALF,
         f"rounds.quorum is {settings.rounds.quorum:g}": settings.rounds.quorum < 1,
         "method.outer is set": method.outer,
     }
     return _first(reasons) or why_no_hops(settings, sampler)
+
+
+def _codec_of_script(method: MethodSettings) -> ComponentSpec | None:
+    """Return the codec that a script without `method.codec` gets if its model is large enough."""
+    return None if method.script_fit == "off" else HALF
 
 
 def why_no_momentum(settings: SharedSettings, sampler: ComponentSpec) -> str:
@@ -164,7 +173,7 @@ def why_no_running_mean(settings: SharedSettings) -> str:
     reasons = {
         "method.outer is set": settings.method.outer,
         "protocol.overlap is set": settings.protocol.params.get("overlap"),
-        "a script has its own optimizer": settings.task.name == SCRIPT_TASK,
+        "method.script_fit is 'off'": settings.task.name == SCRIPT_TASK and settings.method.script_fit == "off",
         HIDDEN: _is_hidden(settings),
     }
     return _why_not_gossip(settings.method) or _first(reasons)

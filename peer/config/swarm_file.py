@@ -283,7 +283,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         int,
         setting(
             "Figures, versions and exports use a running mean of about this many mixed models. A table's default "
-            "network keeps its best mean anyway. Not for scripts.",
+            "network keeps its best mean anyway. A script needs script_fit.",
             unit="rounds",
             ge=1,
             le=1000,
@@ -293,6 +293,37 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.5.0",
         ),
     ] = 1
+    script_fit: Annotated[
+        Literal["off", "automatic"],
+        setting(
+            "Whether the method follows a training script. automatic: each script gets the codec and size limit for "
+            "its model, a common start, the running mean, and shared squares if it trains with Adam. off: it gets "
+            "only what the other settings name, and neither a running mean nor squares.",
+            since="0.7.0",
+        ),
+    ] = "off"
+    script_rounds: Annotated[
+        Literal["assumed", "counted"],
+        setting(
+            "The steps of a script's epoch. counted: they follow its real batches. assumed: they follow batch_size. "
+            "They are also assumed if batch_size, local_steps or rounds.total is set.",
+            since="0.7.0",
+            change="with a new trainer",
+        ),
+    ] = "assumed"
+    script_momentum: Annotated[
+        float,
+        setting(
+            "The momentum of a script that shares Adam's squares, if round_momentum is 0.",
+            ge=0.0,
+            le=0.95,
+            larger="fewer rounds on unlike sites, but the model may overshoot",
+            smaller="0: the mean is the next model",
+            used_if="mixes_in_rounds",
+            since="0.7.0",
+            change="between rounds",
+        ),
+    ] = 0.0
     evaluate_local_every: Annotated[
         int,
         setting(

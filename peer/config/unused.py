@@ -64,6 +64,8 @@ def _turned_off(settings: SharedSettings, topology: ComponentSpec, sampler: Comp
         yield "method.max_growth", without_hops or why_no_growth(settings)
     if settings.rounds.leaves:
         yield "rounds.leaves", without_hops or why_no_leaves(settings)
+    if method.script_momentum and not method.round_momentum:
+        yield "method.script_momentum", why_no_momentum(settings, sampler)
     if method.squares_every:
         yield "method.squares_every", why_no_squares(settings)
     if method.changes:

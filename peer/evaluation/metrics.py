@@ -16,6 +16,9 @@ AUC, R2 = "AUC", "R²"
 COMMON = "the common test set"
 HELD_OUT = "the data held out here"
 
+Direction = Literal["higher", "lower", "unknown"]
+"""Which values of a metric are better. Only a script's score can have another direction than "higher"."""
+
 
 def name_of(function: object) -> str:
     """Return the display name of a team's metric: the name of its function or class, or else "metric"."""
@@ -121,6 +124,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     ranked: RankingMetrics | None = None  # None: the classes are about equally common, or there are none or many
     histograms: Histograms = ()  # determine `ranked`, and can be added to those of other devices
     persons: int | None = None  # that hide each other in these figures; None: each sample counts as one
+    better: Direction = "higher"
 
     @property
     def num_persons(self) -> int | None:
@@ -136,6 +140,8 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def progress(self) -> float | None:
         """The figure by which progress is judged; higher is better. Accuracy may stand still while a model learns."""
+        if self.better != "higher":
+            return -self.value if self.better == "lower" and self.value is not None else None
         return self.value if self.log_loss is None else math.exp(-self.log_loss)
 
     def in_words(self) -> str:

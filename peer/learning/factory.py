@@ -13,6 +13,7 @@ import trio
 
 from peer.config.components import SCRIPT_TASK, codec_name, has_flower_app
 from peer.config.disclosure import Disclosure
+from peer.config.peer_file import store_for
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
 from peer.config.sites import counts_rows, has_one_mean, hops_of, pace_of, site_rule
 from peer.config.swarm_file import SwarmFile
@@ -61,7 +62,7 @@ from peer.learning.protocols.snapshot_files import SnapshotWriter, WholeFiles
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import LearningLoop
 from peer.learning.sites import Sites
-from peer.learning.trainer_setup import note_secret_mean
+from peer.learning.trainer_setup import grows_store, note_secret_mean
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.device_parts import DeviceParts
 from peer.store.address_book import ADDRESS_BOOK_FILE
@@ -73,6 +74,7 @@ from peer.store.snapshots import committed
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.event_requests import KeepExchanges
 from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
+from peer.train.client.script_settings import size_limit
 from topology.families.hops import HopPlan
 from topology.samplers import registry as samplers
 from topology.traits import Trait
@@ -85,6 +87,11 @@ def patience_of(swarm: SwarmFile) -> int:
     if not swarm.rounds.versions or swarm.rounds.total or swarm.task.name == SCRIPT_TASK:
         return 0
     return swarm.rounds.version_patience
+
+
+def _largest_file(opened: TrainerOpened) -> int:
+    """Return the bytes of a snapshot or a version, whichever is larger."""
+    return max(opened.model_bytes, snapshot_size(opened.width))
 
 
 class LearningFactory:
@@ -398,8 +405,11 @@ class LearningFactory:
     def _check_model(self, opened: TrainerOpened) -> None:
         """Remember the trainer's description of the model. Raises `ConfigError` if it is too large to be fetched."""
         self._show_quarantined()
-        size_bytes = max(opened.model_bytes, snapshot_size(opened.width))  # the limit also applies before encoding
-        if size_bytes > self._swarm.limits.model_max_bytes:
+        size_bytes = _largest_file(opened)
+        limit_bytes = size_limit(self._swarm, size_bytes)
+        if grows_store(self._peer, self._swarm):
+            self._node.store.grow_to(store_for(limit_bytes).content_bytes)
+        if size_bytes > limit_bytes:
             raise ConfigError(
                 f"{self._peer.swarm.file}: limits.model_max_bytes is {self._swarm.limits.model_max_bytes}, "
                 f"but a snapshot of this task has {size_bytes} bytes"
@@ -416,7 +426,7 @@ class LearningFactory:
             ExchangeConfig(
                 self._node.membership.config.swarm,
                 opened.space,
-                max_model_bytes=self._swarm.limits.model_max_bytes,
+                max_model_bytes=size_limit(self._swarm, _largest_file(opened)),
                 codec=codec_name(self._swarm.method),
                 total_rounds=rounds.total,
                 gossip_steps=self._swarm.method.gossip_steps,

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.disclosure import Disclosure
-from peer.config.peer_file import PeerFile
+from peer.config.peer_file import PeerFile, store_for
 from peer.config.sites import sends_changes, squares_every
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
@@ -61,9 +61,18 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         privacy=swarm.privacy.at_most(peer.train.max_epsilon),
         has_secret_merge=policy.has_secret_merge,
         sends_changes=sends_changes(swarm, swarm.topology, swarm.sampler),
+        has_versions=swarm.rounds.versions,
+        grows_store=grows_store(peer, swarm),
         secret=identity.secret_for("noise") if swarm.privacy.noise else b"",
         attacker=peer.attack,
     )
+
+
+def grows_store(peer: PeerFile, swarm: SwarmFile) -> bool:
+    """Return whether the limits of the disk follow a script's model, because the operator has not changed them."""
+    written = store_for(swarm.limits.model_max_bytes)
+    are_unchanged = (peer.store.max_bytes, peer.store.content_bytes) == (written.max_bytes, written.content_bytes)
+    return swarm.method.script_fit == "automatic" and are_unchanged
 
 
 def saved_round(peer: PeerFile, swarm: SwarmFile) -> int:

@@ -164,6 +164,8 @@ class TrainerSupervisor:
         self._break = trio.CancelScope()
         self._is_closed = False
         self._heartbeat: object = None  # the trainer's last one at the previous `has_worked`
+        self.script_awaits_version = False  # only the next version gives a script the model of all members
+        self.script_released = trio.Event()  # by `end_script`
         self.hands_over = False  # the next learning loop takes over the running trainer
 
     async def open(self) -> TrainerOpened:
@@ -246,7 +248,9 @@ class TrainerSupervisor:
 
     async def end_script(self) -> None:
         """Let a training script run its last lines, and log its output. Other calls may overlap."""
-        await self.executor.over()
+        if not self.script_awaits_version:
+            self.script_released.set()
+            await self.executor.over()
 
     def has_worked(self) -> bool:
         """Return whether a sound trainer is busy, and has shown progress since the previous call."""

@@ -42,6 +42,13 @@ NEED_RESTART = ("no_proxy", "excluded", "bad_proxy", "password_needed", "passwor
 MIN_FREE_BYTES = 100_000_000
 MIN_FREE_FILES = 1000
 OLD_BACKUP_S = 180 * 86_400  # after half a year, few of the addresses in a backup may still work
+ADVICE = (
+    "script settings",
+    "batches",
+    "score",
+    "method",
+    "personal layers",
+)  # topics of notices that leave a device working
 ANYWHERE = 'net.listen = ["/ip4/0.0.0.0/tcp/4001", "/ip4/0.0.0.0/udp/4001/quic-v1"]'
 
 
@@ -118,7 +125,8 @@ def findings(case: Evidence) -> list[Finding]:
     if doubts is not None and all(notice.topic != doubts.topic for notice in notices):
         found.append(doubts)
     said = {finding.do for finding in found if finding.topic == "trainer"}
-    return found + [Finding(one.topic, "problem", one.says, one.do) for one in notices if one.do not in said]
+    new = [one for one in notices if one.do not in said]
+    return found + [Finding(one.topic, "note" if one.topic in ADVICE else "problem", one.says, one.do) for one in new]
 
 
 def daemon(case: Evidence) -> Finding | None:

@@ -64,6 +64,9 @@ _TRAINING = {
     "models_far_apart": "The models of the devices differ too much. All scripts must begin with the same weights.",
     "script_loop_ended": "The training script has finished its loop.",
     "start_chosen": "The sites began with different random weights, so all continue from the model of one site.",
+    "start_kept": "The script keeps its first weights, which seem to be trained. Other sites may have different ones.",
+    "start_not_fetched": "No member has sent the swarm's first weights, so the script begins with its own.",
+    "script_fitted": "The rounds follow the training script.",
     "script_changed": "The training script has changed, so it begins at step 0 with the saved model.",
     "script_not_resumed": "The saved state of the training script is unusable, so the script begins at step 0.",
 }

@@ -22,10 +22,21 @@ from peer.quoting import escape_unprintable, listed
 from peer.release import VERSION
 from peer.status.device import Notice
 from peer.status.notices import Notices
+from peer.status.site_figures import MISSING_IDEAS
 from peer.status.waiting import Wait
 from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
-from peer.train.client.settings import FROZEN, GPU_NOT_USED, MISSED, UNLIKE
+from peer.train.client.settings import (
+    ASSUMED_BATCHES,
+    DOUBTED_SCORE,
+    FROZEN,
+    GPU_NOT_USED,
+    MISSED,
+    MISSING_IDEA,
+    SCRIPT_FITTED,
+    UNFITTED_SCRIPT,
+    UNLIKE,
+)
 from topology.errors import ComponentError
 
 LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
@@ -138,8 +149,26 @@ def notices_of_data(progress: LearningProgress) -> tuple[Notice, ...]:
     return () if progress.opened is None or progress.opened.data is None else progress.opened.data.notices
 
 
+SCRIPT_NOTICES = {
+    ASSUMED_BATCHES: (
+        "batches",
+        "Pass batch_size=N to murmuration.join. With rounds.total or in an older swarm, use `murmuration swarm set "
+        "method.batch_size N`.",
+    ),
+    DOUBTED_SCORE: (
+        "score",
+        "Pass higher_is_better=False or True to murmuration.join. Until then, versions have the newest model.",
+    ),
+    UNFITTED_SCRIPT: (
+        "script settings",
+        "A swarm from `murmuration swarm new` learns better on unlike sites; see docs/scripts.md.",
+    ),
+}
+"""The topic and the remedy for each event about a training script."""
+
+
 def note_report(notices: Notices, event: str, detail: str) -> None:
-    """Log a trainer's report. Show a notice for a failed client, frozen layers, an unused GPU or an unusual column."""
+    """Log a trainer's report. Show a notice if the operator must know it."""
     if event == MISSED:
         do = "The swarm has continued without it. This notice ends at the next start."
         notices.say("Flower client", f"This site has missed {detail}.", do)
@@ -151,6 +180,21 @@ def note_report(notices: Notices, event: str, detail: str) -> None:
     if event == GPU_NOT_USED:
         do = 'Restart the device after a repair, or set train.device = "cpu". `murmuration doctor` checks the GPU.'
         notices.say("GPU", f"Training skips a GPU, because {detail.removesuffix('.')}.", do)
+        return
+    if event == MISSING_IDEA and detail in MISSING_IDEAS:
+        lacks, do = MISSING_IDEAS[detail]
+        notices.say("method", f"The script {lacks}.", do)
+        return
+    if event in SCRIPT_NOTICES:
+        topic, do = SCRIPT_NOTICES[event]
+        if detail:
+            notices.say(topic, detail, do)
+        else:
+            notices.end(topic)
+        return
+    if event == SCRIPT_FITTED:
+        log.info("script_fitted", detail=detail)
+        return
     if event != UNLIKE:
         log.warning(event, detail=detail)
         return

@@ -25,9 +25,21 @@ def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFil
             raise ConfigError(f"--set cannot choose {path}; it takes most settings of {', '.join(SECTIONS)}")
     if any(path.startswith(STEPS) for path in settings):
         settings = {"method.max_growth": 0.0, **settings}
+    if swarm.method.script_fit != "off":
+        settings = {**_replaced_for_script(settings), **settings}
     if settings:
         swarm = replace(changed(swarm, settings), recipe=swarm.recipe)
     return replace(swarm, method=with_recorded_traits(swarm.method))
+
+
+def _replaced_for_script(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the changes that turn off a script's automatic choices where the founder has chosen."""
+    replaced: dict[str, Any] = {}
+    if "method.batch_size" in settings:
+        replaced |= {"method.script_rounds": "assumed", "method.max_growth": 0.0}
+    if "method.round_momentum" in settings:
+        replaced["method.script_momentum"] = 0.0
+    return replaced
 
 
 def with_attackers(swarm: SwarmFile, settings: Mapping[str, Any], attackers: int | None) -> Mapping[str, Any]:

@@ -24,6 +24,7 @@ from peer.planning.checks import check_components
 from peer.planning.hop_fits import CHANGE_SHARE, LARGE_MODEL, for_model_size, for_task, with_fewer_bytes, without_hops
 from peer.planning.method_fits import ROUND_S, SHORT_ROUND_S, with_fitted_method
 from peer.planning.recipe_fits import fit
+from peer.planning.script_fits import for_script
 from peer.planning.site_fits import BOUNDED, counted_by_rows, with_every_site
 from peer.train.client.trial import MIN_STEPS, Trial, batch_size_for
 from peer.train.local_task import LocalTask
@@ -49,7 +50,7 @@ MIB = 1024**2
 def draft_settings(recipe: str, task: ComponentSpec) -> SwarmFile:
     """Return the settings of a new swarm, as far as recipe and task determine them. Raises `ConfigError`."""
     swarm = counted_by_rows(adapt_defaults(with_method(recipe, task), task))
-    return for_task(swarm) if recipe == DEFAULT else swarm
+    return for_script(for_task(swarm) if recipe == DEFAULT else swarm, recipe)
 
 
 def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:

@@ -29,7 +29,7 @@ def for_task(swarm: SwarmFile) -> SwarmFile:
     """Return the settings with momentum and shared squares only for networks that Adam trains."""
     method, traits = swarm.method, task_traits(swarm.task.name)
     is_tuned = swarm.task.name in PRETRAINED_TASKS
-    if swarm.task.name == SCRIPT_TASK:  # it has its own optimizer, and expects the plain mean
+    if swarm.task.name == SCRIPT_TASK:  # Flower expects the plain mean; other scripts get more in `script_fits.py`
         method = replace(method, round_momentum=0.0, mean_rounds=1)
     elif method.step.name != "adam" or not (traits.trains_from_scratch or is_tuned):
         method = replace(method, round_momentum=0.0)

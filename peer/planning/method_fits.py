@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from peer.config.changes import changed
-from peer.config.components import SCRIPT_TASK
-from peer.config.swarm_file import SwarmFile
+from peer.config.components import SCRIPT_TASK, has_flower_app
+from peer.config.swarm_file import MethodSettings, SwarmFile
 from peer.config.toml_text import as_tables
 from peer.config.traits import traits_in
 from peer.train.client.trial import Trial
@@ -85,9 +85,10 @@ METHOD_FITS: Mapping[str, MethodFit] = {
 
 
 def with_fitted_method(swarm: SwarmFile) -> SwarmFile:
-    """Return the settings with the changes to their recipe. A script keeps its optimizer and its steps."""
+    """Return the settings with the changes to their recipe. `script_fits.py` then removes those of the optimizer."""
     fit = METHOD_FITS.get(swarm.recipe)
-    if fit is None or swarm.task.name == SCRIPT_TASK:
+    is_script = swarm.task.name == SCRIPT_TASK
+    if fit is None or has_flower_app(swarm) or (is_script and swarm.method.step == MethodSettings().step):
         return swarm
     fitted = changed(swarm, {**_ROUND, **fit.always})
     kind = tasks.piece(swarm.task.name)
@@ -96,6 +97,11 @@ def with_fitted_method(swarm: SwarmFile) -> SwarmFile:
     elif issubclass(kind, LocalTask) and fit.takes_any_step and not kind.traits.trains_from_scratch:
         fitted = changed(fitted, {"method.step": as_tables(kind.step_for(swarm.task.params))})
     return replace(fitted, recipe=swarm.recipe)
+
+
+def steps_of_fit(recipe: str) -> int:
+    """Return the local steps of a round under a recipe in `METHOD_FITS`."""
+    return int({**_ROUND, **METHOD_FITS[recipe].always}["method.local_steps"])
 
 
 def compares_rates(swarm: SwarmFile) -> bool:

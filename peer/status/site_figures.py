@@ -36,6 +36,18 @@ MIN_RESOLVED = 0.8  # the share of all rows that must be at sites with that many
 MIN_MEDIAN_SITES = 3
 MIN_RANKED_GROUPS = 10  # fewer would understate the AUC clearly
 
+MISSING_IDEAS = {
+    "sam": (
+        "gives no second gradient, so it has only the gossip steps of DFedSAM",
+        "Call optimizer.step(closure), as torch's LBFGS needs it. The Trainer of transformers cannot do that.",
+    ),
+    "momentum": (
+        "has an optimizer without momentum, so it has only the mixing rule of MoNNA",
+        "Give the optimizer momentum, which leaves attackers less room to hide.",
+    ),
+}
+"""The parts of a method that a script can lack: the words after "The script", and the remedy."""
+
 
 class AnswerGroup(msgspec.Struct, frozen=True, array_like=True):
     """Sums over rows with similar answers. A classifier's answer is a probability, and its target is 0 or 1."""
@@ -108,6 +120,7 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
         False  # its operator has chosen local statistics for batch normalisation
     )
     has_unmatched_rows: Annotated[bool, Source.PUBLIC] = False  # an earlier model may have trained on its held-out rows
+    missing_idea: Annotated[Word, Source.PUBLIC] = ""  # of the method, which this site's script does not allow
 
     @property
     def main(self) -> SetFigures | None:
@@ -116,6 +129,8 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
 
 def loss_of(measured: EvaluationResult) -> float | None:
     """Return the figure by which models are compared. Lower is better."""
+    if measured.better != "higher" and measured.value is not None:
+        return measured.value if measured.better == "lower" else 0.0
     for loss in (measured.log_loss, measured.loss):
         if loss is not None:
             return loss

@@ -120,7 +120,7 @@ class Eviction:
         self._index = index
         self._files = files
         self._lock = lock
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         self._is_open = is_open
         self._drop = drop
         self._note_uses = note_uses
@@ -149,7 +149,7 @@ class Eviction:
             num_partials = self.forget_old_partials(keep=MAX_PARTIALS)
             num_objects = 0
             for is_partial, digest in self._least_useful_first():
-                if self._index.owned_bytes() <= (self._max_bytes if target_bytes is None else target_bytes):
+                if self._index.owned_bytes() <= (self.max_bytes if target_bytes is None else target_bytes):
                     break
                 self._remove(is_partial, digest)
                 num_partials += is_partial
@@ -161,7 +161,7 @@ class Eviction:
                 num_partials=num_partials,
                 freed_bytes=before - after,
                 size_bytes=after,
-                max_bytes=self._max_bytes,
+                max_bytes=self.max_bytes,
             )
 
     def forget_old_partials(self, *, keep: int = MAX_PARTIALS - 1) -> int:
@@ -186,7 +186,7 @@ class Eviction:
         self._files.remove_partial(digest)
 
     def _make_room(self, size_bytes: int) -> None:
-        limit_bytes = self._max_bytes - self._reserved_bytes - size_bytes
+        limit_bytes = self.max_bytes - self._reserved_bytes - size_bytes
         if self._index.owned_bytes() <= limit_bytes:
             return
         for is_partial, digest in self._least_useful_first() if limit_bytes >= 0 else ():
@@ -194,7 +194,7 @@ class Eviction:
             if self._index.owned_bytes() <= limit_bytes:
                 return
         raise StoreError(
-            f"no room in {self._files.folder}: {size_bytes} bytes more would exceed the {self._max_bytes} of "
+            f"no room in {self._files.folder}: {size_bytes} bytes more would exceed the {self.max_bytes} of "
             "`store.content_bytes`, and the rest is pinned or in use; raise that setting in peer.toml"
         )
 
@@ -249,6 +249,10 @@ class ContentStore(ContentObjects):
             note_uses=self._flush_uses,
             clock=clock,
         )
+
+    def grow_to(self, max_bytes: int) -> None:
+        """Raise the limit to at least `max_bytes`."""
+        self.max_bytes = self._eviction.max_bytes = max(self.max_bytes, max_bytes)
 
     def close(self) -> None:
         """Save the usage counts and close the index. Close all readers and downloads first."""

@@ -41,6 +41,7 @@ PROPOSED_VERSION = "proposed version"
 NEXT_VERSION = "next version"
 MERGED_MODEL = "being merged"
 BEST_MODEL = "best so far"
+FIRST_WEIGHTS = "first weights"
 _OF_PROTOCOLS = (
     POINTED,
     EXCHANGE,
@@ -51,6 +52,7 @@ _OF_PROTOCOLS = (
     NEXT_VERSION,
     MERGED_MODEL,
     BEST_MODEL,
+    FIRST_WEIGHTS,
 )
 _NEWEST = ": newest"
 

@@ -79,6 +79,10 @@ class BestModel:
 
     async def _keep_if_better(self) -> float | None:
         """Return the loss of the newest model, and keep the model if it is the best one."""
+        if self._is_score_doubted():
+            self.stored, self._loss = None, math.inf
+            await self._files.release(BEST_MODEL)
+            return None
         is_unmeasured = self._learning.progress.model_file is not None  # under `modest`, another member has made it
         loss = None if is_unmeasured else self._measured_loss()
         if not is_unmeasured and (loss is None or loss >= self._loss):
@@ -95,6 +99,12 @@ class BestModel:
             self._loss = loss
         await self._files.release(BEST_MODEL, keep=[self.stored.digest] if self.stored else [])
         return loss
+
+    def _is_score_doubted(self) -> bool:
+        """Return whether a script's score may be a loss, which would rank the worst model first."""
+        progress = self._learning.progress
+        results = (progress.own_accuracy, None if progress.trained is None else progress.trained.own_accuracy)
+        return any(result is not None and result.better == "unknown" for result in results)
 
     def _measured_loss(self) -> float | None:
         progress = self._learning.progress

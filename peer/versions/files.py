@@ -49,12 +49,15 @@ class VersionFiles:
     def __init__(self, node: Node, identity: Identity, state_folder: Path) -> None:
         self.state_folder = state_folder
         self.ledger = read_ledger(state_folder)
-        self.max_bytes = node.store.max_bytes
         self._node = node
         self._store = node.store
         self._offload = node.offload
         self._identity = identity
         self._writing = trio.Lock()
+
+    @property
+    def max_bytes(self) -> int:
+        return self._store.max_bytes
 
     async def update_ledger(self, **changes: Any) -> None:
         """Change fields of the ledger, durably."""

@@ -15,7 +15,15 @@ from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Versio
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
-from peer.status.site_figures import SetFigures, SiteFigures, common_figure, favours_earlier_models, median_site, pooled
+from peer.status.site_figures import (
+    MISSING_IDEAS,
+    SetFigures,
+    SiteFigures,
+    common_figure,
+    favours_earlier_models,
+    median_site,
+    pooled,
+)
 from peer.status.versions import SiteRow, VersionRow
 from peer.store.content_folder import object_file
 from peer.store.dag import root_cid
@@ -140,6 +148,9 @@ class SavedVersions:
                 f"Its figure on held-out rows may be too high. The data of {listed(unmatched)} has changed, "
                 "and an earlier model may have trained on some of these rows."
             )
+        for idea, (lacks, _) in MISSING_IDEAS.items():
+            if sites := sorted(names[peer] for peer in names.keys() & figures if figures[peer].missing_idea == idea):
+                notes.append(f"The script at {listed(sites)} {lacks}.")
         if not version.number:
             notes.append("It is provisional, because no majority of the members was online.")
         if absent := sorted(names[peer] for peer in names.keys() - served):

@@ -25,6 +25,7 @@ from peer.core.versions.paxos import Vote
 from peer.core.versions.posts import (
     Approval,
     Candidates,
+    FirstWeights,
     FounderOrder,
     MemberPosts,
     ModelOffer,
@@ -41,7 +42,7 @@ from peer.state.shared_state import SharedState
 
 VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "order"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
-ROLLBACK, SET_ASIDE = "rollback", "set-aside"
+ROLLBACK, SET_ASIDE, START = "rollback", "set-aside", "start"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1")  # of the two candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
@@ -167,6 +168,7 @@ class PostBoard:
             voter_order=_post(entries, VOTER_ORDER, VoterOrder),
             rollback=_post(entries, ROLLBACK, FounderOrder),
             set_aside=_post(entries, SET_ASIDE, SetAside),
+            start=_post(entries, START, FirstWeights),
             curve=_post(entries, CURVE, LossCurve),
             approval=_post(entries, APPROVAL, Approval),
             provisional=_post(entries, PROVISIONAL, ProvisionalId),

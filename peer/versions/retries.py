@@ -30,7 +30,7 @@ class Retries:
         """Call `step` until cancelled. `pause` follows it unless it returns true, and a backoff if it fails."""
         while True:
             try:
-                has_more = await self._until_done(step)
+                has_more = await self.until_done(step)
             finally:
                 self._stuck.discard(step)
                 if not self._stuck:
@@ -40,7 +40,8 @@ class Retries:
             else:
                 await pause()
 
-    async def _until_done(self, step: Callable[[], Awaitable[object]]) -> object:
+    async def until_done(self, step: Callable[[], Awaitable[object]]) -> object:
+        """Call `step` until it succeeds, and return its result."""
         failures = 0
         while True:
             try:

@@ -8,7 +8,7 @@ import math
 import msgspec
 import trio
 
-from peer.config.protocols import is_secret
+from peer.config.protocols import is_secret, traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.progress import BLOCKS, LossCurve, Verdict, WeightedCurve
 from peer.core.sources import Source
@@ -188,7 +188,9 @@ class SiteReporter:
     def _stage(self, survey: Survey) -> tuple[SiteStage, bytes]:
         """Return `SiteState.stage` and `SiteState.settled`."""
         monitor = self._monitor
-        if self.training_era is not None and self._learning.progress.state == "done":
+        supervisor = self._learning.supervisor
+        has_ended = supervisor.has_script_ended and not traits_of(self._swarm.protocol.name).mixes_in_rounds
+        if self.training_era is not None and (has_ended or self._learning.progress.state == "done"):
             return "improving" if self._awaits_secret_mean() else "done", b""
         if not monitor.is_measured:
             return "unmeasured", b""

@@ -17,13 +17,15 @@ import structlog
 import trio
 
 from peer.config.components import SCRIPT_TASK
+from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.sources import Source
 from peer.core.versions.log import Version
 from peer.errors import StoreError
 from peer.learning.shell import LearningLoop
 from peer.status.waiting import Wait
-from peer.train.client.version_requests import RestoreModel
+from peer.store.content_index import FIRST_WEIGHTS
+from peer.train.client.version_requests import RestoreModel, SetResult
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY
@@ -32,6 +34,7 @@ from peer.versions.merging import MemberParts, VersionMerge
 from peer.versions.posts import CURVE
 from peer.versions.retries import Retries
 from peer.versions.site import SiteReporter
+from peer.versions.start import CommonStart
 
 ROUND_LOOK_S = 0.1
 CATCH_UP_S = 30.0  # the longest wait for missed entries before the first round
@@ -53,6 +56,7 @@ class VersionedTraining:
         self._learning = learning
         self._swarm = swarm
         self._repeat = retries.repeat
+        self._until_done = retries.until_done
 
     @property
     def is_checking(self) -> bool:
@@ -90,6 +94,9 @@ class VersionedTraining:
             self._site.training_era = self._board.log.era
             nursery.start_soon(self._repeat, self._watch_rounds, partial(trio.sleep, ROUND_LOOK_S))
             nursery.start_soon(self._end_at_version, nursery.cancel_scope)
+            if self._swarm.task.name == SCRIPT_TASK and not traits_of(self._swarm.protocol.name).mixes_in_rounds:
+                supervisor.script_awaits_version = True
+                nursery.start_soon(self._end_script_at_version)
             await self._learning.run()  # in this task, which outlives the loop and so can keep the trainer's lock
 
     async def _end_at_version(self, scope: trio.CancelScope) -> None:
@@ -100,12 +107,38 @@ class VersionedTraining:
         self._learning.supervisor.hands_over = True
         scope.cancel()
 
+    async def _end_script_at_version(self) -> None:
+        """Give a script whose loop has ended the next version, because its protocol leaves the members apart."""
+        supervisor = self._learning.supervisor
+        before = self._board.survey().current
+        while not self._has_script_ended:
+            before = self._board.survey().current
+            await self._board.changed()
+        while (survey := self._board.survey()).has_news and survey.current == before:
+            await self._board.changed()
+        if survey.current is not None and survey.current != before:
+            await self._until_done(partial(self._set_result, survey.current))
+        supervisor.script_awaits_version = False
+        await supervisor.end_script()
+
+    async def _set_result(self, version: Version) -> None:
+        stored = await self._files.keep_version(version, self._board.survey().online)
+        await self._learning.supervisor.call(SetResult(stored.path))
+
+    @property
+    def _has_script_ended(self) -> bool:
+        return self._learning.supervisor.has_script_ended or self._learning.progress.state == "done"
+
     async def _prepare(self, nursery: trio.Nursery) -> None:
         """Return when the trainer has the current version, and there is something to learn."""
         opened = await self._learning.supervisor.open()
         self._note_round(opened.round)
         nursery.start_soon(self._repeat, self._take_part, self._board.changed)
         await self._catch_up()
+        if self._board.survey().current is not None:
+            await self._files.release(FIRST_WEIGHTS)
+        elif opened.needs_start:
+            await CommonStart(self._board, self._files, self._learning, self._best).take()
         async with trio.open_nursery() as resting:
             resting.start_soon(self._repeat, self._follow_version, self._board.changed)
             ends_script = self._swarm.task.name == SCRIPT_TASK

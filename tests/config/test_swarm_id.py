@@ -82,7 +82,7 @@ DEFAULTS = (
     b'{"limits":{"max_members":1024,"model_max_bytes":268435456,"norm_cap_factor":10.0},"membership":{"admissi'
     b'on":"open","founder":"","indirect_probes":3,"inviters":"founder","probe_interval_s":2.0,"probe_timeout_s":1.0,"suspicion_mult":4.0},"method":{"algorithm":{"name":"gossip","params":{}},"batc'
     b'h_size":32,"changes":false,"codec":null,"contribution":null,"contribution_every":5,"evaluate_local_every":1,"first_weights":"common","gossip_steps":1,"layout":"written","local_epochs":1,"local_steps":0,"max_growth":0.0,"max_share":1.0,"max_stretch":1.0,"mean_rounds":1,"mixer":{"name":"linear","params":{}},"oute'
-    b'r":null,"round_momentum":0.0,"selector":{"name":"all","params":{}},"site_weights":"off","squares_every":0,"squares_packed":false,"step":{"name":"sgd","params":{"lr":0.1}},"step_count":null,"traits":[],"weights":{"name'
+    b'r":null,"round_momentum":0.0,"script_fit":"off","script_momentum":0.0,"script_rounds":"assumed","selector":{"name":"all","params":{}},"site_weights":"off","squares_every":0,"squares_packed":false,"step":{"name":"sgd","params":{"lr":0.1}},"step_count":null,"traits":[],"weights":{"name'
     b'":"metropolis","params":{}}},"name":"d","privacy":{"clip":1.0,"delta":0.00001,"epsilon":0.0,"noise":0.0,"steps":300,"unit":"record"},"protocol":{"name":"rounds","params":{}},"recipe":"","rounds":{"deadline_s":10.0,"interval_s":0.0,"leaves":false,"max_age_rounds":3,"max_wait_s":0.0,'
     b'"patience":0,"quorum":0.75,"rest_max_s":600.0,"start_members":1,"total":0,"version_patience":50,"versions":false},"sampler":{"name":"static","params":{}},"seed":1,"task":{"name":"t","params":{}},"topology":{"name":"'
     b'regular","params":{"degree":4}}}'

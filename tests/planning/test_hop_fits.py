@@ -21,9 +21,9 @@ def in_effect(swarm):
 
 @pytest.mark.parametrize(
     ("recipe", "task", "expected"),
-    [("hops", "file", (True, 0.8, 4)), ("hops", "script", (True, 0, 0)), ("d-psgd", "file", (False, 0, 0))],
+    [("hops", "file", (True, 0.8, 4)), ("hops", "script", (True, 0.8, 4)), ("d-psgd", "file", (False, 0, 0))],
 )
-def test_scripts_and_published_recipes_keep_the_plain_mean(recipe, task, expected):
+def test_only_published_recipes_keep_the_plain_mean(recipe, task, expected):
     assert in_effect(draft_settings(recipe, ComponentSpec(task))) == expected
 
 
@@ -95,6 +95,7 @@ def test_steps_that_the_founder_has_chosen_do_not_follow_the_speeds(chosen):
     assert with_own_settings(NEW, chosen).method.max_growth == 0
 
 
-def test_speeds_stay_on_the_device_with_scripts_and_under_noise():
-    script, noisy = draft_settings("hops", ComponentSpec("script")), changed(NEW, {"privacy.noise": 1.0})
+def test_speeds_stay_on_the_device_with_older_scripts_and_under_noise():
+    script = changed(draft_settings("hops", ComponentSpec("script")), {"method.max_growth": 0.0})
+    noisy = changed(NEW, {"privacy.noise": 1.0})
     assert [pace_of(one, one.topology, one.sampler) is None for one in (NEW, script, noisy)] == [False, True, True]

@@ -16,14 +16,13 @@ from peer.cli.init import (
     make_file,
     proposed_name,
     relative_path,
-    store_for,
 )
 from peer.cli.swarm.flower import save_app
 from peer.cli.swarm.guarantee import settle_budget
 from peer.cli.terminal import PEER_FILE, peer_file_in
 from peer.cli.tickets import agrees_to_public_network
 from peer.config.net_settings import DiscoverySettings, NetSettings
-from peer.config.peer_file import FlowerSettings, IdentitySettings, PeerFile, TrainSettings
+from peer.config.peer_file import FlowerSettings, IdentitySettings, PeerFile, TrainSettings, store_for
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.planning.chosen_task import ChosenTask
@@ -55,7 +54,8 @@ def choose_device(folder: Path, origin: Path | None, options: DeviceOptions, *, 
 
 def write_device(folder: Path, device: PeerFile, plan: SwarmPlan, app: FlowerSettings | None = None) -> None:
     """Write all files but the key. The swarm file is the last one, so an interrupted command can be repeated."""
-    make_file(folder / PEER_FILE, peer_toml(msgspec.structs.replace(device, store=store_for(plan.swarm))))
+    store = store_for(plan.swarm.limits.model_max_bytes)
+    make_file(folder / PEER_FILE, peer_toml(msgspec.structs.replace(device, store=store)))
     written = peer_file_in(folder)  # an existing file was kept
     if written.discovery.public_network != device.discovery.public_network:
         change_setting(folder / PEER_FILE, "discovery", "public_network", device.discovery.public_network)

@@ -14,12 +14,11 @@ from peer.cli.init import (
     listen_addresses,
     make_file,
     relative_path,
-    store_for,
 )
 from peer.cli.terminal import PEER_FILE, peer_file_in
 from peer.config.column_map import ColumnMap
 from peer.config.net_settings import DiscoverySettings, NetSettings
-from peer.config.peer_file import IdentitySettings, PeerFile, SwarmSettings, TrainSettings
+from peer.config.peer_file import IdentitySettings, PeerFile, SwarmSettings, TrainSettings, store_for
 from peer.config.reading import read_swarm_file, read_toml
 from peer.config.spelling import doubtful_matches
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -137,7 +136,7 @@ def write_settings(
         swarm=SwarmSettings(bootstrap=tuple(addresses)[:32], start_from="newest"),
         net=NetSettings(listen=listen),
         train=TrainSettings(enabled=trains),
-        store=store_for(swarm),
+        store=store_for(swarm.limits.model_max_bytes),
     )
     make_file(folder / PEER_FILE, peer_toml(settings))
     if not is_copy and not (folder / SWARM_FILE).exists() and not peer_file_in(folder).swarm.bootstrap:

@@ -109,6 +109,12 @@ class VoterOrder(msgspec.Struct, frozen=True, array_like=True):
     lost: Annotated[Marks, Source.PUBLIC]
 
 
+class FirstWeights(msgspec.Struct, frozen=True, array_like=True):
+    """The weights with which a member's script has begun. The member keeps their file until the first version."""
+
+    model: Annotated[Digest, Source.MODEL]
+
+
 class MemberPosts(NamedTuple):
     """The parts of one member's document that concern versions."""
 
@@ -125,3 +131,4 @@ class MemberPosts(NamedTuple):
     voter_order: VoterOrder | None = None
     rollback: FounderOrder | None = None  # the newest order of that kind, because `order` may have replaced it
     set_aside: SetAside | None = None
+    start: FirstWeights | None = None

@@ -297,9 +297,11 @@ class ModestLearning:
                 if old is not None:
                     core.check_progress(trio.current_time())
                 self.exchange.begin(enter, first)
+                if not core.config.total_rounds:
+                    self._nursery.start_soon(self._leave_after_script, self.exchange)
                 await self._keep_newest(core, transfers)
                 await self._finish(self.exchange)
-                self._nursery.start_soon(self._executor.over)
+                self._nursery.start_soon(self.supervisor.end_script)
                 while True:  # another part of the swarm may have a better result
                     await self._news.wait()
                     await self._finish(self.exchange)
@@ -317,6 +319,14 @@ class ModestLearning:
         model = await self._write_model(transfers, WriteSnapshot(), self.round + 1, "aggregated")
         await transfers.mark(model.digest)
         self._has_more_rounds = True
+
+    async def _leave_after_script(self, exchange: ModestExchange) -> None:
+        """Leave the samples when a script has its final model, because further rounds would have no local steps."""
+        await self.supervisor.script_released.wait()
+        self._is_done = True
+        self._training.cancel()
+        exchange.leave()
+        self._idle()
 
     async def _saved_model(self, transfers: ModelTransfers) -> ModelRef | None:
         stored = await transfers.resume()

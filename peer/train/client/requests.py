@@ -249,6 +249,7 @@ class TrainerOpened(msgspec.Struct, frozen=True):
     data: DataStatus | None = None
     layout: ModelLayout | None = None  # to compare with that of a member
     has_heartbeats: bool = True  # during the local steps; False: they are one call of a Flower client
+    needs_start: bool = False  # a script has drawn its first weights itself, and answers `TakeStart`
 
 
 class Executor(Protocol):

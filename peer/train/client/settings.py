@@ -50,6 +50,8 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     privacy: PrivacySettings = PrivacySettings()
     has_secret_merge: bool = False
     sends_changes: bool = False  # `changes` is set, and the other settings allow it
+    has_versions: bool = False
+    grows_store: bool = False  # `max_bytes` is no choice of the operator, so a script's large model may raise it
     secret: bytes = b""  # seeds the privacy noise; an attacker with this value can remove the noise
     attacker: AttackerSettings = AttackerSettings()
     plugins: tuple[Path, ...] = ()  # Python files that register further components; they run first
@@ -89,6 +91,17 @@ FROZEN: Final = "personal_layers_frozen"
 """Event for excluded layers that no device trains. It becomes a notice."""
 GPU_NOT_USED: Final = "gpu_not_used"
 """Event for a GPU on which the trainer cannot compute. It becomes a notice."""
+
+ASSUMED_BATCHES: Final = "script_batches_assumed"
+DOUBTED_SCORE: Final = "script_score_doubted"
+UNFITTED_SCRIPT: Final = "script_not_fitted"
+"""Events about a training script. Each becomes a notice, which the same event without a detail ends."""
+
+MISSING_IDEA: Final = "script_lacks_idea"
+"""Event whose detail is a key of `peer.status.site_figures.MISSING_IDEAS`. It becomes a notice."""
+
+SCRIPT_FITTED: Final = "script_fitted"
+"""Log event with a choice that follows from a training script."""
 
 MISSED: Final = "client_failed"
 """Event for a call of a Flower client that has failed. It becomes a notice."""

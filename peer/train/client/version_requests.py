@@ -18,6 +18,7 @@ from peer.train.client.requests import (
     Mixed,
     OutgoingFile,
     SnapshotVerdict,
+    TrainerAck,
     TrainerRequest,
 )
 
@@ -86,3 +87,15 @@ class RestoreModel(TrainerRequest[Mixed], frozen=True, tag=True):
 
     path: Path
     round: int
+
+
+class TakeStart(TrainerRequest[TrainerAck], frozen=True, tag=True):
+    """Replace a script's random first weights with those in `path`, a file of `WriteModel`."""
+
+    path: Path
+
+
+class SetResult(TrainerRequest[TrainerAck], frozen=True, tag=True):
+    """Let a script's last lines get the model in `path`, a file of `WriteModel`. The trainer's state is unchanged."""
+
+    path: Path

@@ -19,7 +19,7 @@ from peer.train.export.table_program import PROGRAM
 from peer.train.export.writing import ADAPTERS, PreparedExport, has_adapters, is_sentence_classifier
 from peer.train.local_task import LocalTask
 from peer.train.stored.model import PublicSet
-from peer.train.stored.script_model import ScriptWeights
+from peer.train.stored.script_model import ADAPTER_CONFIG, ScriptWeights
 from peer.train.tasks.pretrained.tasks import ImageTask, PretrainedTask, TextTask
 from peer.train.tasks.public_sets import ClassTask
 from peer.train.tasks.table.task import TableTask
@@ -48,6 +48,17 @@ STATISTICS = {
     "shared": "- batch normalisation uses running statistics of all members",
     "local": "- batch normalisation uses running statistics of one member's data, which the model reveals",
 }
+
+PEFT_USAGE = [
+    "peft loads the adapter from this folder. Build `base` as the training script does, without its adapter, then:",
+    "",
+    "```python",
+    "import peft",
+    "",
+    'model = peft.PeftModel.from_pretrained(base, ".")',
+    "```",
+    "",
+]
 
 RECALIBRATION = """
 ## At a new site
@@ -90,6 +101,7 @@ def write_card(
         usage = _table_usage(task, ready.form)
     elif isinstance(task, ScriptWeights):
         usage = _script_usage(ready.form, is_app=bool(task.arrays))
+        usage += PEFT_USAGE if (folder / ADAPTER_CONFIG).exists() else []
     else:
         lines = _onnx_lines(ready, task) if ready.form == ONNX else _torch_lines(folder, ready, spec, task)
         usage = ["To load it, run Python in this folder:", "", "```python", *lines, "```"]

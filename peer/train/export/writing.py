@@ -34,6 +34,7 @@ class PreparedExport(NamedTuple):
     is_merged: bool = False
     notice: str = ""
     examples: Sequence[Batch] = ()  # for ONNX
+    keeps_tied_names: bool = False  # safetensors then has a copy under each name, as `load_state_dict` needs it
 
 
 def prepare_export(
@@ -50,6 +51,8 @@ def prepare_export(
         stored = stored._replace(model=model)
     if isinstance(stored.task, ScriptWeights):
         model = stored.task.as_exported(model)
+        if stored.task.adapter is not None and form == HUGGINGFACE:  # each folder has peft's files
+            form = "safetensors"
     if merge and not has_adapters(model):
         raise TrainerError("the model has no adapters to merge; leave --merge out")
     is_pretrained = hasattr(model, "save_pretrained") or is_sentence_classifier(stored.task)
@@ -66,7 +69,7 @@ def prepare_export(
         if not hasattr(model, "save_pretrained") and form == HUGGINGFACE:
             form = "safetensors"
     examples = example_batches(stored.task, data or DataSettings()) if form == ONNX else ()
-    return PreparedExport(model, form, merge, notice, examples)
+    return PreparedExport(model, form, merge, notice, examples, keeps_tied_names=isinstance(stored.task, ScriptWeights))
 
 
 def is_sentence_classifier(task: LocalTask) -> bool:
@@ -96,7 +99,12 @@ def write_file(ready: PreparedExport, path: Path, classes: Sequence[str]) -> Non
         raise TrainerError(f"{sparse[0]} is a sparse tensor, which safetensors cannot store; use --as state-dict")
     path.touch()
     usual_mode = path.stat().st_mode
-    safetensors.torch.save_model(ready.model, str(path), metadata={"format": "pt", EXPORT_MARK: "1"})
+    metadata = {"format": "pt", EXPORT_MARK: "1"}
+    if ready.keeps_tied_names:
+        tensors = {name: tensor.clone() for name, tensor in ready.model.state_dict().items()}
+        safetensors.torch.save_file(tensors, str(path), metadata=metadata)
+    else:
+        safetensors.torch.save_model(ready.model, str(path), metadata=metadata)
     path.chmod(usual_mode)  # safetensors ignores the umask, and lets only the owner read
     _sort_metadata(path)
 
@@ -130,6 +138,8 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
             model.config.save_pretrained(folder)
             if has_adapters(model):
                 model.active_peft_config.save_pretrained(folder / ADAPTERS)
+    if isinstance(task, ScriptWeights):
+        task.write_adapter(model, folder)
     if isinstance(task, TableTask):
         (folder / PROGRAM).write_text(program_for(task, ready.form, each_class=each_class), encoding="utf-8")
     if isinstance(task, TextTask):

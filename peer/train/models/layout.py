@@ -61,6 +61,15 @@ def written_names(model: nn.Module) -> dict[str, str]:
     return {short: full for (short, _), (full, _) in zip(canonical, written, strict=True)}
 
 
+def tied_names(model: nn.Module) -> tuple[tuple[str, str], ...]:
+    """Return each further canonical name of a tensor that layers share, with its first name."""
+    plain = unwrapped(model)
+    first: dict[Tensor, str] = {}
+    tensors = chain(plain.named_parameters(remove_duplicate=False), plain.named_buffers(remove_duplicate=False))
+    pairs = [(name, first.setdefault(tensor, name)) for name, tensor in tensors]
+    return tuple((name, original) for name, original in pairs if name != original)
+
+
 def space_of(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter] = ()) -> ParamSpace:
     """Return the layout of the tensors that `model` exchanges. The frozen parameters `thawing` count as trained."""
     selector = selectors.build(method.selector.name, method.selector.params)

@@ -50,8 +50,7 @@ class MasterWeights:
 
     def _found(self) -> Iterator[_MasterCopy]:
         own = set(self._model.parameters())
-        optimizers = [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
-        for optimizer in optimizers:
+        for optimizer in live_optimizers():
             trained = [one for group in getattr(optimizer, "param_groups", ()) for one in group["params"]]
             for parameter in own.intersection(trained):
                 state = optimizer.state.get(parameter, {})
@@ -73,6 +72,11 @@ class MasterWeights:
             place = next((place for place, one in enumerate(same) if _is_copy(master, one)), None)
             if place is not None:
                 yield _MasterCopy(master, same.pop(place))
+
+
+def live_optimizers() -> list[torch.optim.Optimizer]:
+    """Return all torch optimizers of this process."""
+    return [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
 
 
 def _is_copy(value: object, parameter: nn.Parameter) -> bool:

@@ -158,6 +158,7 @@ class GradientOracle(ABC):
 
     num_samples: int
     batch_size: int
+    missing_idea = ""  # as in `SiteFigures`
 
     @property
     def has_unmatched_samples(self) -> bool:

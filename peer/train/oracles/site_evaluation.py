@@ -49,6 +49,7 @@ def site_figures(oracle: GradientOracle, x_D: Tensor, policy: Disclosure, *, is_
         held_out,
         common,
         software=software,
+        missing_idea=oracle.missing_idea,
         has_local_statistics=oracle.has_own_statistics,
         has_unmatched_rows=held_out is not None and oracle.has_unmatched_samples,
     )

@@ -16,6 +16,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from aggregation.best_model import restart_mean
 from aggregation.store import Store
 from peer.core.messages import Manifest
 from peer.train.script.steps import ScriptSteps
@@ -38,13 +39,14 @@ class EarlyEnd(Part):
     def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  manifests count in any case
         if mix.gossip_step % self._learner.config.gossip_steps == 0 and not any(slot.is_sum for slot in mix.slots):
             self._neighbours.note(slot.manifest for slot in mix.slots)
-            self._steps.some_have_ended = self._neighbours.some_have_ended
+            self._steps.length.some_have_ended = self._neighbours.some_have_ended
             self._is_early = self._neighbours.some_train and not self._had_steps
 
     def replace_steps(self, *, is_sampled: bool) -> None:
         """Defend this site's part of the model in a round without steps. A sampled site cannot see who trains."""
         learner, loop = self._learner, self._steps.loop
         self._had_steps = False
+        restart_mean(learner.state.store)  # the mean is the script's result, and later mixes must not lag behind
         if not learner.config.disclosure.data_may_steer:  # the last progress has no noise
             return
         if loop.progress is not None:

@@ -39,12 +39,21 @@ class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):
     steps: int = 0
 
 
+class PeftAdapter(msgspec.Struct, frozen=True, array_like=True):
+    """The active adapter of a peft model."""
+
+    config: str  # the content of adapter_config.json
+    names: tuple[tuple[str, str], ...]  # each tensor's name in peft's file, and its canonical name in the model
+
+
 class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     """The name, shape and kind of each exchanged tensor, and the hash of the frozen ones (`ParamSpace`)."""
 
     tensors: tuple[tuple[str, tuple[int, ...], str], ...]
     base: bytes = b""
     arrays: ArrayTypes = ()
+    tied: tuple[tuple[str, str], ...] = ()  # each further name of a tensor, and its first one
+    adapter: PeftAdapter | None = None
 
 
 def read_layout(trainer_folder: Path) -> ScriptLayout | None:

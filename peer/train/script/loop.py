@@ -16,18 +16,24 @@ from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
 from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
-from peer.train.oracles.base import Accuracy, Count, GradientOracle, ignore
+from peer.train.client.settings import DOUBTED_SCORE
+from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ignore
+from peer.train.script.scores import ScoreDirection
 from peer.train.script.script import Script
 
 
 class ScriptLoop(GradientOracle):
     """Presents a script's loop to the trainer as both the oracle and the local step (`aggregation.steps`)."""
 
-    def __init__(self, script: Script, space: ParamSpace, batch_size: int) -> None:
+    def __init__(self, script: Script, space: ParamSpace, batch_size: int, on_notice: NoticeHook) -> None:
         super().__init__(script.model, space, ignore)
         self.num_samples, self.batch_size = script.samples, batch_size
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
         self._evaluate, self._metric = script.evaluate, script.metric
+        self.direction = ScoreDirection(script.metric, script.higher_is_better)
+        self.is_trained = False  # the evaluated models have had local steps
+        self._on_notice = on_notice
+        self._doubt = ""
         self._measure = None if script.client is None else script.client.measure
         self.stretch = 1.0  # the factor of this round's progress
         self.progress: Tensor | None = None  # of the last round with steps, bfloat16 [D]
@@ -47,7 +53,7 @@ class ScriptLoop(GradientOracle):
         return self.sum_of_losses.cpu().double().reshape(1) / max(1, self.num_steps)
 
     def _take_model(self, x: Tensor) -> None:
-        progress = -x
+        progress = -x  # a new tensor
         self._space.flatten(self._model, out=x)
         progress += x
         if self.stretch > 1:
@@ -75,7 +81,21 @@ class ScriptLoop(GradientOracle):
             return self._measure()
         if self._evaluate is None:
             return None
-        return EvaluationResult(data=HELD_OUT, samples=0, metric=self._metric, value=self.evaluated(x))
+        score = self.evaluated(x)
+        self._judge(score)
+        return EvaluationResult(
+            data=HELD_OUT, samples=0, metric=self._metric, value=score, better=self.direction.better
+        )
+
+    def _judge(self, score: float) -> None:
+        direction = self.direction
+        if self.is_trained:
+            direction.note_score(score)
+        elif direction.first_score is None:
+            direction.first_score = score
+        if bool(direction.doubt) != bool(self._doubt):
+            self._doubt = direction.doubt
+            self._on_notice(DOUBTED_SCORE, self._doubt and f"{self._doubt}, but a swarm assumes that larger is better.")
 
     def evaluator(self, rng: torch.Generator) -> ScriptEvaluator:  # noqa: ARG002  the script chooses its samples
         return ScriptEvaluator(self)
@@ -104,8 +124,9 @@ class ScriptEvaluator:
         self._loop = loop
 
     def loss(self, models: Tensor) -> Tensor:
-        """Return -log of each model's score: [1, M, D] -> [1, M]."""
-        return -torch.tensor([[self._loop.evaluated(x_D) for x_D in models[0]]], dtype=torch.float64).log()
+        """Return each model's score if that is a loss, or else its negative logarithm: [1, M, D] -> [1, M]."""
+        scores = torch.tensor([[self._loop.evaluated(x_D) for x_D in models[0]]], dtype=torch.float64)
+        return scores if self._loop.direction.better == "lower" else -scores.log()
 
     def per_class_f1(self, models: Tensor) -> Tensor:  # noqa: ARG002  the interface
         raise TrainerError("the swarm's method judges models class by class, which a script does not")

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
+from itertools import chain
 from typing import Any, Protocol, runtime_checkable
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from peer.train.models.layout import unwrapped
+from peer.train.script.optimizers import ScriptOptimizers
+from peer.train.script.round_length import SampleCounter
 from peer.train.script.script import Evaluate
+from peer.train.script.sharpness import Ball, SecondGradient
 
 
 class RankCommand(IntEnum):
@@ -27,6 +32,8 @@ class RankCommand(IntEnum):
     LEAVE = 5  # exit
     SAVE = 6  # send the `LoopState` to rank 0
     RESUME = 7  # receive a `LoopState` from rank 0
+    SQUARES = 8  # receive Adam's squares from rank 0
+    SHARPEN = 9  # receive the radius of SAM from rank 0
 
 
 @runtime_checkable
@@ -45,6 +52,7 @@ class LoopState:
         self.parts = parts
         self.steps = 0
         self.round = 0  # finished rounds; the trainer saves it
+        self.is_fitted = False  # `method.script_fit` is on
 
     def dump(self) -> bytes:
         file = io.BytesIO()
@@ -65,6 +73,30 @@ class ScriptProcess:
     def __init__(self, model: nn.Module, state: LoopState) -> None:
         self.model = unwrap_model(model)
         self.state = state
+        self.optimizers = ScriptOptimizers(self.model)
+        self.counter = SampleCounter(model)
+        self.second_gradient: SecondGradient | None = None
+        self._trained = self.model  # the module that the optimizers train
+
+    @property
+    def has_whole_optimizers(self) -> bool:
+        """Whether this process has the optimizer's state of the whole model."""
+        return True
+
+    def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
+        """Yield the parameters that the optimizers train, by their canonical names."""
+        return unwrapped(self._trained).named_parameters()
+
+    def spread_squares(self) -> None:
+        """Give the other processes the squares of this one's Adam."""
+
+    def sharpen(self, ball: Ball | None) -> None:
+        """Give the optimizers of all processes the gradient of SAM from now on, or with None the usual one."""
+        self.second_gradient = sharpened(self._trained, self.second_gradient, ball)
+
+    def showing(self, load: Callable[[], None]) -> AbstractContextManager[None]:
+        """Let the script see the weights that `load` writes into `model`, and then its own again."""
+        return swapped(self.model, load)
 
     def dump_states(self) -> list[bytes]:
         """Return the different loop states of the script's processes."""
@@ -92,6 +124,13 @@ class ScriptProcess:
         """Make all processes of the script run a command. A single process has nothing to do."""
 
 
+def sharpened(model: nn.Module, present: SecondGradient | None, ball: Ball | None) -> SecondGradient | None:
+    """Replace the `present` source of second gradients with one for `ball`."""
+    if present is not None:
+        present.remove()
+    return None if ball is None else SecondGradient(model, ball)
+
+
 def is_distributed() -> bool:
     """Return whether several processes train this script's model."""
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
@@ -106,6 +145,37 @@ def unwrap_model(model: nn.Module) -> nn.Module:
             model = compiled
         else:
             return model
+
+
+class SavedWeights:
+    """A copy in main memory of the tensors that training changes in `model`, or of their local shards."""
+
+    def __init__(self, model: nn.Module) -> None:
+        changing = chain((one for one in model.parameters() if one.requires_grad), model.buffers())
+        self._tensors = list(changing)
+        self._values = [_local(tensor).to("cpu", copy=True) for tensor in self._tensors]
+
+    @torch.no_grad()
+    def restore(self) -> None:
+        for tensor, values in zip(self._tensors, self._values, strict=True):
+            _local(tensor).copy_(values)
+
+
+@contextmanager
+def swapped(model: nn.Module, load: Callable[[], None]) -> Iterator[None]:
+    """Give `model` the weights that `load` writes, and restore its own at the end."""
+    own = SavedWeights(model)
+    load()
+    try:
+        yield
+    finally:
+        own.restore()
+
+
+def _local(tensor: Tensor) -> Tensor:
+    detached: Any = tensor.detach()
+    local: Tensor = detached.to_local() if hasattr(detached, "to_local") else detached
+    return local
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Detects sites that started from different random weights, which Flower's clients usually do. Imports torch.
+"""Gives scripts that have drawn different random weights a common start. Imports torch.
 
 A round of training keeps most of a random start, and two random starts are nearly orthogonal. So the projection of
 a model on this site's start shows whether it has the same one.
@@ -8,8 +8,11 @@ Shapes: D exchanged parameters.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from pathlib import Path
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -17,14 +20,21 @@ from aggregation.param_space import ParamSpace
 from peer.config.traits import traits_in
 from peer.identity import peer_id_of
 from peer.train.client.requests import (
+    Handlers,
     Slot,
+    TrainerAck,
+    TrainerOpened,
 )
+from peer.train.client.version_requests import TakeStart
 from peer.train.script.script import Script
 from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.snapshots import check_file, merged_model
 from topology.traits import Trait
 
 APART = 0.7  # ||v - x|| / ||x|| is 1.4 for two random models, and below 0.3 after a typical round from a common start
+DEVIATIONS = 6.0  # standard errors by which the statistics of two draws may differ
+MIN_COMPARED = 30  # entries; the statistics of a smaller tensor mean little
 MIN_RANDOM = 1000  # with fewer random weights, a mean of different starts does little harm
 KEPT = 0.5  # of the start, in the local model; a client that keeps less has no use for a start
 FOREIGN = 0.25  # of the local model's projection
@@ -33,16 +43,42 @@ FOREIGN = 0.25  # of the local model's projection
 class StartCheck(Part):
     """Finds out in the first mix whether the sites began with different weights, because their mean is useless.
 
-    Clients of Flower then continue with the model of one site. Other scripts get a warning.
+    Clients of Flower then continue with the model of one site. Other scripts get a warning. In a new swarm, they have
+    taken a common start before their first step.
     """
 
     def __init__(self, trainer: Trainer, script: Script) -> None:
         self._learner = learner = trainer.learner
+        self._saver = trainer.saver
+        self._has_own_checkpoint = script.is_resumed
         self._is_client = script.client is not None
         is_new_client = script.client is not None and not script.client.arrays and not learner.state.gossip_step
         self._start = RandomStart(learner.x, learner.space) if is_new_client else None
         self._do_starts_differ = False
         self._chosen: Tensor | None = None
+
+    def handlers(self) -> Handlers:
+        return {TakeStart: self._take_start}
+
+    def opened(self, opened: TrainerOpened) -> TrainerOpened:
+        config = self._learner.config
+        is_fitted = config.script_fit != "off" and config.first_weights == "common" and not self._is_client
+        return msgspec.structs.replace(opened, needs_start=is_fitted and not opened.resumed)
+
+    def _take_start(self, path: Path) -> TrainerAck:
+        """Take the swarm's first weights, unless the script has loaded trained ones. Then write a checkpoint."""
+        learner = self._learner
+        if learner.state.steps or learner.state.gossip_step or check_file(path, learner.judged)[0]:
+            return TrainerAck()
+        start_D = merged_model([path], learner.space.width)
+        if not self._has_own_checkpoint and are_two_draws(learner.x, start_D, learner.space):
+            learner.x.copy_(start_D)
+            learner.init_method(0)
+        elif not torch.equal(learner.x, start_D):
+            learner.on_notice("start_kept", "they differ from the swarm's first weights, and are not just random")
+        self._saver.forget_copy()
+        self._saver.save()
+        return TrainerAck()
 
     def before_mix(self, mix: MixInput) -> MixInput:
         self._chosen = self._chosen_start(mix.slots) if _is_first(mix) and self._may_choose_start else None
@@ -57,7 +93,8 @@ class StartCheck(Part):
             learner.x.copy_(chosen)
             learner.init_method(mix.gossip_step)
             learner.on_notice("start_chosen", "the sites began with different random weights")
-        if _is_first(mix) and mix.disagreement > APART and not self._may_choose_start:
+        is_apart = mix.disagreement > APART and learner.config.first_weights == "common"
+        if _is_first(mix) and is_apart and not self._may_choose_start:
             learner.on_notice(
                 "models_far_apart",
                 "after the first round already: all scripts must begin with the same weights; load pretrained ones, or"
@@ -85,6 +122,24 @@ class StartCheck(Part):
         paths = {peer_id_of(slot.manifest.author): slot.path for slot in slots}
         lowest = min(paths)
         return learner.read_mean([paths[lowest]]) if lowest < learner.config.node else learner.x.clone()
+
+
+def are_two_draws(one_D: Tensor, other_D: Tensor, space: ParamSpace) -> bool:
+    """Return whether two models differ only by the seed of their random tensors. Training would change more."""
+    return all(_are_two_draws(one_D[segment.span], other_D[segment.span]) for segment in space.segments)
+
+
+def _are_two_draws(one: Tensor, other: Tensor) -> bool:
+    if len(one) < 2 or torch.equal(one, other):
+        return True
+    spread, other_spread = float(one.std()), float(other.std())
+    if not spread or not other_spread:  # a constant start, such as the scale of a norm, has no seed
+        return False
+    if len(one) < MIN_COMPARED:
+        return True
+    error = DEVIATIONS / math.sqrt(len(one))
+    correlation = float((one - one.mean()) @ (other - other.mean())) / (len(one) * spread * other_spread)
+    return abs(math.log(spread / other_spread)) < error and abs(correlation) < error
 
 
 def _is_first(mix: MixInput) -> bool:

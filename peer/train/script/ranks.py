@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import cast
 
@@ -13,20 +14,48 @@ from torch import Tensor, nn
 from aggregation.param_space import is_frozen
 from peer.train.models.layout import unfreezable_parameters, unwrapped
 from peer.train.models.master_weights import MasterWeights
-from peer.train.script.process import LoopState, RankCommand, ScriptProcess, evaluating, unwrap_model
+from peer.train.oracles.base import ignore
+from peer.train.script.optimizers import ScriptOptimizers
+from peer.train.script.process import (
+    LoopState,
+    RankCommand,
+    SavedWeights,
+    ScriptProcess,
+    evaluating,
+    sharpened,
+    swapped,
+    unwrap_model,
+)
+from peer.train.script.round_length import SampleCounter
 from peer.train.script.script import Evaluate
+from peer.train.script.sharpness import Ball, SecondGradient
 
 
 class LeaderRank(ScriptProcess):
     """Rank 0 of a multi-process script. Its trainer uses a CPU replica of the model, because no rank has all shards."""
 
     def __init__(self, model: nn.Module, state: LoopState, unfreezes: bool | None) -> None:
-        self.state = state
+        super().__init__(model, state)
+        self.counter = SampleCounter(model, dist.get_world_size())
         self._group = _Group(model, unfreezes)
         whole = self._group.gather(frozen_too=True)
         self.model = cpu_replica(self._group.model, whole, {})
         frozen = {name for name, tensor in self.model.named_parameters() if is_frozen(tensor)}
         self._trainable = {name: tensor for name, tensor in whole.items() if self._group.thaws or name not in frozen}
+
+    @property
+    def has_whole_optimizers(self) -> bool:
+        is_split = any(type(one).__name__ == "ZeroRedundancyOptimizer" for one in self.optimizers.alive())
+        return not self._group.is_sharded and not is_split
+
+    def spread_squares(self) -> None:
+        self._group.send(RankCommand.SQUARES)
+        self._group.spread_squares(self.optimizers)
+
+    def sharpen(self, ball: Ball | None) -> None:
+        super().sharpen(ball)
+        self._group.send(RankCommand.SHARPEN)
+        self._group.spread_ball(ball)
 
     def evaluated(self, evaluate: Evaluate) -> Evaluate:
 
@@ -38,13 +67,17 @@ class LeaderRank(ScriptProcess):
         return evaluate_on_ranks
 
     def broadcast(self, command: RankCommand) -> None:
-        self._group.send(command, self.state.round)
+        self._group.send(command, self.state.round, self.state.is_fitted)
         if command is RankCommand.GATHER:
             for name, tensor in self._group.gather().items():
                 if name in self._trainable:  # the trainer rejects others that are trained
                     self._trainable[name].copy_(tensor)
         elif command in (RankCommand.START, RankCommand.OVER):
             self._group.scatter(self._trainable)
+            self._group.keep_mixed()
+
+    def showing(self, load: Callable[[], None]) -> AbstractContextManager[None]:  # noqa: ARG002  all ranks must show the same
+        return self._group.showing_mixed()
 
     def dump_states(self) -> list[bytes]:
         if not self._group.is_sharded:
@@ -78,11 +111,16 @@ class FollowerRank:
         self._masters = MasterWeights(model)
         self._group.gather(frozen_too=True)
         self._evaluate = evaluate
+        self._optimizers = ScriptOptimizers(self._group.model)
+        self._second_gradient: SecondGradient | None = None
+
+    def showing_mixed(self) -> AbstractContextManager[None]:
+        return self._group.showing_mixed()
 
     def follow(self) -> RankCommand:
         """Run the commands of rank 0 until one is `CONTINUE`, `START`, `OVER` or `LEAVE`. Return that command."""
         while True:
-            command, round = self._group.receive()
+            command, round, is_fitted = self._group.receive()
             if command is RankCommand.GATHER:
                 self._masters.note_trained()
                 self._group.gather()
@@ -90,6 +128,11 @@ class FollowerRank:
                 self._group.gather_states(self.state)
             elif command is RankCommand.RESUME:
                 self.state.load(self._group.scatter_states(None))
+            elif command is RankCommand.SQUARES:
+                self._group.spread_squares(self._optimizers)
+            elif command is RankCommand.SHARPEN:
+                ball = self._group.spread_ball(None)
+                self._second_gradient = sharpened(self._group.model, self._second_gradient, ball)
             elif command is RankCommand.EVALUATE:
                 self._group.scatter({})
                 if self._evaluate is not None:
@@ -97,8 +140,10 @@ class FollowerRank:
             else:
                 if command in (RankCommand.START, RankCommand.OVER):
                     self._group.scatter({})
+                    self._group.keep_mixed()
                     self._masters.follow()
                     self.state.round = round
+                    self.state.is_fitted = is_fitted
                 return command
 
 
@@ -116,16 +161,28 @@ class _Group:
         self.is_sharded = any(isinstance(layer, FSDPModule) for layer in self.model.modules())
         # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
         self._commands = dist.new_group(backend="gloo", timeout=timedelta(days=365))
+        self._mixed: SavedWeights | None = None
 
-    def send(self, command: RankCommand, round: int = 0) -> None:
-        dist.broadcast(torch.tensor([int(command), round]), src=0, group=self._commands)
+    def keep_mixed(self) -> None:
+        """Copy this rank's model at the start of a round. So one rank can validate it without the others."""
+        self._mixed = SavedWeights(self.model)
 
-    def receive(self) -> tuple[RankCommand, int]:
-        """Return the next command, and the number of finished rounds if the command gives the script a model."""
-        message = torch.tensor([0, 0])
+    @contextmanager
+    def showing_mixed(self) -> Iterator[None]:
+        self._shard()
+        with swapped(self.model, self._mixed.restore if self._mixed else ignore):
+            yield
+            self._shard()
+
+    def send(self, command: RankCommand, round: int = 0, is_fitted: bool = False) -> None:
+        dist.broadcast(torch.tensor([int(command), round, int(is_fitted)]), src=0, group=self._commands)
+
+    def receive(self) -> tuple[RankCommand, int, bool]:
+        """Return the next command, with the `round` and `is_fitted` of `LoopState` if it gives the script a model."""
+        message = torch.tensor([0, 0, 0])
         dist.broadcast(message, src=0, group=self._commands)
-        command, round = message.tolist()
-        return RankCommand(command), round
+        command, round, is_fitted = message.tolist()
+        return RankCommand(command), round, bool(is_fitted)
 
     def gather(self, *, frozen_too: bool = False) -> dict[str, Tensor]:
         """Gather the model's tensors on the CPU of rank 0. The other ranks get an empty dict."""
@@ -156,6 +213,20 @@ class _Group:
         own = [b""]
         dist.scatter_object_list(own, states, src=0, group=self._commands)
         return own[0]
+
+    def spread_squares(self, optimizers: ScriptOptimizers) -> None:
+        """Copy the squares of Adam from rank 0 to all ranks, whose replicas would otherwise drift apart."""
+        optimizers.search()
+        for state in optimizers.adam_states():
+            squares = state.squares.cpu()
+            dist.broadcast(squares, src=0, group=self._commands)
+            state.squares.copy_(squares)
+
+    def spread_ball(self, ball: Ball | None) -> Ball | None:
+        """Return the `ball` of rank 0."""
+        balls = [ball]
+        dist.broadcast_object_list(balls, src=0, group=self._commands)
+        return balls[0]
 
     def _shard(self) -> None:
         """Reshard the model, because an evaluation leaves some layers gathered."""

@@ -9,10 +9,10 @@ from torch import nn
 
 from peer.evaluation.metrics import ACCURACY, EvaluationResult
 from peer.train.client.app_requests import AppState
-from peer.train.script.files import ArrayTypes
+from peer.train.script.files import ArrayTypes, PeftAdapter
 
 Evaluate = Callable[[nn.Module], float]
-"""Scores a model, and larger is better. It runs in evaluation mode, without gradients."""
+"""Scores a model. It runs in evaluation mode, without gradients."""
 
 Measure = Callable[[], EvaluationResult | None]
 """Evaluates the script's model as it is now."""
@@ -39,3 +39,8 @@ class Script(NamedTuple):
     unfreezes: bool | None = None
     original: nn.Module | None = None  # the script's model, if `model` is its replica on the CPU
     client: FlowerClient | None = None
+    batch_size: int | None = None  # the samples of an optimizer step, in all processes; None: unknown
+    epoch_steps: int | None = None  # the optimizer steps of an epoch; None: unknown
+    higher_is_better: bool | None = None  # of the score; None: not stated
+    is_resumed: bool = False  # its library has loaded a checkpoint
+    adapter: PeftAdapter | None = None

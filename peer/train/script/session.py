@@ -23,7 +23,8 @@ import os
 import socket
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -44,6 +45,7 @@ from peer.train.client.settings import MISSED, TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
+from peer.train.script.adapters import adapter_of
 from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
 from peer.train.script.process import LoopState, RankCommand, ScriptProcess, Stateful, is_distributed
 from peer.train.script.ranks import FollowerRank, LeaderRank
@@ -62,6 +64,7 @@ class ScriptSession:
 
     def __init__(self, state: LoopState) -> None:
         self._state = state
+        self._shows_shared = False
 
     @property
     def steps(self) -> int:
@@ -75,7 +78,38 @@ class ScriptSession:
 
     def step(self, loss: Tensor | float = math.nan) -> None:  # noqa: ARG002  subclasses report it
         """Call this after each step of the optimizer and its schedule, with the loss of the batch."""
+        if self._shows_shared:
+            raise TrainerError("swarm.step was called inside `with swarm.shared()`, whose end would undo the step")
         self._state.steps += 1
+
+    @property
+    def is_fitted(self) -> bool:
+        """For the callbacks: whether the swarm has `method.script_fit`."""
+        return self._state.is_fitted
+
+    @property
+    def num_mixes(self) -> int:
+        """For the callbacks: a number that changes with the weights of `shared`."""
+        return self._state.round
+
+    @contextlib.contextmanager
+    def shared(self) -> Iterator[None]:
+        """Give the model the swarm's newest weights inside a `with` block, for validation and checkpoints.
+
+        The block's end restores the local weights. It needs no other process of the script, and no neighbour.
+        """
+        if self._shows_shared:
+            yield
+            return
+        self._shows_shared = True
+        try:
+            with self._showing_shared():
+                yield
+        finally:
+            self._shows_shared = False
+
+    def _showing_shared(self) -> AbstractContextManager[None]:
+        return contextlib.nullcontext()
 
     def finish(self) -> None:
         """End the loop, and return when the model is final. The end of a `with` block calls this."""
@@ -149,6 +183,9 @@ class LeaderSession(ScriptSession):
         self._has_failed |= isinstance(error, SystemExit) and bool(error.code)
         return super().__exit__(kind, error, at)
 
+    def _showing_shared(self) -> AbstractContextManager[None]:
+        return contextlib.nullcontext() if self._pending is None else self._site.showing(self._trainer.show)
+
     def count_as(self, examples: int) -> None:
         self._trainer.count_as(examples)
 
@@ -209,10 +246,9 @@ class LeaderSession(ScriptSession):
         trainer = self._trainer
         trainer.end_loop()
         self._channel.send(protocol.LoopEnded(self.steps))
-        # Without a last round, this protocol never has a final model to wait for.
-        self._is_over = (
-            not traits_of(trainer.learner.config.protocol).all_members_train and not trainer.learner.config.total_rounds
-        )
+        config = trainer.learner.config
+        has_final_model = traits_of(config.protocol).all_members_train or config.total_rounds or config.has_versions
+        self._is_over = not has_final_model
 
     def _release(self) -> None:
         """Give all processes of the script the final model, which discards any step since the last round."""
@@ -342,9 +378,11 @@ class LeaderSession(ScriptSession):
 
     def _new_trainer(self, script: Script, config: TrainConfig) -> ScriptTrainer:
         channel = self._channel
+        self._state.is_fitted = config.script_fit != "off"
         return ScriptTrainer(
             config,
             script,
+            process=self._site,
             on_progress=channel.progress,
             on_notice=channel.notice,
             on_checkpoint=self._save,
@@ -371,6 +409,9 @@ class FollowerSession(ScriptSession):
     def finish(self) -> None:
         self._follow()
 
+    def _showing_shared(self) -> AbstractContextManager[None]:
+        return contextlib.nullcontext() if self._is_over else self._follower.showing_mixed()
+
     def _follow(self) -> None:
         if not self._is_over:
             command = self._follower.follow()
@@ -388,8 +429,14 @@ def join_swarm(
     by_epochs: bool | None = None,
     unfreezes: bool | None = None,
     client: FlowerClient | None = None,
+    batch_size: int | None = None,
+    epoch_steps: int | None = None,
+    higher_is_better: bool | None = None,
+    is_resumed: bool = False,
 ) -> ScriptSession:
-    """Implement `murmuration.join`."""
+    """Implement `murmuration.join`. `Script` describes the further arguments."""
+    if batch_size is not None and not (isinstance(batch_size, int) and batch_size > 0):
+        raise TrainerError(f"murmuration.join: `batch_size` is the number of samples in a step, not {batch_size!r}")
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
     state = LoopState(keep)
@@ -408,10 +455,23 @@ def join_swarm(
         if dist.get_rank() > 0:
             return FollowerSession(FollowerRank(model, evaluate, state, unfreezes))
         site = LeaderRank(model, state, unfreezes)
-    evaluated = None if evaluate is None else site.evaluated(evaluate)
-    original = model if is_distributed() else None
-    script = Script(site.model, samples, evaluated, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
-    return LeaderSession(script._replace(client=client), site, connection)
+    script = Script(
+        site.model,
+        samples,
+        None if evaluate is None else site.evaluated(evaluate),
+        name_of(evaluate),
+        has_parts=bool(keep),
+        by_epochs=by_epochs,
+        unfreezes=unfreezes,
+        original=model if is_distributed() else None,
+        client=client,
+        batch_size=batch_size,
+        epoch_steps=epoch_steps,
+        higher_is_better=higher_is_better,
+        is_resumed=is_resumed,
+        adapter=adapter_of(model),
+    )
+    return LeaderSession(script, site, connection)
 
 
 def _has_leader_daemon(has_daemon: bool) -> bool:

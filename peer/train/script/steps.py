@@ -6,27 +6,42 @@ The trainer cannot call the script, so the script has done its steps before the 
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
+from typing import cast
 
+import msgspec
 import torch
 from torch import Tensor
 
+from aggregation.best_model import ITERATE
+from aggregation.steps.sam import SAM
 from aggregation.store import Store
-from peer.config.protocols import traits_of
 from peer.errors import ConfigError
 from peer.train.client.requests import (
+    Handlers,
     SavedCheckpoint,
+    TrainerAck,
+    TrainerOpened,
 )
+from peer.train.client.settings import MISSING_IDEA, TrainConfig
+from peer.train.client.version_requests import SetResult
 from peer.train.models.layout import space_of, unfreezable_parameters
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.loop import ScriptLoop
+from peer.train.script.process import ScriptProcess
+from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
+from peer.train.script.sharpness import Ball
+from peer.train.script.squares import ScriptSquares
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.local_steps import keep_changed, watch_on
-from peer.train.trainer.part import LocalSteps, StepsDone
+from peer.train.trainer.part import LocalSteps, MixInput, StepsDone
+from peer.train.trainer.snapshots import check_file, merged_model
 
+FIRST_SCORE = "script.first_score"  # store key: the score of the untrained model, float64 [1]
 UNFREEZES = "pass unfreezes=True to murmuration.join or its callback, at all sites"
 
 
@@ -55,13 +70,19 @@ class ScriptSteps(LocalSteps):
     `on_checkpoint()` is called with each checkpoint, so that the script's state can be saved too.
     """
 
-    def __init__(self, learner: Learner, script: Script, loop: ScriptLoop, on_checkpoint: Callable[[], None]) -> None:
-        self.loop = loop
+    def __init__(
+        self, learner: Learner, script: Script, process: ScriptProcess, on_checkpoint: Callable[[], None]
+    ) -> None:
+        self.loop = cast(ScriptLoop, learner.oracle)
+        self.length = RoundLength(learner, script, process.counter)
+        self.squares = ScriptSquares(learner, process)
         self.has_loop_ended = False
-        self.some_have_ended = False  # the script of a neighbour
+        self.result: Tensor | None = None  # the model [D] for the script's last lines, if that is not the trainer's
         self._learner = learner
         self._script = script
+        self._process = process
         self._on_checkpoint = on_checkpoint
+        self._is_checked = False  # the script has all that the method needs, or a notice names the rest
         self._slices: ScriptSlices | None = None
         self._watch = watch_on(learner, script.model if script.original is None else script.original, UNFREEZES)
 
@@ -71,28 +92,42 @@ class ScriptSteps(LocalSteps):
         return None if self._slices is None or self._slices.has_ended else self._slices
 
     @property
-    def common_steps(self) -> int:
-        """The steps of a round at a site of the typical size."""
-        if self._script.client is not None:
-            return 1
-        config, rule = self._learner.config, self._learner.method.step_count
-        own = config.local_epochs * -(-self._script.samples // config.batch_size)
-        usual = config.local_steps or self._learner.site.common_steps(own, config.local_epochs, config.batch_size)
-        return usual if rule is None else rule.steps(usual, 1.0, 0.0)
-
-    @property
-    def per_round(self) -> int:
-        """Steps follow the rows, unless the loop is known to count steps. So a small site never ends first."""
-        config, script = self._learner.config, self._script
-        follows_rows = script.by_epochs
-        if follows_rows is None:
-            is_fixed = config.local_steps or config.site_weights == "equal" or script.client is not None
-            follows_rows = not (is_fixed or self.some_have_ended or traits_of(config.protocol).is_asynchronous)
-        return self._learner.site.share_of(self.common_steps, script.samples) if follows_rows else self.common_steps
-
-    @property
     def are_done(self) -> bool:
-        return self.has_loop_ended or self.loop.num_steps >= self.per_round
+        return self.has_loop_ended or self.loop.num_steps >= self.length.steps
+
+    def begin_at(self, store: Store) -> None:
+        """Give the script the model and the squares with which its next steps start."""
+        self.loop.begin_at(store.get(ITERATE, store["x"])[0])
+        self.length.begin()
+        self.squares.write()
+        second, ball = self._process.second_gradient, _ball_of(self._learner.config)
+        if ball != (second and second.ball):
+            self._process.sharpen(ball)
+
+    def count(self, loss: Tensor | float) -> None:
+        """Count an optimizer step. `on_progress` may raise."""
+        loop, second = self.loop, self._process.second_gradient
+        loop.num_steps += 1
+        # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
+        loop.sum_of_losses = loop.sum_of_losses + (loss.detach() if isinstance(loss, Tensor) else loss)
+        self.length.count(passes=2 if second is not None and second.was_used else 1)
+        self._learner.on_step("training", loop.num_steps, self.length.steps)
+
+    def handlers(self) -> Handlers:
+        return {SetResult: self._set_result}
+
+    def opened(self, opened: TrainerOpened) -> TrainerOpened:
+        self.squares.follow()
+        return opened
+
+    def before_mix(self, mix: MixInput) -> MixInput:
+        """Turn off the momentum that is only for Adam, and all momentum after the last step."""
+        learner = self._learner
+        config = learner.config
+        has_momentum = config.round_momentum or self.squares.are_shared
+        if not has_momentum or (self.has_loop_ended and config.script_fit != "off"):
+            learner.site = msgspec.structs.replace(learner.site, momentum=0.0)
+        return mix
 
     def in_slices(self, gossip_step: int, store: Store) -> ScriptSlices:
         self._slices = ScriptSlices(self, gossip_step, store)
@@ -100,10 +135,15 @@ class ScriptSteps(LocalSteps):
 
     def run(self, gossip_step: int, store: Store) -> StepsDone:
         learner, num_steps = self._learner, self.loop.num_steps
+        if self.slices is None:
+            self.loop.stretch = self.length.stretch
         with learner.seeded("training", round=gossip_step // learner.config.gossip_steps):
             loss = learner.method.train(store, self.loop, torch.tensor([num_steps]), learner.ctx(gossip_step))
         if not self.loop.has_exited:  # the script's last lines may do anything
             self._check_model()
+            self.squares.read(store, num_steps)
+        if num_steps:
+            self._note_round(store, float(loss[0]))
         learner.on_step("training", num_steps, num_steps)
         return StepsDone(float(loss[0]), num_steps)
 
@@ -141,6 +181,33 @@ class ScriptSteps(LocalSteps):
         learner.init_method(before.gossip_step)
         return True
 
+    def _set_result(self, path: Path) -> TrainerAck:
+        if not check_file(path, self._learner.judged)[0]:
+            self.result = merged_model([path], self._learner.space.width)
+        return TrainerAck()
+
+    def _note_round(self, store: Store, loss: float) -> None:
+        direction = self.loop.direction
+        self.loop.is_trained = True
+        direction.note_loss(loss)
+        if direction.first_score is not None:
+            store[FIRST_SCORE] = torch.tensor([direction.first_score], dtype=torch.float64)
+        if not self._is_checked:
+            self._is_checked = True
+            self.loop.missing_idea = self._missing_idea()
+            if self.loop.missing_idea:
+                self._learner.on_notice(MISSING_IDEA, self.loop.missing_idea)
+
+    def _missing_idea(self) -> str:
+        """Return the part of the method that the script prevents, as a key of `MISSING_IDEAS`, or ""."""
+        second, optimizers = self._process.second_gradient, self._process.optimizers
+        if second is not None and not second.was_used:
+            return "sam"
+        if self._learner.config.mixer.name != "nna":
+            return ""
+        optimizers.search()
+        return "" if optimizers.have_momentum else "momentum"
+
     def _may_have_been_frozen(self) -> bool:
         model = self._learner.model
         if not self._script.unfreezes or not unfreezable_parameters(model, True):
@@ -153,3 +220,10 @@ class ScriptSteps(LocalSteps):
         if names and self._script.original is not None:  # rank 0 gathers only the exchanged tensors
             raise ConfigError(f"frozen parameters have changed, but no member mixes them: {named(names)}; {UNFREEZES}")
         keep_changed(self._learner, names)
+
+
+def _ball_of(config: TrainConfig) -> Ball | None:
+    if config.step.name != "sam":
+        return None
+    sam = msgspec.convert(config.step.params, SAM.Config)
+    return Ball(sam.rho, sam.adaptive)

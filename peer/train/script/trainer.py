@@ -17,22 +17,29 @@ from functools import partial
 from itertools import chain
 from typing import cast
 
+import msgspec
 import torch
 from torch import Tensor
 
+from aggregation.param_space import ParamSpace
+from peer.config.peer_file import store_for
+from peer.config.protocols import traits_of
+from peer.store.tensor_file import snapshot_size
 from peer.train.client.app_requests import AppState
 from peer.train.client.event_requests import ContinueSteps
 from peer.train.client.requests import (
     A,
     AnyRequest,
+    AverageModels,
     Mix,
     Train,
     TrainerOpened,
     TrainerRequest,
     TrainFrom,
 )
-from peer.train.client.settings import TrainConfig
-from peer.train.models.layout import space_of, unfreezable_parameters
+from peer.train.client.script_settings import for_flower_client, with_codec_for
+from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
+from peer.train.models.layout import space_of, tied_names, unfreezable_parameters
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
 from peer.train.script.client_requests import ClientRequests
@@ -40,20 +47,23 @@ from peer.train.script.early_end import EarlyEnd
 from peer.train.script.files import ScriptLayout
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.median_statistics import MedianStatistics
+from peer.train.script.process import LoopState, ScriptProcess
 from peer.train.script.random_start import StartCheck
 from peer.train.script.script import Script
-from peer.train.script.steps import ScriptSteps
+from peer.train.script.steps import FIRST_SCORE, ScriptSteps
 from peer.train.trainer.kinds import STREAM, trainer_kind
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_method, load_extensions
 
+STATE_COPIES = 5  # of the model; a checkpoint also has the running mean, the momentum and the squares
+
 
 class ScriptTrainer:
     """Holds the `Trainer` of a script, and tells the script when to run.
 
-    `on_checkpoint()` is called with each checkpoint. `is_hurried()` ends a slice of local steps early. `advance_app`
-    answers `AdvanceApp`. `Trainer` describes the other hooks.
+    `process` has the script's optimizers. `on_checkpoint()` is called with each checkpoint. `is_hurried()` ends a slice
+    of local steps early. `advance_app` answers `AdvanceApp`. `Trainer` describes the other hooks.
     """
 
     def __init__(
@@ -61,6 +71,7 @@ class ScriptTrainer:
         config: TrainConfig,
         script: Script,
         *,
+        process: ScriptProcess | None = None,
         on_progress: ProgressHook = ignore,
         on_notice: NoticeHook = ignore,
         on_checkpoint: Callable[[], None] = ignore,
@@ -68,7 +79,10 @@ class ScriptTrainer:
         advance_app: Callable[[], AppState] = AppState,
     ) -> None:
         load_extensions(config, on_notice)
-        setup, self._loop = _script_setup(config, script)
+        space = _space_of(script, config)
+        config = _fitted(config, script, space.width)
+        setup, self._loop = _script_setup(config, script, space, on_notice)
+        process = process or ScriptProcess(script.model, LoopState())
         kind = trainer_kind(config)
         parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd]
         parts.append(partial(StartCheck, script=script))
@@ -77,7 +91,7 @@ class ScriptTrainer:
         self.trainer = Trainer(
             config,
             setup=setup,
-            steps=partial(ScriptSteps, script=script, loop=self._loop, on_checkpoint=on_checkpoint),
+            steps=partial(ScriptSteps, script=script, process=process, on_checkpoint=on_checkpoint),
             new_format=kind.new_format,
             parts=parts,
             on_progress=on_progress,
@@ -88,16 +102,24 @@ class ScriptTrainer:
         self._script = script
         self._is_hurried = is_hurried
         self._slice_ends_at = 0.0
+        if config.script_fit == "off" and script.client is None:
+            on_notice(UNFITTED_SCRIPT, "This swarm gives scripts no shared squares and no common start.")
+        state = self.learner.state
+        self._loop.is_trained = bool(state.gossip_step or state.steps)
+        if FIRST_SCORE in state.store:
+            self._loop.direction.first_score = float(state.store[FIRST_SCORE])
 
     def open(self) -> TrainerOpened:
         return self.trainer.open()
 
     def reconfigure(self, config: TrainConfig) -> TrainerOpened:
-        return self.trainer.reconfigure(config)
+        return self.trainer.reconfigure(_fitted(config, self._script, self.learner.space.width))
 
     def do(self, request: TrainerRequest[A]) -> A:
         if isinstance(request, TrainFrom):  # `begin` has loaded the model
             return cast(A, self.trainer.do(Train(request.round, request.site)))
+        if isinstance(request, AverageModels) and len(request.paths) == 1 and self._samples_members:
+            self.trainer.start_from(request.paths[0], self.learner.state.gossip_step)  # it may be the final model
         return self.trainer.do(request)
 
     def close(self) -> None:
@@ -108,7 +130,8 @@ class ScriptTrainer:
         space = self.learner.space
         tensors = tuple((one.shared_name, one.shape, one.kind) for one in space.segments)
         client = self._script.client
-        return ScriptLayout(tensors, space.base, () if client is None else client.arrays)
+        arrays = () if client is None else client.arrays
+        return ScriptLayout(tensors, space.base, arrays, tied_names(self.learner.model), self._script.adapter)
 
     @property
     def has_loop_ended(self) -> bool:
@@ -139,11 +162,8 @@ class ScriptTrainer:
 
     def count(self, loss: Tensor | float) -> bool:
         """Count an optimizer step, and return whether the trainer needs the model now. `on_progress` may raise."""
-        loop, steps = self._loop, self._steps
-        loop.num_steps += 1
-        # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
-        loop.sum_of_losses = loop.sum_of_losses + (loss.detach() if isinstance(loss, Tensor) else loss)
-        self.learner.on_step("training", loop.num_steps, steps.per_round)
+        steps = self._steps
+        steps.count(loss)
         if steps.are_done or steps.slices is None:
             return steps.are_done
         return time.monotonic() >= self._slice_ends_at or self._is_hurried()
@@ -164,7 +184,8 @@ class ScriptTrainer:
 
     def show(self) -> None:
         """Load the trainer's current model into the script's model."""
-        self.learner.space.unflatten_(self.learner.model, self.learner.x)
+        result = self._steps.result
+        self.learner.space.unflatten_(self.learner.model, self.learner.x if result is None else result)
 
     def end_loop(self) -> None:
         self._steps.has_loop_ended = True
@@ -180,8 +201,13 @@ class ScriptTrainer:
         if self._steps.slices is None:
             self.close()
 
+    @property
+    def _samples_members(self) -> bool:
+        """Whether each round starts from a received model, so that the trainer's own is not the swarm's."""
+        return not traits_of(self.learner.config.protocol).all_members_train
+
     def _begin_round(self, *, is_sampled: bool) -> bool:
-        learner, state, steps = self.learner, self.learner.state, self._steps
+        state, steps = self.learner.state, self._steps
         if steps.has_loop_ended:
             if not state.trained:
                 self.trainer.part(EarlyEnd).replace_steps(is_sampled=is_sampled)
@@ -189,8 +215,7 @@ class ScriptTrainer:
         if state.trained:
             return False
         self.trainer.prepare_steps()
-        self._loop.begin_at(learner.x)
-        self._loop.stretch = max(1.0, min(learner.site.smallness, steps.common_steps / max(1, steps.per_round)))
+        steps.begin_at(state.store)
         return True
 
     def _begin_slice(self, budget_s: float) -> bool:
@@ -202,18 +227,33 @@ class ScriptTrainer:
             return False
         self._slice_ends_at = time.monotonic() + budget_s
         if slices.paused is None:
-            self._loop.begin_at(slices.store["x"][0])
+            self._steps.begin_at(slices.store)
         else:
             self.learner.space.unflatten_(self.learner.model, slices.paused)
         return True
 
 
-def _script_setup(config: TrainConfig, script: Script) -> tuple[Setup, ScriptLoop]:
-    model, unfreezes = script.model, script.unfreezes
+def _space_of(script: Script, config: TrainConfig) -> ParamSpace:
+    unfreezes = script.unfreezes
     if unfreezes is None and config.layout == "written":
         unfreezes = False
-    space = space_of(model, config, unfreezable_parameters(model, unfreezes))
-    loop = ScriptLoop(script, space, config.batch_size)
+    return space_of(script.model, config, unfreezable_parameters(script.model, unfreezes))
+
+
+def _fitted(config: TrainConfig, script: Script, width: int) -> TrainConfig:
+    """Return the settings with the choices of `script_fit` for a model of `width` parameters."""
+    if config.grows_store:
+        room = store_for(STATE_COPIES * snapshot_size(width))
+        config = msgspec.structs.replace(config, max_bytes=max(config.max_bytes, room.max_bytes))
+    config = with_codec_for(config, config.protocol, width) if script.client is None else for_flower_client(config)
+    return msgspec.structs.replace(config, sends_changes=config.sends_changes and config.codec is not None)
+
+
+def _script_setup(
+    config: TrainConfig, script: Script, space: ParamSpace, on_notice: NoticeHook
+) -> tuple[Setup, ScriptLoop]:
+    model = script.model
+    loop = ScriptLoop(script, space, config.batch_size, on_notice)
     bounds = bounds_in_module(model, space) if script.client is None else script.client.bounds
     setup = Setup(
         device=next(model.parameters()).device,

@@ -37,6 +37,7 @@ from peer.errors import IntegrityError, TrainerError
 from peer.evaluation.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
 from peer.store.snapshots import StoredSnapshot, committed, verify_file
 from peer.store.tensor_file import snapshot_layout
+from peer.train.client.script_settings import with_codec_for
 from peer.train.conventions.recognition import layout_of, recognise
 from peer.train.data.loaders import Collate, batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device
 from peer.train.data.splits import is_indexable, split_data, unwrapped
@@ -298,7 +299,7 @@ class _WeightLoader:
 
     @property
     def _format(self) -> SnapshotFormat:
-        spec = self._swarm.method.codec
+        spec = with_codec_for(self._swarm.method, self._swarm.protocol.name, self._space.width).codec
         codec = None if spec is None else ModelCodec(codecs.build(spec.name, spec.params), self._space)
         algorithm = self._swarm.method.algorithm
         channels = algorithms.build(algorithm.name, algorithm.params).channels

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, cast
 
+import safetensors.torch
 import torch
 from torch import nn
 
@@ -12,6 +13,8 @@ from aggregation.param_space import Kind, ParamSpace, Segment
 from peer.errors import TrainerError
 from peer.train.local_task import LocalConfig, LocalTask
 from peer.train.script.files import read_layout
+
+ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"  # the names that peft expects
 
 
 class ScriptWeights(LocalTask):
@@ -31,34 +34,55 @@ class ScriptWeights(LocalTask):
             segments.append(Segment(name, segments[-1].span.stop if segments else 0, shape, cast("Kind", kind)))
         self.space = ParamSpace(segments, layout.base)
         self.arrays = layout.arrays
+        self.adapter = layout.adapter
+        self._tied = layout.tied
 
     def model(self) -> nn.Module:
         """Return a module whose `state_dict` has the script's names. It cannot be called."""
         model = nn.Module()
         for segment in self.space.segments:
-            *path, name = segment.name.split(".")
-            layer = model
-            for part in path:
-                if not hasattr(layer, part):
-                    layer.add_module(part, nn.Module())
-                layer = layer.get_submodule(part)
-            if segment.kind == "buffer":
-                layer.register_buffer(name, torch.zeros(segment.shape))
-            else:
-                layer.register_parameter(name, nn.Parameter(torch.zeros(segment.shape)))
+            values = torch.zeros(segment.shape)
+            _add(model, segment.name, values if segment.kind == "buffer" else nn.Parameter(values))
         return model
 
     def as_exported(self, model: nn.Module) -> nn.Module:
-        """Return `model` with the names and types of a Flower app's arrays, if it has them."""
+        """Return `model` with the names and types of a Flower app's arrays, or else with all names of tied tensors."""
         if not self.arrays:
+            tensors = model.state_dict(keep_vars=True)
+            for alias, original in self._tied:
+                if original in tensors:
+                    _add(model, alias, tensors[original])
             return model
-        tensors = {}
+        arrays = {}
         for (name, kind), values in zip(self.arrays, model.state_dict().values(), strict=True):
             dtype = getattr(torch, kind)
-            tensors[name] = (values if dtype.is_floating_point else values.round()).to(dtype)
+            arrays[name] = (values if dtype.is_floating_point else values.round()).to(dtype)
         named = nn.Module()  # its names need not be those of layers
-        named.register_state_dict_post_hook(lambda _module, state, *_: state.update(tensors))  # type: ignore[no-untyped-call]  # in torch
+        named.register_state_dict_post_hook(lambda _module, state, *_: state.update(arrays))  # type: ignore[no-untyped-call]  # in torch
         return named
+
+    def write_adapter(self, model: nn.Module, folder: Path) -> None:
+        """Write the files that peft loads, if the script has an adapter."""
+        state = model.state_dict()
+        if self.adapter is None or not all(name in state for _, name in self.adapter.names):
+            return
+        tensors = {saved: state[name].clone() for saved, name in self.adapter.names}
+        (folder / ADAPTER_WEIGHTS).write_bytes(safetensors.torch.save(tensors, metadata={"format": "pt"}))
+        (folder / ADAPTER_CONFIG).write_text(self.adapter.config, encoding="utf-8")
 
     def data(self, path: str) -> Any:
         raise TrainerError(f"{path}: only the script can read this swarm's data")
+
+
+def _add(model: nn.Module, name: str, tensor: torch.Tensor) -> None:
+    """Give `model` a parameter or a buffer under a dotted `name`, with all layers on its path."""
+    *path, last = name.split(".")
+    layer = model
+    for part in path:
+        if part not in dict(layer.named_children()):
+            layer.add_module(part, nn.Module())
+        layer = layer.get_submodule(part)
+    if isinstance(tensor, nn.Parameter):
+        layer.register_parameter(last, tensor)
+    else:
+        layer.register_buffer(last, tensor)

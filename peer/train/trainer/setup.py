@@ -121,11 +121,11 @@ def build_method(config: TrainConfig) -> Method:
         step_count=config.step_count,
         gossip_steps=config.gossip_steps,
     )
-    mean_rounds = 1 if config.task.name == SCRIPT_TASK else config.mean_rounds  # a script trains the model that it sees
+    is_unfitted_script = config.task.name == SCRIPT_TASK and config.script_fit == "off"
     method = composition.build(
         config.total_rounds,
         may_keep_best=config.may_keep_best,
-        mean_rounds=mean_rounds,
+        mean_rounds=1 if is_unfitted_script else config.mean_rounds,
         squares_every=config.squares_every,
         squares_packed=config.squares_packed,
         sends_changes=config.sends_changes,

@@ -15,7 +15,7 @@ from peer.errors import TrainerError
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import Device
 from tests.train.forked import fork_trainers
-from tests.train.samples import slot_of
+from tests.train.samples import slot_of, values
 from tests.waiting import OTHERS_GUARD_S
 
 pytestmark = pytest.mark.processes
@@ -60,6 +60,25 @@ async def test_two_sites_end_with_one_model(tmp_path: Path, monkeypatch: pytest.
         torch.manual_seed(3)
         first_weights = torch.nn.Linear(2, 1).weight[0].tolist()
     assert all(weight > first + 0.2 for weight, first in zip(weights[0], first_weights, strict=True))
+
+
+async def test_rounds_are_epochs_and_validation_sees_the_shared_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str
+) -> None:
+    """The shared model changes only with a mix, and early stopping must not take that for a plateau."""
+    monkeypatch.setenv("VALIDATES", "1")
+    device = Device(tmp_path, script, local_steps=0, script_fit="automatic", script_rounds="counted")
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        rounds = []
+        for number in range(3):
+            (trained,) = await device.rounds(number, number + 1)
+            rounds.append((trained.steps, values(trained.path)[:2].sum()))
+        await device.do(Train(3))
+        await device.aclose()
+    assert [steps for steps, _ in rounds] == [3, 6, 9]
+    validated = dict.fromkeys(float(line.split()[1]) for line in device.lines if line.startswith("validated"))
+    assert list(validated)[1:] == pytest.approx([weights for _, weights in rounds])
 
 
 @pytest.mark.slow

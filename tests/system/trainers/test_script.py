@@ -17,7 +17,7 @@ from peer.errors import TrainerError
 from peer.train.client.event_requests import BeginSteps, ContinueSteps, Evaluate, Evaluated, FinishSteps
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import AverageModels, Mix, SnapshotWritten, Train, TrainFrom, WriteSnapshot
-from peer.train.client.settings import TrainConfig
+from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
 from peer.train.stored.model import load_model
 from tests.train.forked import fork_trainers
 from tests.train.samples import SWARM, slot_of, values, without_age
@@ -51,8 +51,12 @@ class Device(ProcessExecutor):
             config(folder, **changes),
             script=["python", str(SCRIPTS / script)],
             on_line=self.lines.append,
-            on_notice=lambda *notice: self.notices.append(notice),
+            on_notice=self._note,
         )
+
+    def _note(self, event: str, detail: str) -> None:
+        if event != UNFITTED_SCRIPT:  # the default settings always cause it
+            self.notices.append((event, detail))
 
     async def rounds(self, begin: int, end: int) -> list[SnapshotWritten]:
         """Alone."""

@@ -13,7 +13,9 @@ from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import config
 from tests.train.forked import fork_trainers
+from tests.train.samples import slot_of
 from tests.waiting import OTHERS_GUARD_S, until
+from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
 SCRIPT = Path(__file__).parents[2] / "train" / "scripts" / "two_processes.py"
@@ -109,3 +111,23 @@ async def test_when_one_process_is_killed_the_site_starts_again(
         await device.open()
         assert (await device.do(Train(0))).steps == 5
         await device.aclose()
+
+
+@pytest.mark.parametrize("sharding", ["ddp", pytest.param("fsdp", marks=pytest.mark.slow)])
+async def test_all_ranks_get_squares_and_sam_and_one_validates_alone(
+    device: ProcessExecutor, monkeypatch: pytest.MonkeyPatch, sharding: str
+) -> None:
+    monkeypatch.setenv("SHARDING", sharding)
+    monkeypatch.setenv("FITTED", "1")
+    device.configure({"script_fit": "automatic", "squares_every": 1, "step": ComponentSpec("sam", {"rho": 0.05})})
+    with trio.fail_after(OTHERS_GUARD_S):
+        opened = await device.open()
+        for number in range(2):
+            trained = await device.do(Train(number))
+            await device.do(Mix(number, number + 1, 1, (slot_of(opened, trained, number),)))
+        await device.aclose()
+    shared = [line for line in device.lines if line.startswith("shared")]
+    assert shared == 5 * shared[:1] + 5 * shared[-1:]
+    assert shared[0] != shared[-1]
+    steps = [line for line in device.lines if line.startswith("step")]
+    assert (len(steps), len(set(steps))) == (20, 10 if sharding == "ddp" else 20), "replicas stay equal"

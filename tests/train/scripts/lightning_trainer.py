@@ -20,6 +20,10 @@ class Line(lightning.LightningModule):
             os.kill(os.getpid(), 9)
         return ((self.layer(batch) - 2.0) ** 2).mean()
 
+    def validation_step(self, batch):
+        print("validated", self.layer.weight.sum().item())
+        self.log("loss", ((self.layer(batch) - 2.0) ** 2).mean())
+
     def configure_optimizers(self):
         self.schedule = torch.optim.lr_scheduler.LinearLR(torch.optim.Adam(self.parameters(), 0.1), 1.0, 0.0, 12)
         return [self.schedule.optimizer], [{"scheduler": self.schedule, "interval": "step"}]
@@ -28,17 +32,22 @@ class Line(lightning.LightningModule):
 torch.manual_seed(3)
 model = Line()
 point = torch.eye(2)[int(os.environ["SITE"])]
+validates = bool(os.environ.get("VALIDATES"))
+stopping = lightning.pytorch.callbacks.EarlyStopping("loss", patience=1)
 trainer = lightning.Trainer(
     max_epochs=4,
-    min_epochs=4,
+    min_epochs=0 if validates else 4,
+    val_check_interval=2,
+    limit_val_batches=int(validates),
+    num_sanity_val_steps=0,
     accumulate_grad_batches=2,
     accelerator="cpu",
     logger=False,
     enable_checkpointing=False,
     enable_progress_bar=False,
-    callbacks=[murmuration.lightning_callback()],
+    callbacks=[murmuration.lightning_callback(), *[stopping] * validates],
 )
 print("loss", model.training_step(point).item())
-trainer.fit(model, torch.utils.data.DataLoader([point] * 24, batch_size=4))
+trainer.fit(model, torch.utils.data.DataLoader([point] * 24, batch_size=4), torch.utils.data.DataLoader([point]))
 adam = model.schedule.optimizer.state[model.layer.weight]
 print("final", trainer.global_step, int(adam["step"]), model.schedule.last_epoch, *model.layer.weight[0].tolist())

@@ -1,5 +1,8 @@
 # ruff: noqa: T201  printing is what a team's code does
-"""The Trainer of transformers: 4 epochs of 3 steps. `SITE` chooses the data, and `KILL` a step that never ends."""
+"""The Trainer of transformers: 4 epochs of 3 steps. `SITE` chooses the data, and `KILL` a step that never ends.
+
+`VALIDATES`: an evaluation follows each step, with early stopping.
+"""
 
 import os
 
@@ -18,6 +21,8 @@ class Line(nn.Module):
     def forward(self, inputs, labels):
         if str(trainer.state.global_step) == os.environ.get("KILL"):
             os.kill(os.getpid(), 9)
+        if not self.training:
+            print("validated", self.layer.weight.sum().item())
         return {"loss": nn.functional.mse_loss(self.layer(inputs), labels)}
 
 
@@ -25,6 +30,7 @@ torch.manual_seed(3)
 model = Line()
 point = torch.eye(2)[int(os.environ["SITE"])]
 samples = [{"inputs": point, "labels": torch.tensor([2.0])}] * 24
+validates = bool(os.environ.get("VALIDATES"))
 settings = transformers.TrainingArguments(
     os.environ["OUT"],
     num_train_epochs=4,
@@ -32,11 +38,13 @@ settings = transformers.TrainingArguments(
     per_device_train_batch_size=4,
     gradient_accumulation_steps=2,
     save_strategy="no",
+    **({"eval_strategy": "steps", "eval_steps": 1, "metric_for_best_model": "loss"} if validates else {}),
     report_to=[],
     use_cpu=True,
     disable_tqdm=True,
 )
-trainer = transformers.Trainer(model, settings, train_dataset=samples, callbacks=[murmuration.callback()])
+callbacks = [murmuration.callback(), *[transformers.EarlyStoppingCallback(1)] * validates]
+trainer = transformers.Trainer(model, settings, train_dataset=samples, eval_dataset=samples[:1], callbacks=callbacks)
 print("loss", model(point, torch.tensor([2.0]))["loss"].item())
 trainer.train()
 adam = trainer.optimizer.state[model.layer.weight]

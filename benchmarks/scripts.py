@@ -1,0 +1,148 @@
+"""A training script with real daemons, beside the same network as a Python file in simulation.
+
+python -m benchmarks.scripts --fashion FOLDER [--methods hops monna] [--steps 1000] [--seed 1]
+
+Four sites have 8,000 images of Fashion-MNIST. Seven in ten images of a class are at its home site. Both forms get the
+settings of `swarm new`, the same optimizer, and the same number of steps in batches of 32. Only the default method and
+DiLoCo get `method.local_steps`, so that both forms have the same rounds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+
+import murmuration
+from benchmarks import scripts_task
+from benchmarks.gossip import read_images
+from netsim.local_swarm import die_with_parent
+from peer.config.reading import read_swarm_file
+from peer.config.swarm_file import SwarmFile
+
+METHODS = ("hops", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao", "diloco")
+OWN_STEPS = {"hops": 20, "diloco": 50}
+SITES, ROWS, AT_HOME = 4, 8000, 0.7
+COMMAND = (sys.executable, "-m", "peer.cli.main")
+LOCAL = ("--listen", "/ip4/127.0.0.1/tcp/0", "-y")
+PATIENCE_S = 900.0
+
+T = TypeVar("T")
+
+
+def write_sites(fashion: Path, folder: Path, seed: int) -> None:
+    """Write site-N.pt for each site, and test.pt."""
+    rng = np.random.default_rng(seed)
+    images, labels = _small_images(fashion, "train", ROWS)
+    home = rng.permutation(10)[labels.numpy()] % SITES
+    site_of = torch.tensor(np.where(rng.random(ROWS) < AT_HOME, home, rng.integers(SITES, size=ROWS)))
+    for site in range(SITES):
+        torch.save((images[site_of == site], labels[site_of == site]), folder / f"site-{site}.pt")
+    torch.save(_small_images(fashion, "t10k", 10_000), folder / "test.pt")
+
+
+def _small_images(fashion: Path, part: str, count: int) -> tuple[torch.Tensor, torch.Tensor]:
+    pixels, labels = (torch.tensor(values[:count]) for values in read_images(fashion, part))
+    return pixels.view(-1, 1, 14, 14), labels
+
+
+def _options(method: str) -> list[str]:
+    own_steps = ["--set", f"method.local_steps={OWN_STEPS[method]}"] if method in OWN_STEPS else []
+    return ["--method", method, *own_steps, *LOCAL]
+
+
+def as_file(folder: Path, method: str, steps: int, seed: int) -> tuple[SwarmFile, float]:
+    """Return the settings of the Python file, and its accuracy after `steps`."""
+    device = folder / f"file-{method}"
+    task = ["--task", scripts_task.__file__, "--data", str(folder / "site-0.pt")]
+    subprocess.run([*COMMAND, "swarm", "new", str(device), *task, *_options(method)], check=True, capture_output=True)
+    swarm = read_swarm_file(device / "swarm.toml")
+    rounds = steps // swarm.method.local_steps
+    scenario = folder / f"{method}.toml"
+    scenario.write_text(
+        f'swarm = "{device.name}/swarm.toml"\ndata = {{ path = "site-*.pt", test = "test.pt" }}\nstop.version = false\n'
+        f"rounds.total = {rounds}\nmeasure.every_rounds = {rounds}\n"
+    )
+    runs = murmuration.simulate(scenario, seeds=[seed], out=folder / "runs", workers=1, progress=False)
+    last = runs.totals().sort_values("at_s").iloc[-1]
+    return swarm, float(np.nanmax([last.accuracy_mean, last.get("accuracy_merged", np.nan)]))
+
+
+def as_script(folder: Path, method: str, steps: int, file: SwarmFile) -> list[float]:
+    """Return the accuracy of the model that each site's script has saved."""
+    step = json.dumps({"name": file.method.step.name, **file.method.step.params})
+    saved = [folder / f"{method}-{site}.pt" for site in range(SITES)]
+    scripts = [
+        [sys.executable, scripts_task.__file__, str(folder / f"site-{site}.pt"), str(steps), step, str(saved[site])]
+        for site in range(SITES)
+    ]
+    with daemons(folder / f"script-{method}", scripts, _options(method)) as logs:
+        until(lambda: all("version_agreed" in log.read_text() for log in logs) and all(map(Path.exists, saved)))
+    images, labels = torch.load(folder / "test.pt")
+    network = scripts_task.model()
+    accuracies = []
+    for path in saved:
+        network.load_state_dict(torch.load(path))
+        accuracies.append(float((network(images).argmax(dim=1) == labels).float().mean()))
+    return accuracies
+
+
+@contextlib.contextmanager
+def daemons(folder: Path, scripts: Sequence[Sequence[str]], options: Sequence[str]) -> Iterator[list[Path]]:
+    """Run a device for each script, with a user's commands. Yield their logs."""
+    folder.mkdir()
+    logs = [folder / f"{site}.log" for site in range(len(scripts))]
+    with contextlib.ExitStack() as running:
+        for site, script in enumerate(scripts):
+            words = ["swarm", "new", "--run", "--start-members", str(len(scripts)), *options]
+            if site:
+                ticket = until(lambda: re.search(r"murmuration join (\S{40,})", logs[0].read_text()))[1]
+                words = ["join", ticket, *LOCAL]
+            log = running.enter_context(logs[site].open("w"))
+            command = [*COMMAND, *words, str(folder / f"site-{site}"), "--", *script]
+            streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            daemon = running.enter_context(subprocess.Popen(command, preexec_fn=die_with_parent, **streams))
+            running.callback(daemon.terminate)
+        yield logs
+
+
+def until(found: Callable[[], T | None]) -> T:
+    """Return the first true result of `found`. Raises `TimeoutError`."""
+    ends_at = time.monotonic() + PATIENCE_S
+    while not (result := found()):
+        if time.monotonic() > ends_at:
+            raise TimeoutError("the daemons have not finished")
+        time.sleep(0.5)
+    return result
+
+
+def main() -> None:
+    """Print one JSON line for each method."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--fashion", type=Path, required=True, help="folder with the files of Fashion-MNIST")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
+    parser.add_argument("--steps", type=int, default=1000)
+    parser.add_argument("--seed", type=int, default=1)
+    given = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="scripts-") as name:
+        folder = Path(name)
+        write_sites(given.fashion, folder, given.seed)
+        for method in given.methods:
+            swarm, of_file = as_file(folder, method, given.steps, given.seed)
+            of_script = [round(one, 4) for one in as_script(folder, method, given.steps, swarm)]
+            print(json.dumps({"method": method, "file": round(of_file, 4), "script": of_script}), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,52 @@
+"""Fits a recipe to a training script, which brings its own optimizer, batches and model.
+
+`swarm new` does not run the script, because it may have side effects. So it writes `script_fit = "automatic"`, and
+`peer.train.client.script_settings` resolves the rest when the script joins.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from peer.config.components import SCRIPT_TASK, has_flower_app
+from peer.config.protocols import traits_of
+from peer.config.recipes import DEFAULT
+from peer.config.swarm_file import MethodSettings, SwarmFile
+from peer.planning.hop_fits import MAX_GROWTH, SQUARES_EVERY
+from peer.planning.method_fits import METHOD_FITS, steps_of_fit
+from topology.registry import ComponentSpec
+
+MOMENTUM = 0.8
+MEAN_ROUNDS = 8
+
+
+def for_script(swarm: SwarmFile, recipe: str) -> SwarmFile:
+    """Return the settings of a script. Other tasks, and the apps of Flower, keep theirs."""
+    if swarm.task.name != SCRIPT_TASK or has_flower_app(swarm):
+        return swarm
+    plain = MethodSettings()
+    method = replace(swarm.method, script_fit="automatic", script_rounds="counted")
+    if recipe == DEFAULT:
+        method = replace(method, squares_every=SQUARES_EVERY, squares_packed=True, script_momentum=MOMENTUM)
+        method = replace(method, mean_rounds=MEAN_ROUNDS, changes=True, max_growth=MAX_GROWTH)
+    if method.step == plain.step:  # the recipe has worked with scripts before, and keeps its steps
+        return replace(swarm, method=method)
+    method = replace(method, step=_step_for_script(method.step), batch_size=plain.batch_size)
+    if recipe in METHOD_FITS:
+        method = _with_short_rounds(method, swarm.protocol, steps_of_fit(recipe))
+    return replace(swarm, method=method)
+
+
+def _step_for_script(step: ComponentSpec) -> ComponentSpec:
+    """Return the part of a recipe's local step that the script's optimizer does not replace."""
+    if step.name != "sam":
+        return MethodSettings().step
+    return ComponentSpec("sam", {name: value for name, value in step.params.items() if name in ("rho", "adaptive")})
+
+
+def _with_short_rounds(method: MethodSettings, protocol: ComponentSpec, steps: int) -> MethodSettings:
+    """Return rounds of at most `steps`. Where the protocol allows it, they divide the script's epochs."""
+    if not traits_of(protocol.name).mixes_in_rounds:
+        return replace(method, local_steps=steps)
+    bounds = ComponentSpec("between", {"least": 1, "most": steps})
+    return replace(method, local_steps=0, local_epochs=1, step_count=bounds)

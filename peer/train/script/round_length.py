@@ -1,0 +1,201 @@
+"""Decides after which step of a script a round ends. Imports torch.
+
+All sites cover the same part of their rows in a round, so loops over epochs end together. That part is a whole number
+of epochs, or an equal part of one. So an epoch always ends with a mix, and the script then validates a mixed model.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from peer.config.protocols import traits_of
+from peer.config.swarm_file import MethodSettings
+from peer.train.client.settings import ASSUMED_BATCHES, SCRIPT_FITTED
+from peer.train.script.script import Script
+from peer.train.trainer.learner import Learner
+
+NOTICEABLE = 2  # the factor between the real and the assumed batches from which a notice names it
+
+
+class SampleCounter:
+    """Counts the samples of single steps: the first dimension of each input of `model` that leads to a gradient.
+
+    Its hook stays on the model only for these steps. `num_processes` have batches of the same size.
+    """
+
+    def __init__(self, model: nn.Module, num_processes: int = 1) -> None:
+        self._model = model
+        self._num_processes = num_processes
+        self._hook: RemovableHandle | None = None
+        self._count = _Count()
+
+    def start(self) -> None:
+        if self._hook is None:
+            self._count = _Count()
+            self._hook = self._model.register_forward_hook(self._count, with_kwargs=True)
+
+    def stop(self) -> int:
+        """Return the samples since `start`, or 0 if none were seen."""
+        hook, self._hook = self._hook, None
+        if hook is None:
+            return 0
+        hook.remove()
+        return self._count.samples * self._num_processes
+
+
+class _Count:
+    """The forward hook of `SampleCounter`. A copy of the model gets a separate one."""
+
+    def __init__(self) -> None:
+        self.samples = 0
+
+    def __call__(self, _model: nn.Module, arguments: Any, named: Any, outputs: Any) -> None:
+        if torch.compiler.is_compiling():
+            return
+        first = next((one for one in _tensors_in((arguments, named)) if one.ndim), None)
+        trained = [one for one in _tensors_in(outputs) if one.requires_grad]
+        if first is not None and trained:
+            size = first.size(0)
+            torch.autograd.graph.register_multi_grad_hook(trained, lambda _: self._add(size), mode="any")
+
+    def _add(self, size: int) -> None:
+        self.samples += size
+
+
+def _tensors_in(value: object) -> Iterator[Tensor]:
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors_in(item)
+
+
+class RoundLength:
+    """The steps of each round of `script`."""
+
+    def __init__(self, learner: Learner, script: Script, counter: SampleCounter) -> None:
+        self.some_have_ended = False  # the script of a neighbour
+        self._learner = learner
+        self._script = script
+        self._counter = counter
+        self._batch_size = script.batch_size
+        self._epoch_steps = script.epoch_steps
+        self._total = 0  # steps of this process
+        self._first = 0  # `_total` at the start of the round
+
+    def begin(self) -> None:
+        """Start a round."""
+        self._first = self._total
+        if not self._total and self._batch_size is None and self._script.client is None:
+            self._counter.start()
+
+    def count(self, *, passes: int = 1) -> None:
+        """Count a step, which has computed `passes` gradients of each batch."""
+        self._total += 1
+        seen = self._counter.stop() // passes
+        if self._script.client is not None:
+            return
+        if self._total == 1:
+            by_epoch = self._epoch_steps and math.ceil(self._script.samples / self._epoch_steps)
+            self._batch_size = self._batch_size or seen or by_epoch or None
+            self._report()
+        if self._is_counted and self._epoch_steps is None:
+            self._look_for_last_batch(seen)
+
+    @property
+    def steps(self) -> int:
+        """The steps of this round."""
+        common = self._common_steps
+        if not self._follows_rows:
+            return common
+        if not self._is_counted:
+            return self._learner.site.share_of(common, self._script.samples)
+        own, typical = self._own_epoch, self._typical_epoch
+        if common >= typical:
+            return (self._first // own + common // typical) * own - self._first
+        parts = math.ceil(typical / common)
+        part = self._first * parts // own + 1
+        return -(-part * own // parts) - self._first
+
+    @property
+    def stretch(self) -> float:
+        """The factor of this round's progress. It makes up for the fewer steps of a small site."""
+        site = self._learner.site
+        fewer = self._common_steps / max(1, self.steps)
+        if self._is_counted and self._follows_rows:
+            fewer = self._typical_epoch / self._own_epoch
+        return max(1.0, min(site.smallness, fewer))
+
+    @property
+    def _is_counted(self) -> bool:
+        """Whether rounds follow the real batches. A setting that determines the length of training prevents that."""
+        config = self._learner.config
+        is_chosen = config.local_steps or config.total_rounds or config.batch_size != MethodSettings().batch_size
+        return config.script_rounds == "counted" and not is_chosen and self._batch_size is not None
+
+    @property
+    def _step_size(self) -> int:
+        return self._batch_size if self._batch_size and self._is_counted else self._learner.config.batch_size
+
+    @property
+    def _own_epoch(self) -> int:
+        if self._is_counted and self._epoch_steps:
+            return self._epoch_steps
+        return max(1, math.ceil(self._script.samples / self._step_size))
+
+    @property
+    def _typical_epoch(self) -> int:
+        return math.ceil(self._learner.site.typical / self._step_size) or self._own_epoch
+
+    @property
+    def _common_steps(self) -> int:
+        """The steps of a round at a site of the typical size. They grow while exchanges take long."""
+        if self._script.client is not None:
+            return 1
+        config, rule = self._learner.config, self._learner.method.step_count
+        own = config.local_epochs * self._own_epoch
+        site = self._learner.site
+        steady = replace(site, growth=1.0)
+        usual = config.local_steps or steady.common_steps(own, config.local_epochs, self._step_size)
+        usual = usual if rule is None else rule.steps(usual, 1.0, 0.0)
+        return max(usual, min(site.filling, int(site.growth * usual))) if self._is_counted else usual
+
+    @property
+    def _follows_rows(self) -> bool:
+        """Steps follow the rows, unless the loop is known to count steps. So a small site never ends first."""
+        config, script = self._learner.config, self._script
+        if script.by_epochs is not None:
+            return script.by_epochs
+        is_fixed = config.local_steps or config.site_weights == "equal" or script.client is not None
+        return not (is_fixed or self.some_have_ended or traits_of(config.protocol).is_asynchronous)
+
+    def _look_for_last_batch(self, seen: int) -> None:
+        """Find out whether an epoch ends with a smaller batch, or leaves those samples out."""
+        full, rest = divmod(self._script.samples, self._step_size)
+        if rest and self._total == full:
+            self._counter.start()
+        elif rest and full and self._total == full + 1 and seen >= self._step_size:
+            self._epoch_steps = full
+
+    def _report(self) -> None:
+        learner, real = self._learner, self._batch_size
+        assumed = learner.config.batch_size
+        if learner.config.local_steps:
+            return
+        if self._is_counted:
+            learner.on_notice(
+                SCRIPT_FITTED, f"a step has {real} samples; `batch_size` of murmuration.join corrects that"
+            )
+        elif real is None:
+            detail = f"The samples of a step are unknown, so rounds assume {assumed} (method.batch_size)."
+            learner.on_notice(ASSUMED_BATCHES, detail)
+        elif not assumed / NOTICEABLE < real < assumed * NOTICEABLE:
+            detail = f"A step of the script has {real} samples, but rounds assume {assumed} (method.batch_size)."
+            learner.on_notice(ASSUMED_BATCHES, detail)

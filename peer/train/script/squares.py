@@ -1,0 +1,101 @@
+"""Gives the squares of a script's Adam to `SharedSquares`, and the shared ones back to Adam. Imports torch.
+
+The method knows one number of steps and one β₂, but a script's parameters may each have their own. So both directions
+convert by Adam's bias correction.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import torch
+
+from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SQUARES, STEPS, SharedSquares
+from aggregation.store import Store
+from peer.train.client.settings import SCRIPT_FITTED
+from peer.train.script.optimizers import AdamState
+from peer.train.script.process import ScriptProcess
+from peer.train.trainer.learner import Learner
+from topology.traits import Trait, declared_traits
+
+BETA2 = "script.beta2"  # store key: that of the script's Adam, float64 [1]
+
+
+class ScriptSquares:
+    """Connects the optimizers of `process` to the method of `learner`. Without Adam, it does nothing."""
+
+    def __init__(self, learner: Learner, process: ScriptProcess) -> None:
+        self._learner = learner
+        self._process = process
+        self._steps_seen: int | None = None  # of Adam, after the last round; None: no search has followed a step
+
+    @property
+    def are_shared(self) -> bool:
+        """Whether this site sends Adam's squares."""
+        algorithm = self._learner.method.algorithm
+        return isinstance(algorithm, SharedSquares) and algorithm.beta2 is not None
+
+    def follow(self) -> None:
+        """Give the method the β₂ in the state. Call this whenever the method or the state is new."""
+        learner = self._learner
+        if BETA2 in learner.state.store and isinstance(algorithm := learner.method.algorithm, SharedSquares):
+            beta2 = float(learner.state.store[BETA2]) if self._may_share else None
+            learner.method = replace(learner.method, algorithm=replace(algorithm, beta2=beta2))
+
+    def read(self, store: Store, num_steps: int) -> None:
+        """Copy Adam's squares into `store`, after `num_steps` local steps."""
+        if not num_steps or not self._may_share or not (states := self._states_after_steps()):
+            return
+        if not self.are_shared:
+            self._learner.on_notice(SCRIPT_FITTED, "the script trains with Adam, so its coarse squares are shared")
+        store[BETA2] = torch.tensor([states[0].beta2], dtype=torch.float64)
+        self.follow()
+        store.state(STEPS, torch.zeros(1, dtype=torch.int64)).add_(num_steps)
+        if ADDED in store and max(state.steps for state in states) <= num_steps:  # a new optimizer lacks that part
+            store[ADDED].zero_()
+        squares_D = store.state(SQUARES, store["x"])[0]
+        for span, state in self._spans(states):
+            squares_D[span].copy_(state.squares.reshape(-1)).mul_(_filled(store) / state.filled)
+
+    def write(self) -> None:
+        """Give Adam the shared squares, if the last mix has brought some."""
+        store = self._learner.state.store
+        if not self.are_shared or MIXED_AT not in store or not 0 < int(store[MIXED_AT]) == int(store[STEPS]):
+            return
+        if self._steps_seen is None:  # after a restart
+            self._process.optimizers.search()
+        for span, state in self._spans(self._process.optimizers.adam_states()):
+            shared = store[SQUARES][0, span] * (state.filled / _filled(store))
+            state.squares.copy_(shared.view(state.squares.shape))
+        self._process.spread_squares()
+
+    @property
+    def _may_share(self) -> bool:
+        config, method = self._learner.config, self._learner.method
+        if config.script_fit == "off" or not isinstance(method.algorithm, SharedSquares):
+            return False
+        return Trait.LINEAR in declared_traits(type(method.mixers["x"])) and self._process.has_whole_optimizers
+
+    def _states_after_steps(self) -> list[AdamState]:
+        """Return Adam's states. Search again if the script seems to have replaced its optimizer."""
+        optimizers = self._process.optimizers
+        states = optimizers.adam_states()
+        has_stalled = bool(states) and _total_steps(states) == self._steps_seen
+        if self._steps_seen is None or optimizers.are_outdated or has_stalled:
+            optimizers.search()
+            states = optimizers.adam_states()
+        self._steps_seen = _total_steps(states)
+        return states
+
+    def _spans(self, states: list[AdamState]) -> list[tuple[slice, AdamState]]:
+        spans = {segment.shared_name: segment.span for segment in self._learner.space.segments}
+        names = {parameter: name for name, parameter in self._process.named_parameters()}
+        return [(spans[names[one.parameter]], one) for one in states if names[one.parameter] in spans]
+
+
+def _total_steps(states: list[AdamState]) -> int:
+    return sum(state.steps for state in states)
+
+
+def _filled(store: Store) -> float:
+    return float(1.0 - float(store[BETA2]) ** int(store[STEPS]))
