@@ -74,7 +74,7 @@ demo: $(VENV)/.demo ## Four hospitals learn together on this machine, and one su
 	$(BIN)/murmuration demo --data examples/heart --by file --test examples/heart/test.csv --kill-one $(DEMO)
 
 sim: $(VENV)/.demo ## A hundred simulated peers lose their hubs, with and without repair (options: SIM="--seed 2")
-	$(BIN)/murmuration sweep demo --over 'topology.upkeep=["repair", "static"]' $(SIM)
+	$(BIN)/murmuration sweep demo --set paired=true --over 'topology.upkeep=["repair", "static"]' $(SIM)
 
 test: $(VENV)/.test ## The main tests, with one real swarm; needs only the demo's packages and pytest
 	$(PYTEST) -q --workers 0 -m 'not slow and not extra' $(FIRST_TESTS)

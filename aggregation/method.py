@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import PurePath
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -21,8 +22,9 @@ from aggregation import best_model
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
 from aggregation.algorithms.shared_squares import ADDED, SHARED, SharedSquares
+from aggregation.algorithms.unknown import unknown
 from aggregation.codecs import changes
-from aggregation.errors import ConditionError
+from aggregation.errors import ConditionError, ShapeError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import registry as mixers
 from aggregation.mixers.averaging import ExactMean
@@ -38,7 +40,7 @@ from aggregation.steps import registry as steps
 from aggregation.steps import scheduled
 from aggregation.steps.gradient_step import LocalStep, Oracle
 from aggregation.steps.optimizers import Adam
-from aggregation.store import ANCHOR, Delivery, Store
+from aggregation.store import ANCHOR, Channel, Delivery, Store, model_alone
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, weigh
 from topology.errors import BadParameterError
@@ -88,7 +90,7 @@ class Method:
 
     def init(self, st: Store, ctx: Ctx) -> None:
         """Create the state of new nodes. `st["x"]` must exist."""
-        self.algorithm.init(st, ctx)
+        self.algorithm.init(st, before_mix(ctx))
         if self.outer is not None:
             st[ANCHOR] = st["x"].clone()
         self._forget_models(st, ctx.space)
@@ -111,6 +113,7 @@ class Method:
         """Do `H` [B] int64 local steps on `st["x"]`, in place; return the mean loss over them, float64 [B]."""
         if self.algorithm.embeds:
             return H.new_zeros(H.shape).double()
+        ctx = before_mix(ctx)
         if self.keeps_best:
             best_model.resume(st)
         changes.begin_steps(st)
@@ -130,11 +133,28 @@ class Method:
         if scales_progress:
             _scale_progress(st["x"], x0_BD, ctx)
         self.algorithm.local_done(st, x0_BD, H, ctx)
+        self._require_model_in_outbox(st, ctx)
         return loss_B
+
+    def _require_model_in_outbox(self, st: Store, ctx: Ctx) -> None:
+        """Refuse a plug-in whose `outbox` would be ignored. With the channel x alone, runtimes send the model."""
+        kind = type(self.algorithm)
+        if kind.outbox.__module__.startswith("aggregation.") or not model_alone(self.algorithm.channels):
+            return
+        sent_BD = self.outbox(st.copied(), ctx, torch.ones_like(ctx.t))["x"]
+        if not torch.equal(sent_BD.nan_to_num(), st["x"].nan_to_num()):
+            raise ConditionError(
+                f"{_outbox_name(self.algorithm)} changes the message x, but an algorithm with no other channel always"
+                " sends its model; change the model in `local_done`, or add a channel"
+            )
 
     def outbox(self, st: Store, ctx: Ctx, k_out: Tensor) -> dict[str, Tensor]:
         """Return the tensor to send on each channel to each of `k_out` [B] receivers. See `Algorithm.outbox`."""
-        return self.algorithm.outbox(st, ctx, k_out)
+        channels = self.algorithm.channels
+        is_counted = any(channel.delivery in (Delivery.MASS, Delivery.PAIR) for channel in channels)
+        sent = self.algorithm.outbox(st, before_mix(ctx), k_out if is_counted else _NO_RECEIVERS)
+        _check_outbox(self.algorithm, sent, channels, len(k_out), ctx.space)
+        return sent
 
     def has_enough_models(self, meta: Meta) -> Tensor:
         """Return which nodes received enough models for the guarantees of their rules, bool [B].
@@ -211,6 +231,45 @@ class Method:
             phi_BD.copy_(st["x"])
 
 
+_NO_NEIGHBOURS = unknown(
+    "ctx.neighbours is known only from `mix` on, because a round's neighbours are chosen after its local steps;"
+    " keep the number of the last `mix` in the state"
+)
+_NO_RECEIVERS = unknown(
+    "k_out of `outbox` is known only with a MASS or PAIR channel; other messages are the same for all receivers"
+)
+
+
+def before_mix(ctx: Ctx) -> Ctx:
+    """Return the context for a hook that runs before the neighbours of its round are known."""
+    return replace(ctx, neighbours=_NO_NEIGHBOURS)
+
+
+def _outbox_name(algorithm: Algorithm) -> str:
+    """Return the name of the hook, with its file and line if a plug-in defines it."""
+    hook = type(algorithm).outbox
+    code = None if hook.__module__.startswith("aggregation.") else getattr(hook, "__code__", None)
+    place = f" ({PurePath(code.co_filename).name}:{code.co_firstlineno})" if code else ""
+    return f"{type(algorithm).__name__}.outbox{place}"
+
+
+def _check_outbox(
+    algorithm: Algorithm, sent: object, channels: Sequence[Channel], num_nodes: int, space: ParamSpace
+) -> None:
+    """Raise `ShapeError`, with the hook's file and line, unless a plug-in has one row for each node and channel."""
+    if type(algorithm).__module__.startswith("aggregation."):
+        return
+    for channel in channels:
+        message = sent.get(channel.name) if isinstance(sent, Mapping) else None
+        shape, due = list(getattr(message, "shape", ())), [num_nodes, channel.width(space)]
+        may_lack = message is None and (channel.every > 1 or channel.begin or channel.end)
+        if shape != due and not may_lack and not (channel.lengths and len(shape) == 2):
+            raise ShapeError(
+                f"{_outbox_name(algorithm)} returns {shape or 'no tensor'} for the channel"
+                f" {channel.name!r}; it must return [B, W] = {due}, one message for all receivers"
+            )
+
+
 def _with_scaled_gradients(oracle: Oracle, ctx: Ctx) -> Oracle:
     """Return an oracle whose gradients are multiplied by each site's factor."""
 
@@ -277,9 +336,9 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
         is_gossip = Trait.PLAIN in declared_traits(type(algorithm))
         count = self.step_count
         rules = {channel.name: self.mixers.get(channel.name, self.mixer) for channel in algorithm.channels}
-        if unknown := sorted(set(self.mixers) - set(rules)):
+        if strange := sorted(set(self.mixers) - set(rules)):
             raise BadParameterError(
-                f"algorithm {self.algorithm.name!r} has no channel {unknown[0]!r} (channels: {', '.join(rules)})"
+                f"algorithm {self.algorithm.name!r} has no channel {strange[0]!r} (channels: {', '.join(rules)})"
             )
         step = steps.build(self.step.name, scheduled(self.step, total_rounds).params)
         if squares_every:

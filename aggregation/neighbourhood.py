@@ -355,7 +355,10 @@ class Ctx:
     lr: Tensor
     """float64: learning rate in force, from `LocalStep.rate`."""
     neighbours: Tensor
-    """int64: current number of neighbours, as published in `Meta.degree`."""
+    """int64: current number of neighbours, as published in `Meta.degree`.
+
+    It is known in `mix`, `catch_up`, `finish` and `on_view`. In earlier hooks, any use of it raises `NeedsError`.
+    """
     space: ParamSpace
     rng: Rng
     eval: Evaluator | None = None

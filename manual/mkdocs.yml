@@ -64,7 +64,7 @@ nav:
       - questions.md
       - upgrades.md
       - changelog.md
-  - Tutorials: [tutorial-script.md, tutorial-rule.md, tutorial-disaster.md]
+  - Tutorials: [tutorial-script.md, tutorial-rule.md, tutorial-algorithm.md, tutorial-disaster.md]
   - Research: [simulation.md, simulation-details.md, methods.md, experiments.md, benchmarks.md]
   - Data and models: [tables.md, pretrained.md, task-details.md, scripts.md, gpus.md, new-data.md, exports.md, demo.md, limits.md]
   - Inside a swarm: [hops.md, sites.md, quality.md, faulty-data.md, members.md, device-details.md, file-details.md, network-details.md]

@@ -86,10 +86,14 @@ def results_page() -> str:
             "`sim`, `sweep` and `emulate` leave a folder for each run, `NAME-HASH-sSEED`. From Python,",
             '`murmuration.results("runs")` reads them as data frames ([simulation.md](simulation.md#from-python)).',
             "",
+            "The hash covers the settings, the files that they name, the code of plug-ins, and your modules that this "
+            "code imports. It does not cover installed libraries.",
+            "The seed covers torch, `random` and `numpy.random`, but no generator that your code makes without a seed.",
+            "",
             "| file | content |",
             "|---|---|",
             "| `run.json` | the scenario with all defaults, seed, peers with their due and real weights, graph before "
-            "and after, events, counters |",
+            "and after, events, counters, plug-ins, what ran in C |",
             "| `totals.jsonl` | the swarm as a whole: a line for each measurement |",
             "| `peers.parquet` | each measured peer: a row for each measurement |",
             "| `graphs.jsonl` | the peers and edges that were added or removed: a line for each change |",

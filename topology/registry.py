@@ -18,7 +18,11 @@ import difflib
 import importlib
 import importlib.metadata
 import math
+import sys
+import traceback
 from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
+from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
 
 import msgspec
@@ -27,6 +31,7 @@ from topology.errors import (
     BadParameterError,
     BrokenComponentError,
     DuplicateComponentError,
+    TopologyError,
     UnknownComponentError,
     UnknownParameterError,
 )
@@ -142,7 +147,14 @@ class Registry(Generic[T]):
     def build(self, name: str, params: Mapping[str, Any] | None = None) -> T:
         """Build a component. Raises the errors of `check` and of the component's constructor."""
         config = self.check(name, params)
-        return cast("Callable[[msgspec.Struct], T]", self.piece(name))(config)
+        kind = self.piece(name)
+        try:
+            return cast("Callable[[msgspec.Struct], T]", kind)(config)
+        except Exception as error:
+            if name in self._builtin or name in self._runtime or isinstance(error, ValueError | TopologyError):
+                raise  # a refusal of the parameters
+            place = _place(error, kind.__module__)
+            raise BrokenComponentError(f"{self.kind} {name!r} cannot be built: {error!r}{place}") from error
 
     def _load(self, name: str) -> type[Any]:
         if name in self._builtin:
@@ -158,7 +170,9 @@ class Registry(Generic[T]):
         try:
             cls = point.load()
         except Exception as error:  # a foreign module may raise anything, and that breaks only this component
-            raise BrokenComponentError(f"{self.kind} {name!r} ({point.value}) cannot be imported: {error!r}") from error
+            raise BrokenComponentError(
+                f"{self.kind} {name!r} ({point.value}) cannot be imported: {error!r}{_place(error, point.module)}"
+            ) from error
         return self._checked(name, cls)
 
     def _checked(self, name: str, cls: Any) -> type[Any]:
@@ -168,6 +182,30 @@ class Registry(Generic[T]):
         if not (config.__struct_config__.frozen and config.__struct_config__.forbid_unknown_fields):
             raise BrokenComponentError(f"{self.kind} {name!r}: Config must be frozen and forbid_unknown_fields")
         return cls
+
+
+def plug_in_points() -> tuple[importlib.metadata.EntryPoint, ...]:
+    """Return the entry points of all installed plug-ins, of every kind."""
+    return _points_on(tuple((place, Path(place).stat().st_mtime_ns) for place in sys.path if Path(place).is_dir()))
+
+
+@lru_cache(maxsize=1)
+def _points_on(folders: tuple[tuple[str, int], ...]) -> tuple[importlib.metadata.EntryPoint, ...]:  # noqa: ARG001  the cache key
+    points = importlib.metadata.entry_points()
+    found = [one for group in points.groups if group.startswith("murmuration.") for one in points.select(group=group)]
+    return tuple(sorted(found, key=lambda point: (point.group, point.name)))
+
+
+def _place(error: Exception, module: str) -> str:
+    """Return the last file and line of a traceback in the package of `module`, or those of a syntax error."""
+    if isinstance(error, SyntaxError) and error.filename:
+        return f" ({Path(error.filename).name}:{error.lineno})"
+    places = [
+        f" ({Path(frame.f_code.co_filename).name}:{line})"
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if str(frame.f_globals.get("__name__")).partition(".")[0] == module.partition(".")[0]
+    ]
+    return "".join(places[-1:])
 
 
 def _import(reference: str) -> object:

@@ -107,9 +107,11 @@ class Algorithm(ABC):
         """React to `H` [B] local steps that led from `x0` [B, D] to `st["x"]`."""
 
     def outbox(self, st: Store, ctx: Ctx, k_out: Tensor) -> dict[str, Tensor]:
-        """Return each channel's message: [B, W], the same for all `k_out` [B] receivers, or [B, Kout, W].
+        """Return each channel's message: [B, W], the same for all receivers. Tensors may alias the store.
 
-        Tensors may alias the store. For a MASS channel, this call removes the k_out sent shares from the state.
+        `k_out` [B] is the number of receivers. Only algorithms with a MASS or PAIR channel may read it. For a MASS
+        channel, this call removes the k_out sent shares from the state. If the only channel is x with the delivery
+        LATEST, the message must be the model, and the hook cannot change the state.
         """
         return {"x": st["x"]}
 

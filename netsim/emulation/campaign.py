@@ -28,7 +28,7 @@ from netsim.emulation.population import LivePopulation
 from netsim.emulation.run import Emulation, fill_folders, make_folders
 from netsim.emulation.stage import NUM_BOOTSTRAP, LivePeer
 from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
-from netsim.experiments.running import parse_setting, print_line
+from netsim.experiments.running import final_figure, parse_setting, print_line
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.plan import PUBLIC
 from netsim.results.run_folder import PART
@@ -105,6 +105,11 @@ def _copied(paths: Iterable[Path], data: Path) -> Iterable[str]:
 
 
 NO_PUBLIC_PEER = "all peers are behind NATs and cannot find each other; leave one peer without `nat` as their relay"
+MAX_SLOWDOWN = 1.5
+BEHIND = (
+    "local steps took {factor:.1f} times as long as world.step_s plans, so the daemons did fewer rounds in a second"
+    " than a simulation; raise world.step_s, or use fewer peers or a quieter machine"
+)
 LATE = "the event for round {planned} came in round {actual}; raise `world.step_s` for longer rounds"
 
 
@@ -153,6 +158,9 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
             finally:
                 if folder.exists():
                     print_line(console, f"{task.title}: {folder} ({run.reason})")
+                    print_line(console, f"{task.title}: {final_figure(folder)}")
+                if run.slowdown > MAX_SLOWDOWN:
+                    print_line(console, f"{task.title}: warning: {BEHIND.format(factor=run.slowdown)}")
                 for planned, actual in run.late:
                     print_line(console, f"{task.title}: warning: {LATE.format(planned=planned, actual=actual)}")
         note_order(out, task.sweep)

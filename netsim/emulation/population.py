@@ -97,6 +97,10 @@ class LivePopulation:
         self._max_links = max(32, SPARE_LINKS + max(map(self.whole.degree, self.names)))
         self.roles: Population = population_of(scenario, seed, self.names, self.upkeep.network, self.upkeep.positions)
 
+    def step_s_of(self, peer: int) -> float:
+        """Return how long a local step of this device should take."""
+        return self._step_s / self.roles.speed[peer]
+
     def data_of(self, peer: int) -> DataSettings:
         """Return a device's data settings, which select its samples of the set."""
         settings = self.scenario.data
@@ -142,7 +146,7 @@ class LivePopulation:
             swarm=SwarmSettings(bootstrap=bootstrap),
             net=msgspec.structs.replace(net, max_links=self._max_links, wiring=Path(WIRING)),
             train=TrainSettings(
-                step_s=self._step_s / self.roles.speed[peer],
+                step_s=self.step_s_of(peer),
                 hang_timeout_s=PATIENCE_S,
                 checkpoint_every_s=0.0,
                 trusts=() if code is None else (code.sha256,),

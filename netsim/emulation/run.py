@@ -7,6 +7,7 @@ import platform
 import resource
 import shutil
 import signal
+import statistics
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -42,6 +43,7 @@ from netsim.results.run_folder import (
 from netsim.scenario.network import is_physical
 from netsim.scenario.reading import recorded, scenario_hash
 from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.user_code import describe_plug_ins
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.event_queue import EventQueue
@@ -125,6 +127,7 @@ class Emulation:
         self.kept = ""
         self._keeps = keeps
         self._scenario = scenario
+        self._hash = scenario_hash(scenario)  # of the code that the daemons begin with
         self._kind = kind
         self._folder = folder
         self._replay = replay
@@ -133,13 +136,28 @@ class Emulation:
         self._at_round: list[tuple[int, Callable[[], None]]] = []
         self._progress = (0, 0.0)  # the sum of all rounds, and when it grew last
         self._loads: list[float] = []
+        self._training_s: dict[int, dict[int, float]] = {}  # by peer and round
+
+    @property
+    def slowdown(self) -> float:
+        """The factor by which a round's local steps have taken longer than `world.step_s` plans. 0: unknown."""
+        method = self._scenario.method
+        if method.step_count is not None or not self._training_s:
+            return 0.0
+        factors = []
+        for peer, times in self._training_s.items():
+            steps = method.local_steps or method.local_epochs * -(-self._peers[peer].samples // method.batch_size)
+            if planned_s := steps * self.population.step_s_of(peer):
+                factors.append(statistics.median(times.values()) / planned_s)
+        may_grow = method.max_growth and not method.local_steps and self._scenario.topology.method_graph.name == "hops"
+        return (min if may_grow else max)(factors, default=0.0)  # in hops, all but the slowest may take more steps
 
     def kill_all(self) -> None:
         for device in self.devices:
             device.kill()
 
     def play(self) -> RunRecord:
-        """Run to the end. An interrupt ends the run early, and is raised again after the results are written.
+        """Run to the end. An interrupt or error ends the run early, and is raised again after the results are written.
 
         Raises `SwarmError` if the daemons do not start.
         """
@@ -191,9 +209,9 @@ class Emulation:
         models = StoredModels(self._scenario, cohort, [device.models for device in self.devices], ids)
         return LiveRecorder(population, self.devices, stage.live_graph, models, writer)
 
-    def _run(self, stage: EmulatedWorld, measures: LiveRecorder) -> KeyboardInterrupt | None:
-        """Run until the end and measure the final checkpoints. Return the interrupt, if there was one."""
-        interrupt, began = None, 0.0
+    def _run(self, stage: EmulatedWorld, measures: LiveRecorder) -> BaseException | None:
+        """Run until the end and measure the final checkpoints. Return the interrupt or error, if there was one."""
+        interrupt: BaseException | None = None
         with ThreadPoolExecutor(max_workers=min(16, len(self.devices))) as pool:
             self.queue.run(0.0)
             stage.live_graph.settle()
@@ -213,9 +231,14 @@ class Emulation:
                     time.sleep(POLL_S)
             except KeyboardInterrupt as error:
                 interrupt, self.reason = error, "interrupt"
+            except Exception as error:
+                interrupt, self.reason = error, "error"
         self.queue.now = time.monotonic() - began
-        self._stop()
-        measures.finish(self.queue.now)
+        try:
+            self._stop()
+            measures.finish(self.queue.now)
+        except Exception as error:  # the earlier measurements are still worth saving
+            interrupt, self.reason = interrupt or error, "error"
         return interrupt
 
     def _wait_until_begun(self, stage: EmulatedWorld, pool: ThreadPoolExecutor) -> list[LivePeer]:
@@ -247,8 +270,12 @@ class Emulation:
 
     def _poll(self, stage: EmulatedWorld, pool: ThreadPoolExecutor) -> None:
         self._loads.append(os.getloadavg()[0])
+        for device in self.devices:
+            device.start_if_free()  # in this thread, because a daemon dies with the thread that started it
         list(pool.map(LivePeer.look, self.devices))
         for device in self.devices:
+            if device.status and device.status.round_time and device.round > 1 and device.index not in stage.slowed:
+                self._training_s.setdefault(device.index, {})[device.round] = device.status.round_time.training_s
             if device.has_died:
                 self.died.append(device.daemon.log_tail())
                 stage.died(device)
@@ -314,13 +341,14 @@ class Emulation:
         return RunRecord(
             name=scenario.name,
             scenario=recorded(scenario),
-            scenario_hash=scenario_hash(scenario),
+            scenario_hash=self._hash,
             seed=population.seed,
             versions=SoftwareVersions(
                 murmuration=VERSION,
                 python=platform.python_version(),
                 torch=str(torch.__version__),
                 numpy=np.__version__,
+                plug_ins=describe_plug_ins(recorded(scenario)),
             ),
             peers=self._peers,
             edges_before=[[index[a], index[b]] for a, b in population.whole.edges],

@@ -71,6 +71,10 @@ class CpuThrottle:
                 trainer(signal.SIGCONT)
 
 
+GOODBYE_S = 20.0
+"""Time for a daemon to save and end, if its peer has returned already."""
+
+
 class LivePeer:
     """One peer's daemon, across restarts. It `is_wanted` between `start` and `stop`, and should be running then."""
 
@@ -84,25 +88,41 @@ class LivePeer:
         self.is_wanted = False
         self.is_frozen = False
         self._earlier: Counter[str] = Counter()
+        self._start_by: float | None = None  # set while the previous daemon is still ending
 
     def start(self) -> None:
-        self.daemon.start()
-        self.is_wanted, self.status = True, None
+        """Start the daemon. If the previous one is still saving, `start_if_free` starts it."""
+        self.is_wanted, self.status, self._start_by = True, None, time.monotonic() + GOODBYE_S
+        self.start_if_free()
+
+    def start_if_free(self) -> None:
+        """Do a start that waits for the previous daemon. Kill that daemon if its goodbye takes too long."""
+        if self._start_by is None or self.is_frozen:
+            return
+        if time.monotonic() > self._start_by:
+            self.kill()
+        if not self.daemon.is_running:
+            self._start_by = None
+            self.daemon.start()
 
     def stop(self) -> None:
         """Record that the daemon is about to end or has ended, and keep its counts."""
         self.is_wanted = self.is_frozen = False
-        self._earlier, self.status = self.counts, None
+        self._earlier, self.status, self._start_by = self.counts, None, None
 
     def look(self) -> None:
         """Poll the daemon's status, unless it is frozen and would not answer."""
-        if self.is_wanted and not self.is_frozen and (status := self.daemon.status()) is not None:
+        if self._is_started and not self.is_frozen and (status := self.daemon.status()) is not None:
             self.status = status
             self.round = max(self.round, status.round)
 
     @property
+    def _is_started(self) -> bool:
+        return self.is_wanted and self._start_by is None
+
+    @property
     def has_died(self) -> bool:
-        return self.is_wanted and not self.daemon.is_running
+        return self._is_started and not self.daemon.is_running
 
     @property
     def has_begun(self) -> bool:
@@ -177,6 +197,7 @@ class EmulatedWorld:
     ) -> None:
         self.counters: Counter[str] = Counter()
         self.events: list[EventRecord] = []
+        self.slowed: set[int] = set()
         self._population = population
         self._devices = devices
         self._backend = backend
@@ -255,6 +276,7 @@ class EmulatedWorld:
 
     def slow(self, peers: Iterable[int], factor: float) -> None:
         for peer in peers:
+            self.slowed.add(peer)
             self._cpu_throttle.set(peer, factor)
 
     def throttle(self, peers: Iterable[int], factor: float) -> None:
@@ -297,6 +319,7 @@ class EmulatedWorld:
             if running[0].has_died or time.monotonic() > deadline:
                 raise SwarmError(f"a daemon did not start; its log ends with:\n{running[0].daemon.log_tail()}")
             time.sleep(0.05)
+            running[0].start_if_free()
             running[0].look()
         return ()
 

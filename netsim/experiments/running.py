@@ -52,12 +52,14 @@ from netsim.experiments.report.style import (
 from netsim.experiments.workers import end_workers, environment, local_workers
 from netsim.results import influence
 from netsim.results.histories import metric_rows
-from netsim.results.run_folder import Run, read_record, remarks
+from netsim.results.run_folder import Run, read_record, read_run, remarks
+from netsim.scenario.summary import describe_variant
 from netsim.virtual.native.plans import why_none
 from peer.cli.formatting import bytes_, plain_table, print_wide, ratio, seconds
 from peer.cli.status import has_desktop
 from peer.errors import ConfigError, MurmurationError, need
 from peer.quoting import escape_unprintable, excerpt
+from peer.release import VERSION
 from peer.system.imports import long_lived_objects
 from topology.nesting import TooDeepError, parse_toml
 
@@ -87,6 +89,8 @@ def run_with_progress(
     workers = min(workers or max(1, usable_cores() // threads), max(1, num_missing))
     if not dask and (why := why_none()):  # this compiles the C code once, before the workers start
         console.print(f"Simulations are slower here than they could be: {why}", highlight=False, soft_wrap=True)
+    for line in dict.fromkeys(describe_variant(task.scenario) for task in tasks if task.scenario.variant):
+        print_line(console, escape_unprintable(line))
     pool = _executor(workers, dask, is_command=is_command)
     with _without_working_folder(), pool as executor, _Bars(tasks, console) as bars:
         try:
@@ -122,6 +126,8 @@ def run_and_report(
     console = Console()
     results = run_with_progress(tasks, out, workers=workers, threads=threads, dask=dask, console=console)
     if page is None or not results:
+        for result in results:
+            print_line(console, f"{result.task.title}: {final_figure(result.folder)}")
         return
     folders = [result.folder for result in results]
     with long_lived_objects():  # matplotlib, and the figures
@@ -130,6 +136,17 @@ def run_and_report(
     print_line(console, f"Report: {page}")
     if console.is_terminal and has_desktop() if opens is None else opens:
         click.launch(str(page))
+
+
+def final_figure(folder: Path) -> str:
+    """Return the last measurement of a run in words."""
+    try:
+        last = read_run(folder).totals[-1]
+    except (ConfigError, IndexError):
+        return "nothing was measured"
+    if last.accuracy_mean is not None:
+        return f"final accuracy {ratio(last.accuracy_mean)}"
+    return "no model was measured at the end" if last.loss_mean is None else f"final loss {last.loss_mean:.4g}"
 
 
 def _print_results(runs: Sequence[Run]) -> None:
@@ -215,7 +232,7 @@ class _Bars:
         if result.failure is not None:
             what = f"[red]failed[/]: {escape(result.failure.error)}"
         self._progress.console.print(
-            f"{escape(result.task.title)}: {what}{' (was there)' if result.was_there else ''}",
+            f"{escape(result.task.title)}: {what}{_was_there(result)}",
             highlight=False,
             soft_wrap=True,
         )
@@ -235,6 +252,17 @@ class _Bars:
             if place not in self._each:
                 self._each[place] = self._progress.add_task(escape(self._tasks[place].title), total=100)
             self._progress.update(self._each[place], completed=int(100 * share))
+
+
+def _was_there(result: RunResult) -> str:
+    """Return the remark on a run that was not repeated. It names the release that made it, if that is another one."""
+    if not result.was_there:
+        return ""
+    with contextlib.suppress(ConfigError):
+        if (release := read_record(result.folder).versions.murmuration) != VERSION:
+            other = escape(escape_unprintable(release))
+            return f" (was there, from murmuration {other}; a new --out runs it with {VERSION})"
+    return " (was there)"
 
 
 def _without_working_folder() -> contextlib.AbstractContextManager[None]:

@@ -68,13 +68,18 @@ T = TypeVar("T")
 
 
 class SoftwareVersions(msgspec.Struct, frozen=True, kw_only=True):
-    """The software of a run. `backend` computed the models, and is `native` or `torch`."""
+    """The software of a run. `backend` computed the models, and is `native` or `torch`.
+
+    `in_c` names what C code computed, also beside torch. `plug_ins` has their class, package and hash by kind and name.
+    """
 
     murmuration: str
     python: str
     torch: str
     numpy: str
     backend: str = "torch"
+    in_c: list[str] = []
+    plug_ins: dict[str, str] = {}
 
 
 class PeerWeights(msgspec.Struct, frozen=True, kw_only=True):

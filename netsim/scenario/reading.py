@@ -20,10 +20,11 @@ from netsim.scenario.from_swarm import swarm_tables
 from netsim.scenario.mixing_matrix import unused_matrix, usual_weights, with_usual_weights
 from netsim.scenario.peers import NodeNames, names_of
 from netsim.scenario.scenario_file import BASELINES, MAX_PEERS, Scenario, Site
+from netsim.scenario.user_code import code_digest, plug_ins_in
 from netsim.scenario.variants import as_baseline, merged, variant_tables
 from peer.config.declarations import Section, settings_by_path, value_at
 from peer.config.reading import read_swarm_file, read_toml, settings_of
-from peer.config.recipes import DEFAULT, without_recipe
+from peer.config.recipes import DEFAULT, steps_without_hops, without_recipe
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
 from peer.config.traits import REGISTRIES, plug_ins, with_recorded_traits
@@ -232,6 +233,7 @@ def _on_swarm(swarm: SwarmFile, folder: Path, given: Mapping[str, Any]) -> dict[
 def _completed(given: Mapping[str, Any], folder: Path, source: str) -> Scenario:
     """Return the scenario of a parsed file, with the settings that follow from others."""
     own_graph = None
+    sets_steps = isinstance(method := given.get("method"), Mapping) and "gossip_steps" in method
     if given.get("fitted") is True:
         swarm = _fitted(given, folder, source)
         own_graph = swarm.topology
@@ -244,6 +246,8 @@ def _completed(given: Mapping[str, Any], folder: Path, source: str) -> Scenario:
         given = _on_swarm(swarm, file.parent, given)
     scenario = _with_files(scenario_of(given, source), lambda file: folder / file.expanduser())
     scenario = _with_overlay(scenario, own_graph)
+    if own_graph is not None and not sets_steps:
+        scenario = _with_steps_for_graph(scenario, own_graph)
     replace, stop = msgspec.structs.replace, scenario.stop
     if "rounds" not in given and (stop.has_budget or stop.version or (scenario.variant and stop.time_s)):
         scenario = replace(scenario, rounds=replace(scenario.rounds, total=0))
@@ -298,10 +302,24 @@ def _with_overlay(scenario: Scenario, own_graph: ComponentSpec | None) -> Scenar
     if topology.overlay is not None or own_graph in (None, topology.family):
         return scenario
     if topology.network == "physical" or scenario.strikes_hubs or graph_moves(scenario):
+        if topology.network != "physical" and (scenario.fitted or scenario.swarm):
+            cause = "an event strikes its hubs" if scenario.strikes_hubs else "its edges move"
+            warn_once(
+                f"topology.family describes the network, because {cause}; each method keeps its own graph on top of it."
+                " To make it the graph of the methods, set topology.overlay to the same family"
+            )
         return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(topology, overlay=own_graph))
     if scenario.fitted:
         warn_once('topology.family replaces the graphs of `swarm new`; network = "physical" in the file keeps them')
     return scenario
+
+
+def _with_steps_for_graph(scenario: Scenario, fitted_to: ComponentSpec) -> Scenario:
+    """Return the scenario with its recipe's gossip steps, if another graph replaces the hops that stood for them."""
+    if fitted_to.name != HOPS.name or scenario.topology.method_graph.name == HOPS.name:
+        return scenario
+    method = msgspec.structs.replace(scenario.method, gossip_steps=steps_without_hops(scenario.recipe, scenario.method))
+    return msgspec.structs.replace(scenario, method=method)
 
 
 def _sites_in(pattern: str, source: str) -> tuple[Site, ...]:
@@ -326,13 +344,23 @@ def scenario_hash(scenario: Scenario) -> str:
     """Return the SHA-256, in hex, of all inputs that the results depend on. Raises `ConfigError`.
 
     These are the settings except name, description and seeds, and the content (not the location) of named files.
+    The code of plug-ins counts too, and so do the user's modules that this code or a named Python file imports.
     """
     plain = msgspec.structs.replace(scenario, name="x", about="", seeds=(1,), recipe="", swarm="", variants={})
     tables = _hashed_settings(plain)
     digest = hashlib.sha256(b"murmuration/scenario/1\0" + msgspec.json.encode(tables, order="sorted"))
-    for path in _files(plain):
+    files = _files(plain)
+    for path in files:
         digest.update(content_hash(path))
+    try:
+        digest.update(code_digest(plug_ins_in(tables), [path for path in files if _is_python(path)]))
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: cannot be read: {error.strerror}") from None
     return digest.hexdigest()
+
+
+def _is_python(path: Path) -> bool:
+    return path.suffix == ".py" and path.is_file()
 
 
 def recorded(scenario: Scenario) -> dict[str, Any]:
@@ -479,6 +507,8 @@ def _overridden(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
     graph = scenario.topology.method_graph
     is_own = scenario.fitted or (scenario.swarm and graph.name == HOPS.name and "recipe" not in settings)
     changed = _with_overlay(changed, graph if is_own and graph.name != changed.topology.family.name else None)
+    if is_own and settings.keys().isdisjoint(("method", "method.gossip_steps")):
+        changed = _with_steps_for_graph(changed, graph)
     changed = _shortened(changed, "at_round", scenario.rounds.total, changed.rounds.total, settings)
     changed = _shortened(changed, "at_s", scenario.stop.time_s, changed.stop.time_s, settings)
     if settings.keys().isdisjoint(("data", "data.how")) and is_split_as_usual(scenario):

@@ -45,6 +45,7 @@ from netsim.scenario.mixing_matrix import filled_weights
 from netsim.scenario.network import is_physical
 from netsim.scenario.reading import graph_file, node_names, recorded, scenario_hash
 from netsim.scenario.scenario_file import ALONE, Scenario, StopSettings
+from netsim.scenario.user_code import describe_plug_ins
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.curve import Columns, CurveWriter, Instant, known
@@ -55,8 +56,8 @@ from netsim.virtual.models.attacked_pairs import AttackedPairs
 from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPushes
 from netsim.virtual.models.probe import ModelProbe, Quality, quality_of
 from netsim.virtual.models.rounds import PlannedRounds, RoundEffects, StepCounts
-from netsim.virtual.models.work import Evaluation
-from netsim.virtual.native.adam import with_native_adam
+from netsim.virtual.models.work import DeferredModels, Evaluation
+from netsim.virtual.native.adam import NativeAdam, with_native_adam
 from netsim.virtual.native.models import NativeModels, why_not_native
 from netsim.virtual.native.shares import NativeShares
 from netsim.virtual.population import Population
@@ -74,12 +75,13 @@ from peer.release import VERSION
 from peer.system.atomic import atomic_path
 from peer.system.native import keep_freed_memory, speed_up_mixing
 from peer.system.platforms import peak_memory_bytes
-from peer.train.failures import describe_error, user_traceback
+from peer.train.data.seeding import all_seeded
+from peer.train.failures import describe_error, user_place, user_traceback
 from peer.train.tensors import learned_values
 from peer.train.trainer.optimizer_state import mean_moments, moments_of, start_moments
 from topology.errors import TopologyError
 from topology.graph import Graph
-from topology.registry import ComponentSpec
+from topology.registry import ComponentSpec, plug_in_points
 from topology.samplers import Affinity, profile_of
 from topology.spectra import Connectivity, connectivity
 
@@ -326,6 +328,13 @@ def run_scenario(
     `replay` is the command that repeats this run, for the record and for errors. Raises `ConfigError` for a scenario
     that cannot run, and `SimulationError` if the simulated code raises or breaks an invariant.
     """
+    with all_seeded(seed):
+        return _run_seeded(scenario, seed, folder, threads, replay, on_row)
+
+
+def _run_seeded(
+    scenario: Scenario, seed: int, folder: Path, threads: int, replay: str, on_row: OnRow | None
+) -> RunRecord:
     torch.set_num_threads(1)
     began = time.perf_counter()
     world = _build_world(scenario, seed, threads, replay)
@@ -339,7 +348,7 @@ def run_scenario(
             world.play()
             measures.measure()
         except MurmurationError as error:
-            raise SimulationError(f"{error}{_again(replay)}") from error
+            raise SimulationError(f"{error}{_plug_in_place(error)}{_again(replay)}") from error
         except Exception as error:
             raise _failure(error, f"{scenario.name}, seed {seed}, at {world.queue.now:.6f} s", replay) from error
         if scenario.measure.save_model:
@@ -365,7 +374,7 @@ def _build_world(scenario: Scenario, seed: int, threads: int, replay: str) -> Wo
     except MurmurationError:
         raise
     except (TopologyError, AggregationError) as error:
-        raise ConfigError(f"seed {seed}: {error}") from error
+        raise ConfigError(f"seed {seed}: {error}{_plug_in_place(error)}") from error
     except Exception as error:
         raise _failure(error, f"{scenario.name}, seed {seed}, before it began", replay) from error
 
@@ -374,7 +383,12 @@ def _failure(error: Exception, where: str, replay: str) -> SimulationError:
     what = f"{type(error).__name__}: {' '.join(str(error).split())}"
     if user_traceback(error, max_chars=1):
         what = describe_error(error)  # with the line in the user's file
+        what += "" if user_place(error) in what else user_place(error)
     return SimulationError(f"{where}: {what}{_again(replay)}")
+
+
+def _plug_in_place(error: Exception) -> str:
+    return user_place(error) if plug_in_points() else ""
 
 
 def _again(replay: str) -> str:
@@ -576,6 +590,13 @@ def _with_weights(world: World, peers: list[RunPeer]) -> list[RunPeer]:
     return found
 
 
+def _in_c(world: World) -> list[str]:
+    """Return which parts of the models' arithmetic ran in C."""
+    if isinstance(world.learning, NativeModels):
+        return ["local steps", "mixing"]
+    return ["local steps"] if isinstance(cast(DeferredModels, world.learning).local_step, NativeAdam) else []
+
+
 def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
     scenario, index, after = world.scenario, world.index_of, live_graph(world)
     samples = [world.learning.samples(peer) for peer in world.everybody()]
@@ -593,6 +614,8 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
             torch=str(torch.__version__),
             numpy=np.__version__,
             backend="native" if isinstance(world.learning, NativeModels) else "torch",
+            in_c=_in_c(world),
+            plug_ins=describe_plug_ins(recorded(scenario)),
         ),
         peers=_with_weights(world, peer_records(scenario, world.population, learning.cohort, samples)),
         edges_before=[[index[a], index[b]] for a, b in before.edges],

@@ -149,3 +149,10 @@ def _protocol(own: ComponentSpec | None, algorithm: object) -> dict[str, Any]:
         )
     protocol: dict[str, Any] = _plain(own or ComponentSpec("rounds"))
     return protocol
+
+
+def steps_without_hops(name: str, method: MethodSettings) -> int:
+    """Return the gossip steps of a fitted recipe on another graph than hops. The fit has replaced them by hops."""
+    if name not in RECIPES or method.gossip_steps > 1:
+        return method.gossip_steps
+    return recipe(name).composition.gossip_steps

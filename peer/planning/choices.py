@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from aggregation.mixers import registry as mixers
 from peer.config.changes import changed
+from peer.config.recipes import steps_without_hops
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import with_recorded_traits
 from peer.errors import ConfigError
@@ -28,7 +29,11 @@ def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFil
     if swarm.method.script_fit != "off":
         settings = {**_replaced_for_script(settings), **settings}
     if settings:
+        had_hops = swarm.topology.name == "hops"
         swarm = replace(changed(swarm, settings), recipe=swarm.recipe)
+        if had_hops and swarm.topology.name != "hops" and "method.gossip_steps" not in settings:
+            steps = steps_without_hops(swarm.recipe, swarm.method)
+            swarm = replace(swarm, method=replace(swarm.method, gossip_steps=steps))
     return replace(swarm, method=with_recorded_traits(swarm.method))
 
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from peer.errors import PACKAGES, MurmurationError, TrainerError, not_installed
 from peer.train.out_of_memory import describe_shortage
 from topology.errors import TopologyError
+from topology.registry import plug_in_points
 
 _HINTS = {
     signal.SIGKILL: "out of memory?",
@@ -120,6 +121,11 @@ def user_traceback(error: BaseException, max_chars: int) -> str:
     return "".join(traceback.StackSummary.from_list([stack[place] for place in own]).format())[-max_chars:]
 
 
+def user_place(error: BaseException) -> str:
+    """Return the last file and line of the user's code that led to an error, in brackets, or ""."""
+    return _place(list(filter(_is_user_code, _frames(error))))
+
+
 def _first_line(error: BaseException) -> str:
     return (str(error).strip() or "no message").splitlines()[0][:_MAX_LINE]
 
@@ -155,5 +161,14 @@ def _frames(error: BaseException) -> list[TracebackEntry]:
 
 
 def _is_user_code(frame: TracebackEntry) -> bool:
-    is_library = any(folder in frame.file for folder in _INSTALLED) or frame.file.endswith(_COMPILED)
-    return not is_library and not frame.file.startswith(_NOT_OF_TEAM)
+    return is_user_file(frame.file)
+
+
+def is_user_file(file: str) -> bool:
+    """Return whether a file belongs to the user's own code or to a plug-in, and not to a library."""
+    if file.endswith(_COMPILED):
+        return False
+    if folder := next((folder for folder in _INSTALLED if folder in file), ""):
+        package = re.split(r"[/.]", file.rpartition(folder)[2])[0]
+        return package not in _PACKAGES and any(one.module.partition(".")[0] == package for one in plug_in_points())
+    return not file.startswith(_NOT_OF_TEAM)

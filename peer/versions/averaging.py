@@ -10,6 +10,7 @@ import trio
 
 from peer.core.messages import PeerId
 from peer.core.versions.log import stamp_of
+from peer.core.versions.planning import MAX_AT_ONCE
 from peer.errors import NetError, StoreError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.store.content_index import MERGED_MODEL, NEXT_VERSION
@@ -18,7 +19,6 @@ from peer.store.tensor_file import snapshot_size
 from peer.train.client.version_requests import AdmitModel, MergeModels
 from peer.versions.files import VersionFiles
 
-MAX_AT_ONCE = 16  # models in the store; a median has no more than these
 MIN_MEDIAN = 3
 MERGED_SHARE = 1 / 2  # of `store.content_bytes`
 FETCHED_BYTES = 1024**3  # above this, a mean has only the largest sites' models, which have all learned from the others

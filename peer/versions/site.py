@@ -13,6 +13,7 @@ from peer.config.swarm_file import SwarmFile
 from peer.core.progress import BLOCKS, LossCurve, Verdict, WeightedCurve
 from peer.core.sources import Source
 from peer.core.versions.log import stamp_of
+from peer.core.versions.planning import FORGED_ROWS
 from peer.core.versions.posts import SiteStage, SiteState
 from peer.core.versions.survey import Survey
 from peer.learning.shell import LearningLoop
@@ -25,7 +26,6 @@ from peer.versions.posts import CURVE, PROVISIONAL, SITE, settings_stamp
 CURVE_PAUSE_S, CURVES_PER_S = 4.0, 5.0  # of one member and of all, because the shared state limits its rate
 RETURN_GROWTH = 1.5  # if the online sites grow by this factor, this device was cut off from them
 SETTLING_BLOCKS = 2  # until the others have learned from a site that has reconnected
-FORGED_ROWS = 10**9
 
 
 class SiteReporter:

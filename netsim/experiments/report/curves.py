@@ -288,6 +288,8 @@ def pools_of(runs: Sequence[Run], group_by: str = "", panels: str = "") -> list[
     pooled: dict[str, list[Run]] = {}
     for run in runs:
         key = toml_value(settings[id(run)].get(group_by, UNSET)) if group_by else run.record.scenario_hash + _world(run)
+        if not group_by and run.record.scenario.get("variant"):  # two studies may have equal baselines
+            key += run.record.name
         pooled.setdefault(key, []).append(run)
     members = list(pooled.values())
     firsts = [settings[id(one[0])] for one in members]
@@ -357,6 +359,14 @@ def curves_and_panels(pools: Sequence[Pool]) -> tuple[list[str], list[str]]:
     return [curves[place] for place in sorted(curves)], [panels[place] for place in sorted(panels)]
 
 
+def comparable(pools: Sequence[Pool]) -> dict[str, list[Pool]]:
+    """Return the pools by their panel, or by their study. Only the pools of one such group may be compared."""
+    groups: dict[str, list[Pool]] = {}
+    for pool in pools:
+        groups.setdefault(pool.panel or (pool.runs[0].record.name if pool.variant else ""), []).append(pool)
+    return groups if 1 < len(groups) < len(pools) else {"": list(pools)}
+
+
 def numeric_axis(pools: Sequence[Pool]) -> str:
     """Return the key if three or more pools differ in exactly one numeric key, otherwise an empty string."""
     keys = list(pools[0].settings)
@@ -383,7 +393,13 @@ def _scenario_with_world(run: Run) -> dict[str, Any]:
 def _labelled(members: Sequence[Sequence[Run]], settings: Sequence[dict[str, Any]], panels: str) -> list[Pool]:
     names = [one[0].record.name for one in members]
     found = factors.factors_of(settings)
-    if len(set(names)) > 1 or not found:
+    methods = [one for one in found if factors.is_method(one) and not factors.determines(names, one.levels)]
+    are_studies = len(set(names)) > 1 and bool(methods)
+    if are_studies:
+        cells = [f"{name}\0{level}" for name, level in zip(names, methods[0].levels, strict=True)]
+        further = [one for one in found if not factors.determines(cells, one.levels)]
+        found = [methods[0], *further, factors.Factor("name", names)]
+    elif len(set(names)) > 1 or not found:
         is_enough = len(set(names)) == len(members) and len(settings[0]) > 2
         kept = [one for one in found if len(set(names)) == len(members) or not factors.determines(names, one.levels)]
         found = [factors.Factor("name", names), *([] if is_enough else kept)]
@@ -395,10 +411,13 @@ def _labelled(members: Sequence[Sequence[Run]], settings: Sequence[dict[str, Any
         hashes = [one[0].record.scenario_hash[:8] for one in members]
         labels = [f"{label} [{digits}]" for label, digits in zip(labels, hashes, strict=True)]
     pools = [Pool(label, one, table) for label, one, table in zip(labels, members, settings, strict=True)]
-    pairs = factors.split(found, panels)
+    pairs = factors.split(found, panels or "name" * (are_studies and len(set(names)) <= factors.MAX_PANELS))
     if not pairs:
         return pools
     curves, titles = (sorted(set(texts), key=factors.by_value) for texts in zip(*pairs, strict=True))
+    if are_studies and not panels:  # in the order of the file, so that the first method is the reference
+        ordered = sorted(zip(pools, pairs, strict=True), key=lambda one: one[0].is_baseline)
+        curves = list(dict.fromkeys(curve for _, (curve, _) in ordered))
     return [
         pool._replace(curve=curve, panel=panel, rank=(curves.index(curve), titles.index(panel)))
         for pool, (curve, panel) in zip(pools, pairs, strict=True)

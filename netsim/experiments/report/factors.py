@@ -43,6 +43,11 @@ def factors_of(settings: Sequence[Mapping[str, Any]]) -> list[Factor]:
     return sorted(found, key=lambda one: (_rank(one.key), one.key not in components))
 
 
+def is_method(factor: Factor) -> bool:
+    """Return whether a factor chooses among methods, and not among their circumstances."""
+    return _rank(factor.key) < METHODS.index("method")
+
+
 def determines(levels: Sequence[str], others: Sequence[str]) -> bool:
     """Return whether scenarios that are equal in `levels` are also equal in `others`."""
     return len(set(zip(levels, others, strict=True))) == len(set(levels))

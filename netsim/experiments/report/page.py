@@ -16,6 +16,7 @@ from netsim.experiments.report.curves import (
     Pool,
     as_toml,
     column,
+    comparable,
     has_one_model,
     named,
     pools_of,
@@ -36,6 +37,7 @@ from peer.system.atomic import plain_reason
 from peer.versions.report.html import document, facts_table, table, tiles
 
 MAX_LEADING_GRAPHS = 2
+MAX_CONCLUSIONS = 4
 
 
 def figures(plots: Iterable[Plot]) -> str:
@@ -216,7 +218,17 @@ def _conclusion(pools: Sequence[Pool]) -> str:
 
 
 def conclusion(pools: Sequence[Pool]) -> str:
-    """Return the result, and that of the baselines."""
+    """Return the result and that of the baselines, for each scenario."""
+    groups = comparable(pools)
+    if len(groups) == 1 or len(groups) > MAX_CONCLUSIONS:
+        return _conclusion_of(pools)
+    return " ".join(
+        f"{name}: {_conclusion_of([pool._replace(label=pool.curve or pool.label) for pool in group])}"
+        for name, group in groups.items()
+    )
+
+
+def _conclusion_of(pools: Sequence[Pool]) -> str:
     swarms = [pool for pool in pools if not pool.is_baseline]
     finals = [(pool.label, pool.final("accuracy_mean")) for pool in pools if pool.is_baseline and swarms]
     baselines = "; ".join(f"{label} {ratio(final.mean)}" for label, final in finals if final.num_runs)
@@ -317,6 +329,7 @@ def _facts(run: Run) -> list[tuple[str, str]]:
             f"{seconds(timing.wall_s)}, {timing.events_per_s:,.0f} events/s, {bytes_(timing.peak_rss_bytes)} of memory"
         )
         facts.append(("computed in", f"{cost}, on {timing.machine}"))
+    facts += [("computed in C", ", ".join(versions.in_c)), *versions.plug_ins.items()]
     facts.append(("scenario hash", record.scenario_hash))
     return [(name, value) for name, value in facts if value]
 

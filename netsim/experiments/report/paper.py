@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from netsim.experiments.report.curves import MeanEstimate, Pool, Vector, estimate, is_undefined
+from netsim.experiments.report.curves import MeanEstimate, Pool, Vector, comparable, estimate, is_undefined
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import PlotStyle, pdf, svg, using_style
@@ -26,7 +26,7 @@ MEASURES = ("accuracy_mean", "accuracy_min")
 
 
 class PairedComparison(NamedTuple):
-    """A pool minus the first pool, over their common seeds. Runs with one seed share model and split, so they pair.
+    """A pool minus another, over their common seeds. Runs with one seed share model and split, so they pair.
 
     `p_t` is from Student's paired test, and `p_wilcoxon` from the signed rank test, which assumes no normal
     distribution. `p_holm` is `p_t` corrected for all comparisons of a measure. They are NaN with too few pairs or
@@ -48,15 +48,19 @@ def has_tests() -> bool:
 
 
 def comparisons(pools: Sequence[Pool]) -> list[PairedComparison]:
-    """Compare all pools with the first one, which is the baseline."""
+    """Compare each pool with the first one of its scenario. That is the same method in each, if they all have it."""
+    pairs = []
+    for group in comparable(pools).values():
+        first = next((pool for pool in group if pool.curve == pools[0].curve), group[0])
+        pairs += [(first, pool) for pool in group if pool is not first]
     found: list[PairedComparison] = []
     for measure in MEASURES:
         rows = []
-        for pool in pools[1:]:
-            differences = _differences(pools[0], pool, measure)
+        for first, pool in pairs:
+            differences = _differences(first, pool, measure)
             p_t, p_wilcoxon = _p_values(differences)
             rows.append(
-                PairedComparison(pool.label, pools[0].label, measure, estimate(differences), p_t, p_wilcoxon, np.nan)
+                PairedComparison(pool.label, first.label, measure, estimate(differences), p_t, p_wilcoxon, np.nan)
             )
         corrected = holm([row.p_t for row in rows])
         found += [row._replace(p_holm=p) for row, p in zip(rows, corrected, strict=True)]
@@ -200,9 +204,11 @@ def _tests_csv(found: Sequence[PairedComparison]) -> str:
 
 def _tests_tex(found: Sequence[PairedComparison]) -> str:
     titles = {name: title for name, title, _, _ in COLUMNS}
+    has_one_reference = len({one.other for one in found}) == 1
+    reference = " ".join(found[0].other.split()) if has_one_reference else "the first method of each scenario"
     rows = (
         [
-            latex(one.name),
+            latex(one.name if has_one_reference else f"{one.name} less {one.other}"),
             latex(titles[one.measure].replace("(%)", "(points)")),
             str(one.difference.num_runs),
             _shown(one.difference, 100.0, 2),
@@ -211,7 +217,7 @@ def _tests_tex(found: Sequence[PairedComparison]) -> str:
         for one in found
     )
     about = (
-        f"Less {' '.join(found[0].other.split())}, seed by seed: mean difference with 95 % confidence, p of Student's"
+        f"Less {reference}, seed by seed: mean difference with 95 % confidence, p of Student's"
         " paired test, of Wilcoxon's signed rank test, and the first one after Holm's correction."
     )
     return _tabular(about, ["", "measure", "pairs", "difference", "$p$ ($t$)", "$p$ (Wilcoxon)", "$p$ (Holm)"], rows)

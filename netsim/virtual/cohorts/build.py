@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from aggregation.algorithms import registry as algorithms
 from aggregation.attacks.base import Attack
 from aggregation.param_space import ParamSpace
-from aggregation.seeding import derived_seed, torch_seeded
+from aggregation.seeding import derived_seed
 from aggregation.selectors import registry as selectors
 from netsim.scenario.data_by_node import files_by_name, partition_of, samples_of_sites
 from netsim.scenario.reading import warn_once
@@ -34,6 +34,7 @@ from peer.errors import ConfigError
 from peer.status.site_figures import loss_of
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import Indices, Labels, groups_split, public_numbers, shards_split, split
+from peer.train.data.seeding import all_seeded
 from peer.train.hardware.devices import choose_device
 from peer.train.local_task import LocalTask
 from peer.train.models.personal import SETTING, PersonalLayers
@@ -430,8 +431,8 @@ class _CohortBuilder:
         )
 
     def _seeded(self, purpose: str, name: str = "") -> AbstractContextManager[None]:
-        """Seed torch's default generator as the trainer does: for the peer `name`, or alike for all."""
-        return torch_seeded(derived_seed(self.seed, self.swarm, name, 0, purpose))
+        """Seed the global generators, and torch's as the trainer does: for the peer `name`, or alike for all."""
+        return all_seeded(derived_seed(self.seed, self.swarm, name, 0, purpose))
 
 
 @contextmanager

@@ -26,12 +26,13 @@ from torch import Tensor, nn
 from aggregation.method import Method
 from aggregation.neighbourhood import Ctx, Evaluator, HeldOutEvaluator, Public
 from aggregation.param_space import ParamSpace
-from aggregation.seeding import Rng, torch_seeded
+from aggregation.seeding import Rng
 from aggregation.store import Store
 from netsim.local_swarm import die_with_parent
 from netsim.virtual.cohorts.base import Cohort, RoundLength
 from netsim.virtual.stacked.training import finite_rows
 from peer.errors import TrainerError
+from peer.train.data.seeding import all_seeded
 from peer.train.failures import as_trainer_error
 from peer.train.models.personal import PersonalLayers
 from peer.train.oracles.base import Count, GradientOracle, PublicOfRows, PublicSamples
@@ -184,7 +185,7 @@ class SequentialCohort(Cohort):
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
         if self._personal is not None:
             oracle.after_gradient = self._personal.layers.new_round(self._personal.step, float(ctx.lr[0]))
-        with torch_seeded(ctx.rng(0, "training").initial_seed(), self._device):
+        with all_seeded(ctx.rng(0, "training").initial_seed(), self._device):
             loss = float(method.train(st, oracle, torch.tensor([num_steps]), ctx)[0])
         oracle.end_round()
         return _Trained(st if bool(finite_rows(st["x"])[0]) else None, loss, self._buffers.copied())

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from aggregation.param_space import ParamSpace
-from aggregation.seeding import torch_seeded
 from peer.errors import ConfigError
 from peer.train.data.loaders import to_device
+from peer.train.data.seeding import all_seeded
 from peer.train.failures import describe_error
 from peer.train.team.running import run_user_file
 
@@ -36,7 +36,7 @@ class UserMetrics:
         self._device = next(model.parameters()).device
         self._batch = to_device(batch, self._device)
         try:
-            with torch_seeded(0, self._device):
+            with all_seeded(0, self._device):
                 module = run_user_file(Path(path), "")
         except Exception as error:
             raise ConfigError(f"{KEY}: {describe_error(error)}") from error
@@ -56,7 +56,7 @@ class UserMetrics:
     def of(self, x_D: Tensor, private: Mapping[str, Tensor]) -> dict[str, float]:
         """Return all metrics of a model by name. `private` has the buffers that its peer does not exchange."""
         found: dict[str, float] = {}
-        with torch.no_grad(), torch_seeded(0, self._device):
+        with torch.no_grad(), all_seeded(0, self._device):
             for name, function in self._functions.items():
                 self._model.load_state_dict(private, strict=False)
                 self._space.unflatten_(self._model, x_D.to(self._device))

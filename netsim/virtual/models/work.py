@@ -28,6 +28,7 @@ from aggregation.method import Method
 from aggregation.neighbourhood import Ctx
 from aggregation.seeding import rows_rng
 from aggregation.sites import UNWEIGHTED, Weighting
+from aggregation.steps.gradient_step import LocalStep
 from aggregation.store import Store
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import Reports, Version
@@ -202,6 +203,10 @@ class DeferredModels(Evaluation):
 
     # `RoundModels` --------------------------------------------------------------------------------------------------
 
+    @property
+    def local_step(self) -> LocalStep:
+        return self._method.step
+
     def num_steps(self, peer: int, round: int = 0) -> int:  # noqa: ARG002  a subclass may use it
         return 0 if self._has_lost_data[peer] else self._cohort.num_steps(peer, self._site_of(peer))
 
@@ -287,6 +292,11 @@ class DeferredModels(Evaluation):
             nodes=nodes,
             frac=(t.double() / self._total_rounds).clamp_max(1.0) if self._total_rounds else None,
         )
+
+    def ctx_in(self, peers: Sequence[int], round: int) -> Ctx:
+        """Return the context of peers outside of a mix."""
+        none = torch.zeros(len(peers), dtype=torch.int64)
+        return self._ctx(peers, [round] * len(peers), none.double(), none)
 
     def mean_loss(self, peers: Sequence[int]) -> float:
         self.compute()

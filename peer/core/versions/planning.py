@@ -26,6 +26,8 @@ FLAT_SHARE = 0.66  # of the sites' weight. All judge the same curves, but slow o
 OFFLINE_S = 3600.0  # until a majority removes an offline voter
 STRAGGLER_FACTOR = 20  # a majority that has finished its rounds waits this multiple of `patience_s` for the others
 FEW_VOTERS = 16
+MAX_AT_ONCE = 16  # models in the store; a median has no more than these
+FORGED_ROWS = 10**9
 S_PER_VOTER = 6.0  # between two changes of more voters, because a change costs each member three writes
 
 

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset, get_worker_info
 
 from peer.errors import TrainerError
+from peer.train.data.seeding import all_seeded
 from peer.train.failures import describe_error
 from peer.train.team.running import UserFile, files_named_in, run_user_file
 
@@ -234,8 +235,7 @@ class _Picked(Dataset[Any]):
 
 
 def _collated(samples: Any, collate: Collate, pick: BatchIndices) -> Any:
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(pick.seed)
+    with all_seeded(pick.seed):
         at_once = getattr(samples, "__getitems__", None)
         return collate(at_once(pick.numbers) if at_once else [samples[number] for number in pick.numbers])
 

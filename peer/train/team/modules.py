@@ -41,7 +41,7 @@ def modules_beside(file: Path) -> dict[str, bytes]:
     waiting = [(file.name, file.read_bytes())]
     while waiting:
         importer, source = waiting.pop()
-        for module in _imported_by(importer, source):
+        for module in imported_by(importer, source):
             for name in _files_of(module, file.parent):
                 if name not in found and name != file.name:
                     found[name] = (file.parent / name).read_bytes()
@@ -59,7 +59,7 @@ def import_name(name: str) -> str:
     return name.removesuffix(f"/{PACKAGE}").removesuffix(".py").replace("/", ".")
 
 
-def _imported_by(importer: str, source: bytes) -> Iterator[list[str]]:
+def imported_by(importer: str, source: bytes) -> Iterator[list[str]]:
     """Yield the parts of each dotted name that may be a module. Another step reports a file that is not Python."""
     try:
         nodes = list(ast.walk(ast.parse(source)))

@@ -32,8 +32,10 @@ pre { white-space: pre-wrap; overflow-wrap: anywhere; }
 .tile span, figcaption, footer { color: var(--soft); font-size: 13px; line-height: 1.4; }
 .plots { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 460px), 1fr)); gap: 16px; }
 .plots.lead { display: flex; flex-wrap: wrap; }
-.lead figure { flex: 2 1 280px; }
+.lead figure { flex: 2 1 400px; }
 .lead figure:first-child { flex: 3 1 420px; }
+.lead figure:first-child:nth-last-child(3) { flex-basis: 100%; }
+.lead figure:first-child:nth-last-child(3) img { display: block; max-width: 640px; margin: auto; }
 figure { margin: 0; break-inside: avoid; }
 figure img { width: 100%; height: auto; max-height: 560px; object-fit: contain; display: block; margin-bottom: 6px; }
 figure svg { width: 100%; height: auto; display: block; margin-bottom: 6px; }

@@ -247,3 +247,18 @@ def test_the_progress_line_counts_only_running_peers(stage: EmulatedWorld, devic
     stage.freeze([1])
     devices[2].round = 9
     assert progress_of(devices) == "1 online, rounds 9 to 9"
+
+
+def test_a_peer_that_returns_at_once_waits_for_its_old_daemon(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    daemon = devices[0].daemon
+    assert isinstance(daemon, Daemon)
+    stage.start([0])
+    stage.leave([0])
+    daemon.runs = True  # it is still saving
+    stage.start([0])
+    devices[0].look()
+    assert (daemon.said, devices[0].status) == (["start", "stop"], None)
+    daemon.runs = False
+    assert not devices[0].has_died
+    stage.start([1])  # it needs the first one's address
+    assert daemon.said == ["start", "stop", "start"]

@@ -9,9 +9,11 @@ from aggregation.outer.round_momentum import LAST_MEAN
 from netsim.experiments.campaign import load_scenario
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import read_scenario, warn_once, with_settings
+from netsim.scenario.summary import describe_variant
 from netsim.virtual.run import learning_of, live_graph
 from netsim.virtual.world import World
 from peer.errors import ConfigError
+from peer.planning.choices import with_own_settings
 from peer.planning.plan import SwarmRequest, plan_swarm
 from topology.registry import ComponentSpec
 
@@ -116,3 +118,15 @@ def test_settings_that_would_spoil_a_fit_are_rejected(read):
         read(f'fitted = true\nrecipe = "mona"{RING}')
     with pytest.raises(ConfigError, match=r"data\.path"):
         read(f'fitted = true\ntask.name = "table"{RING}')
+
+
+def test_a_fitted_method_gets_its_gossip_steps_back_on_the_users_graph(read):
+    fitted = 'name = "mgs"\nrecipe = "dfedsam-mgs"\nfitted = true\npeers.count = 12\n'
+    in_hops, on_ring = read(fitted), read(fitted + 'topology.family = { name = "ring" }')
+    assert (in_hops.method.gossip_steps, on_ring.method.gossip_steps) == (1, 4)
+    assert with_settings(in_hops, {"topology.family": "ring"}).method.gossip_steps == 4
+    assert with_settings(in_hops, {"topology.family": "ring", "method.gossip_steps": 1}).method.gossip_steps == 1
+    assert "graph ring, 4 gossip steps a round" in describe_variant(on_ring)
+    assert "hops" in describe_variant(in_hops)
+    swarm = plan_swarm(SwarmRequest(task="digits-mlp", method="dfedsam-mgs"), tries=False).swarm
+    assert with_own_settings(swarm, {"topology": {"name": "ring"}}).method.gossip_steps == 4

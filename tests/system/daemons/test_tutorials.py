@@ -1,5 +1,6 @@
 """A reader saves the files of each tutorial, types its commands, and gets the output that it shows."""
 
+import csv
 import os
 import re
 import signal
@@ -34,7 +35,7 @@ def commands_of(page):
 def typed(devices, *commands):
     output = ""
     for words in commands:
-        done = devices.does(*words, *["--workers", "1"] * (words[0] == "sweep"))
+        done = devices.does(*words, *["--workers", "1"] * (words[0] in ("sim", "sweep")))
         assert done.returncode == 0, done.stdout + done.stderr
         output += done.stdout + done.stderr
     return output
@@ -100,6 +101,21 @@ def test_the_rule_withstands_the_attack_in_simulation_and_with_daemons(devices, 
     monkeypatch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
     assert_shown(page, typed(devices, *commands_of(page)))
     assert last_row(devices, "processes").accuracy_mean > 0.85
+
+
+@pytest.mark.usefixtures("forked_commands")
+def test_the_algorithm_beats_gossip_in_both_scenarios_and_runs_with_daemons(devices, monkeypatch):
+    page = "docs/tutorial-algorithm.md"
+    save_files(page, devices.folder)
+    packages = devices.folder / "packages"
+    packages.mkdir()
+    monkeypatch.syspath_prepend(installed_in(packages, devices.folder / "kgt"))
+    monkeypatch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
+    assert_shown(page, typed(devices, *commands_of(page)))
+    rows = list(csv.DictReader((devices.folder / "figures" / "tests.csv").read_text().splitlines()))
+    pairs = {(row["name"], row["less"]) for row in rows if float(row["difference"]) > 0.05}
+    assert pairs == {("K-GT, calm", "gossip, calm"), ("K-GT, crash", "gossip, crash")}
+    assert last_row(devices, "processes").accuracy_mean > 0.75
 
 
 @pytest.mark.usefixtures("forked_commands")
