@@ -6,8 +6,7 @@ To save processor time, a small network is trained, and its files take as long a
 local step takes 50 ms, and each line has 20 Mbit/s. All settings get the same sites, initial model and `ROUNDS`.
 
     unlike-N   a perceptron on Fashion-MNIST; each of N sites has three classes. The figure is the accuracy
-    alike-N    the same with random images for each site. The figure is the accuracy
-    text-N     a language model on random places of a text. The figure is exp(−loss)
+    text-N     a language model on alike sites: random places of a text. The figure is exp(−loss)
 
 A figure is that of the mean of all members' models, which a version is. The settings are
 
@@ -47,10 +46,10 @@ from peer.planning.hop_fits import without_hops
 from peer.train.client.trial import Trial
 from topology.registry import ComponentSpec
 
-LARGE, ROUNDS, LINE_BYTES_S = 25_000_000, 30, 2.5e6
+LARGE, ROUNDS, LINE_BYTES_S = 25_000_000, 20, 2.5e6
 TEXT_ROUNDS = 8  # of 0.6.0; more epochs would overfit. The others may take twice as many, and stop at its figure
 IMAGES, PLACES, TESTS = 1000, 8000, 2000  # of each site, and of the test set
-CASES = [f"{kind}-{count}" for kind in ("unlike", "alike", "text") for count in (4, 16)]
+CASES = [f"{kind}-{count}" for kind in ("unlike", "text") for count in (4, 16)]
 
 
 def settings_of(name: str, samples: int, num_parameters: int) -> Settings:
@@ -103,13 +102,11 @@ def files_larger_by(factor: float) -> Iterator[None]:
         yield
 
 
-def write_images(fashion: Path, folder: Path, count: int, seed: int, *, is_alike: bool) -> None:
-    """Write the sites of `unlike-N` or `alike-N`."""
+def write_images(fashion: Path, folder: Path, count: int, seed: int) -> None:
+    """Write the sites of `unlike-N`."""
     rng = np.random.default_rng(seed)
-    wanted = np.full((count, 10), IMAGES / 10)
-    if not is_alike:
-        classes = np.resize(rng.permutation(10), (count, 3))
-        wanted = np.stack([np.isin(np.arange(10), own) * IMAGES / 3 for own in classes])
+    classes = np.resize(rng.permutation(10), (count, 3))
+    wanted = np.stack([np.isin(np.arange(10), own) * IMAGES / 3 for own in classes])
     gossip.write_sites(fashion, folder, gossip.dealt(gossip.read_images(fashion, "train")[1], wanted, rng))
 
 
@@ -180,7 +177,7 @@ def main() -> None:
                     write_texts(given.text, folder, int(count), seed)
                     found.append(compare(folder, next_letter, PLACES, seed, names))
                 else:
-                    write_images(given.fashion, folder, int(count), seed, is_alike=kind == "alike")
+                    write_images(given.fashion, folder, int(count), seed)
                     found.append(compare(folder, gossip_task, IMAGES, seed, names))
             print(json.dumps({"case": case, "seed": seed, **found[-1]}), flush=True)
         print(json.dumps({"case": case, **means(found)}), flush=True)

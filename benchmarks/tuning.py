@@ -85,11 +85,11 @@ def found(folder: Path, case: str, suffix: str) -> None:
 
 def simulated(folder: Path, way: str, suffix: str, seed: int) -> float:
     """Return the accuracy of the mean of all models after the last round."""
-    sites, count = ("all", 1) if way == "one-place" else ("site-*", SITES)
+    sites, peers = ("all", "peers.count = 1\n") if way == "one-place" else ("site-*", "")
     scenario = folder / f"{way}.toml"
     scenario.write_text(
         f'swarm = "founder/swarm.toml"\ndata = {{ path = "{sites}{suffix}", test = "test{suffix}" }}\n'
-        f"peers.count = {count}\nrounds.start_members = 1\nstop.version = false\n"
+        f"{peers}rounds.start_members = 1\nstop.version = false\n"
         f"measure = {{ every_rounds = {ROUNDS}, adaptive = false }}\n"
     )
     runs = murmuration.simulate(scenario, WAYS[way], seeds=[seed], out=folder / "runs", workers=1, progress=False)

@@ -12,6 +12,7 @@ import struct
 
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.param_space import ParamSpace
+from aggregation.vector_pool import in_pieces
 
 # B nodes, M members of a mix with the local one first, D entries of the model, E entries of a tensor, U its units,
 # I inputs of a unit
@@ -43,7 +44,10 @@ def _bits_of(value: float) -> int:
 
 def coarse(squares_BD: Tensor, space: ParamSpace) -> Tensor:
     """Return the squares that may leave a site. A withheld one is 0."""
-    return rounded(disclosed(squares_BD, space), OCTAVES)
+    coarse_BD = disclosed(squares_BD, space)
+    for piece in in_pieces(slice(0, space.width)):
+        coarse_BD[:, piece] = rounded(coarse_BD[:, piece], OCTAVES)
+    return coarse_BD
 
 
 def disclosed(squares_BD: Tensor, space: ParamSpace) -> Tensor:
@@ -58,10 +62,10 @@ def disclosed(squares_BD: Tensor, space: ParamSpace) -> Tensor:
         squares_BUI = squares_BD[:, segment.span].reshape(len(squares_BD), num_units, -1)
         unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
         size_B11 = unit_BU1.mean(dim=1, keepdim=True)
-        usual_BUI = unit_BU1 / size_B11 * squares_BUI.mean(dim=1, keepdim=True)
-        kept_BUI = usual_BUI.where(unit_BU1 < size_B11, squares_BUI)
-        is_large_BUI = kept_BUI.minimum(unit_BU1).ge_(SMALL * size_B11)
-        kept_BD[:, segment.span] = kept_BUI.mul_(is_large_BUI).flatten(1)
+        kept_BUI = kept_BD[:, segment.span].unflatten(1, (num_units, -1))
+        torch.mul(unit_BU1 / size_B11, squares_BUI.mean(dim=1, keepdim=True), out=kept_BUI)  # the usual pattern
+        torch.where(unit_BU1 < size_B11, kept_BUI, squares_BUI, out=kept_BUI)
+        kept_BUI.mul_(kept_BUI.minimum(unit_BU1).ge_(SMALL * size_B11))
     return kept_BD.div_(ROUNDING_GAIN)
 
 
@@ -92,10 +96,10 @@ def usable(shared_BD: Tensor, local_BD: Tensor, disclosed_BD: Tensor, space: Par
     """Return the squares for a site's next steps: the shared ones, but no less than a share of the local ones.
 
     The share is 1 for squares that the mean lacks: the withheld ones, and those of a site far above `MAX_RATIO`.
+    The result has the memory of `disclosed_BD`.
     """
-    kept_BD = torch.empty_like(local_BD)
+    share_BD = disclosed_BD.le_(0.0)  # as numbers, because torch is slow with masks
     for span in (segment.span for segment in space.segments):
         ratio_B1 = local_BD[:, span].mean(dim=1, keepdim=True) / shared_BD[:, span].mean(dim=1, keepdim=True)
-        kept_BD[:, span] = (MIN_KEPT * (ratio_B1 / MAX_RATIO).square()).nan_to_num(1.0).clamp(MIN_KEPT, 1.0)
-    is_withheld_BD = disclosed_BD.clone().le_(0.0)  # as numbers, because torch is slow with masks
-    return shared_BD.maximum(kept_BD.clamp_min_(is_withheld_BD).mul_(local_BD))
+        share_BD[:, span].clamp_min_((MIN_KEPT * (ratio_B1 / MAX_RATIO).square()).nan_to_num(1.0).clamp(MIN_KEPT, 1.0))
+    return share_BD.mul_(local_BD).clamp_min_(shared_BD)

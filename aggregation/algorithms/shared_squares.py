@@ -108,11 +108,11 @@ class SharedSquares(Gossip):
         for span, bundle in ctx.space.bundles:
             local_BC = self.local_squares(st, span)
             used_BC = usable(st.resting(SHARED)[:, span], local_BC, disclosed(local_BC, bundle), bundle)
-            squares_BC, added_BC = st[SQUARES][:, span], st.resting(ADDED)[:, span]
-            squares_BC.copy_(_chosen(has_sum_B, used_BC * filled_B1, squares_BC))
-            added_BC.copy_(_chosen(has_sum_B, used_BC.sub_(local_BC).mul_(filled_B1), added_BC))
+            for piece in in_pieces(slice(0, bundle.width)):
+                squares_BC, added_BC = st[SQUARES][:, span][:, piece], st.resting(ADDED)[:, span][:, piece]
+                squares_BC.copy_(_chosen(has_sum_B, used_BC[:, piece] * filled_B1, squares_BC))
+                added_BC.copy_(_chosen(has_sum_B, (used_BC[:, piece] - local_BC[:, piece]).mul_(filled_B1), added_BC))
             del local_BC, used_BC  # before the next ones are made
-            release_files()
         st[MIXED_AT] = st[STEPS].where(has_sum_B, st[MIXED_AT])
         st[SUMMED_FOR] = torch.zeros_like(st[SUMMED_FOR])
 
