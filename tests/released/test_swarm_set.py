@@ -8,7 +8,8 @@ from peer.config.changes import effective_settings, flat_settings
 from peer.config.unused import warnings_of_swarm
 from peer.errors import ConfigError
 from peer.planning.hop_fits import for_model_size
-from peer.planning.plan import SwarmRequest, plan_swarm
+from peer.planning.plan import SwarmRequest, choose_task, draft_plan, plan_swarm, proposal
+from peer.train.client.trial import Trial
 from tests.admission.house import FOUNDER
 from tests.released.swarm_set import RECORDED, kinds_of_swarms, swarm_set
 from topology.families import registry as families
@@ -50,6 +51,15 @@ async def test_a_released_command_is_accepted_and_has_an_effect(kind, tmp_path):
     commands = [(path, value) for path, values in ACCEPTED[kind].items() for value in values]
     faults = [f"{path} {value}: {fault}" for path, value in commands if (fault := await fault_of(swarm, path, value))]
     assert {fault.partition(":")[0] for fault in faults} == NEVER_HAD_EFFECT.get(kind, set()), "\n".join(faults)
+
+
+async def test_a_large_model_accepts_the_commands_of_a_small_one(tmp_path):
+    request = SwarmRequest(**kinds_of_swarms(tmp_path)["file"])
+    trial = Trial(2000, False, 32, False, False, 25_000_000, 25_000_000, 100_000_000, 0.05, "cpu")
+    swarm = draft_plan(request, choose_task(request, proposal)).fitted(trial).founded_by(FOUNDER.peer_id, request).swarm
+    assert swarm.method.changes
+    commands = [(path, value) for path, values in ACCEPTED["file"].items() for value in values]
+    assert [(path, value) for path, value in commands if await fault_of(swarm, path, value)] == []
 
 
 @pytest.mark.parametrize(
