@@ -180,6 +180,7 @@ def note_report(notices: Notices, event: str, detail: str) -> None:
     if event == GPU_NOT_USED:
         do = 'Restart the device after a repair, or set train.device = "cpu". `murmuration doctor` checks the GPU.'
         notices.say("GPU", f"Training skips a GPU, because {detail.removesuffix('.')}.", do)
+        log.warning("gpu_not_used", detail=detail)
         return
     if event == MISSING_IDEA and detail in MISSING_IDEAS:
         lacks, do = MISSING_IDEAS[detail]

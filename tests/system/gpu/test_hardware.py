@@ -154,5 +154,5 @@ def collate(samples):
 
 @pytest.mark.parametrize("gpu", ["cuda"])
 def test_a_frozen_lstm_trains_on_batches_that_are_on_the_gpu_already(gpu, tmp_path):
-    trainer = Trainer(team(tmp_path, FROZEN_LSTM_ON_MOVED_BATCHES, train=TrainSettings(device=gpu)))
+    trainer = Trainer(team(tmp_path, FROZEN_LSTM_ON_MOVED_BATCHES, device=gpu))
     assert math.isfinite(trainer.train(0).loss)
