@@ -153,6 +153,7 @@ def collate(samples):
 
 
 @pytest.mark.parametrize("gpu", ["cuda"])
-def test_a_frozen_lstm_trains_on_batches_that_are_on_the_gpu_already(gpu, tmp_path):
+def test_a_frozen_lstm_trains_on_batches_that_are_on_the_gpu_already(gpu, tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.backends.cudnn, "is_acceptable", lambda _: False)  # a CPU build warns there
     trainer = Trainer(team(tmp_path, FROZEN_LSTM_ON_MOVED_BATCHES, device=gpu))
     assert math.isfinite(trainer.train(0).loss)
