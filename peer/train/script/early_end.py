@@ -5,7 +5,8 @@ it replaces its local steps with
 
     x_k ← x⁰_k + d_k      for each parameter k with (x⁰_k + d_k − x_k) · d_k > 0
 
-So it repeats its last pull where the others pull against it, and leaves them free where they agree.
+So it repeats its last pull where the others pull against it, and leaves them free where they agree. The site learns
+only from a mix that the others have ended too. Nothing has balanced its pull of that round, so it takes that one back.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ class EarlyEnd(Part):
         self._neighbours = NeighbourSteps()
         self._had_steps = True  # in the newest round
         self._is_early = False  # a neighbour has trained in a round in which this script has not
+        self._pull: Tensor | None = None  # the change by the bounds in the newest round, bfloat16 [1, D]
 
     def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  manifests count in any case
         if mix.gossip_step % self._learner.config.gossip_steps == 0 and not any(slot.is_sum for slot in mix.slots):
@@ -52,8 +54,16 @@ class EarlyEnd(Part):
         if loop.progress is not None:
             set_bounds(learner.state.store, loop.progress)
             loop.progress = None
-        if self._is_early or is_sampled:
+        x, last_pull = learner.state.store["x"], self._pull
+        self._pull = None
+        if is_sampled:
             apply_bounds(learner.state.store, learner.space.parameters)
+        elif self._is_early:
+            before = x.clone()
+            apply_bounds(learner.state.store, learner.space.parameters)
+            self._pull = before.neg_().add_(x).bfloat16()
+        elif last_pull is not None:
+            x -= last_pull
 
 
 def set_bounds(store: Store, progress_D: Tensor) -> None:
@@ -75,13 +85,16 @@ class NeighbourSteps:
     """Finds out from the manifests of two mixes whether the neighbours' scripts still train."""
 
     def __init__(self) -> None:
-        self.some_train = False
+        self.some_train = False  # at least half of the steps of their round before, so not just a loop's last few
         self.some_have_ended = False
         self._seen: dict[bytes, Manifest] = {}
+        self._steps: dict[bytes, int] = {}  # of each neighbour's newest round
 
     def note(self, manifests: Iterable[Manifest]) -> None:
         before = self._seen
         self._seen = {one.author: one for one in manifests}
         pairs = [(before[author], one) for author, one in self._seen.items() if author in before]
-        self.some_train = any(new.steps > old.steps for old, new in pairs)
+        steps_before = self._steps
+        self._steps = {new.author: new.steps - old.steps for old, new in pairs}
+        self.some_train = any(2 * steps > steps_before.get(author, 0) for author, steps in self._steps.items())
         self.some_have_ended = any(new.steps == old.steps and new.round > old.round for old, new in pairs)

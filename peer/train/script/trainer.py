@@ -5,8 +5,9 @@
     keep()            accept the script's steps; `do(request)` then answers as usual
     end_loop()        note that the script takes no more steps; `begin` then skips them
 
-The trainer reads and writes the script's model in place, so the script's optimizer stays valid. Mixing does not change
-the optimizer's state, except for master weights (`peer.train.models.master_weights`).
+The trainer reads and writes the script's model in place, so the script's optimizer stays valid. Mixing changes only two
+parts of the optimizer's state: master weights (`peer.train.models.master_weights`) and Adam's squares
+(`peer.train.script.squares`).
 """
 
 from __future__ import annotations

@@ -55,6 +55,19 @@ class Site:
         return Slot(sent.path, manifest, 0)
 
 
+def play(sites):
+    """Mix until three rounds after the last step. Return the model of the first site after each round."""
+    models, quiet = [], 0
+    while quiet < 3:
+        round = len(models)
+        quiet += not any(site.steps_left for site in sites)
+        slots = [site.train(round) for site in sites]
+        for site, slot in zip(sites, reversed(slots), strict=True):
+            site.trainer.trainer.mix(round, round + 1, 1, [slot], site.weighting)
+        models.append(sites[0].trainer.learner.x.clone())
+    return models
+
+
 @pytest.mark.parametrize(
     ("rows", "steps"),
     [((960, 192), (600, 120)), ((960, 192), (600, 600)), ((640, 640), (1000, 200))],
@@ -62,14 +75,14 @@ class Site:
 )
 def test_final_model_knows_the_classes_of_both_sites(tmp_path, rows, steps):
     sites = [Site(tmp_path / str(i), [2 * i, 2 * i + 1], rows[i], steps[i], rows) for i in range(2)]
-    round = quiet = 0
-    while quiet < 3:
-        quiet += not any(site.steps_left for site in sites)
-        slots = [site.train(round) for site in sites]
-        for site, slot in zip(sites, reversed(slots), strict=True):
-            site.trainer.trainer.mix(round, round + 1, 1, [slot], site.weighting)
-        round += 1
+    play(sites)
     sites[0].trainer.show()
     for classes in ([0, 1], [2, 3]):
         inputs, labels = rows_of(classes, 1000)
         assert (sites[0].model(inputs).argmax(1) == labels).float().mean() > 0.8
+
+
+def test_a_pull_that_no_site_has_balanced_is_taken_back(tmp_path):
+    sites = [Site(tmp_path / str(i), [2 * i, 2 * i + 1], 640, steps, (640, 640)) for i, steps in enumerate((160, 40))]
+    *_, last_trained, pulled, _, final = play(sites)
+    assert (final - last_trained).norm() < 0.01 * (pulled - last_trained).norm()
