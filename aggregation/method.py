@@ -43,6 +43,7 @@ from aggregation.steps.optimizers import Adam
 from aggregation.store import ANCHOR, Channel, Delivery, Store, model_alone
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, weigh
+from aggregation.weights.outliers import with_kept_shares
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
 from topology.traits import Trait, declared_traits
@@ -195,12 +196,15 @@ class Method:
             weighed = weigh(self.weights, inbox.meta, st, ctx, catching_up=catching_up)
         else:
             weighed = inbox.meta.weighed(inbox.shares.masked_fill(~usable_BK, 0.0))
+        planned_BK = weighed.w
+        if inbox.kept is not None:
+            weighed = weighed.weighed(with_kept_shares(planned_BK, inbox.kept.to(planned_BK)))
         mix = self.algorithm.catch_up if catching_up else self.algorithm.mix
         reported: list[Tensor] = []
         mix(st, replace(inbox, meta=weighed), self.mixers, replace(ctx, on_weights=reported.append))
         if last or catching_up:  # catching up ends the round
             self._finish(st, ctx, catching_up=catching_up)
-        return SlotWeights(weighed.w, _first_fitting(reported, weighed))
+        return SlotWeights(planned_BK, _first_fitting(reported, weighed))
 
     def _finish(self, st: Store, ctx: Ctx, *, catching_up: bool) -> None:
         self.algorithm.finish(st, ctx)

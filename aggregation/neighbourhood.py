@@ -289,6 +289,8 @@ class Inbox:
     """float64 [B, K]: replaces the mixing weights, if the slots are sums of several members' models."""
     has_other_base: Tensor | None = None
     """bool [B]: a slot could not be fetched as a change (`aggregation.codecs.changes`). None: all could."""
+    kept: Tensor | None = None
+    """float64 [B, K]: the share of its weight that each slot keeps (`aggregation.weights.outliers`)."""
 
     def first(self, name: str) -> Tensor:
         """Return the first entry of channel `name` in each slot, [B, K]; NaN where the message came without it."""

@@ -33,6 +33,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 MIN_STEPS = 10  # a small site never shortens its round below this
+PROBE_STEPS = 4
 MAX_STEPS = 1000  # another site's size causes no more steps than this, because a member can claim any size
 
 Way = Literal["mix", "progress", "gradient", "equal"]
@@ -53,6 +54,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     growth: float = 1.0  # epochs grow towards `filling`, at most by this factor
     slowness: float = 1.0  # each step of this slow device may replace this many
     affordable: int = 0  # steps of this slow device that delay no other
+    is_probe: bool = False  # this device does only a few steps, because its speed is unknown
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
         """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""
@@ -65,6 +67,8 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
 
     def shortened(self, steps: int) -> tuple[int, float]:
         """Return the number of steps that replace `steps`, and the factor of their learning rate."""
+        if self.is_probe:
+            return min(steps, PROBE_STEPS), 1.0
         fewer = max(min(steps, MIN_STEPS), math.ceil(steps / self.stretch))
         fewer = min(fewer, max(self.affordable, math.ceil(steps / self.slowness)))
         return fewer, steps / fewer if fewer else 1.0

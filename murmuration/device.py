@@ -204,7 +204,7 @@ class Device:
                     current = self._ready_version(status)
                     upcoming = status.version.next_number if status.version else 0
                     if current is not None and current.members >= members and (current.number or upcoming) >= version:
-                        show(1.0, f"{current.title} is ready. {current.figure}".strip())
+                        show(1.0, f"{current.outcome}. {current.figure}".strip())
                         return current
                     share, text = progress_of(status, members, version)
                     show(share, text)

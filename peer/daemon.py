@@ -71,6 +71,7 @@ from peer.monitoring.diagnostics import Evidence, findings
 from peer.monitoring.metrics_history import LOOK_S, MetricsHistory
 from peer.monitoring.notice_texts import (
     note_damage,
+    note_deposed,
     note_doubtful_matches,
     note_key_in_use,
     note_move,
@@ -538,6 +539,7 @@ class Daemon:
         note_newer_settings(self.notices, self.settings.unknown())
         self.current.look()
         self._addresses.update_discovery_names()
+        note_deposed(self.notices, self.admission.members_yet_to_ban())
         note_move(self.notices, self._peer.swarm.file.parent, has_moved=bool(self.admission.successor()))
 
     def _on_incarnation_behind(self, seen: int) -> None:
@@ -550,7 +552,10 @@ class Daemon:
 
     def members(self) -> PeerList:
         metric, weights = self.reporting.metric, self.reporting.weights()
-        return peer_rows(self.node.membership, self.state, self._transport.path, self._started, metric, weights)
+        changes = self.reporting.changes.typical()
+        return peer_rows(
+            self.node.membership, self.state, self._transport.path, self._started, metric, weights, changes
+        )
 
     async def leave(self) -> PeerId | None:
         """Leave the swarm permanently. Returns a member that keeps our entries, or None if we are alone."""

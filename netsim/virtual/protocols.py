@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from netsim.virtual.exchanges.hops import HopProtocol
+from netsim.virtual.exchanges.paced import PacedProtocol
 from netsim.virtual.exchanges.pairs import PairProtocol
 from netsim.virtual.exchanges.pushes import PushProtocol
 from netsim.virtual.exchanges.rounds import RoundProtocol
@@ -14,7 +15,7 @@ from netsim.virtual.native.pushes import NativePushes
 from netsim.virtual.native.rounds import NativeRounds, why_not
 from netsim.virtual.world_access import ExchangeProtocol, WorldAccess
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, protocols
-from peer.config.sites import hops_of
+from peer.config.sites import hops_of, pace_of
 from topology.registry import ComponentSpec
 
 
@@ -25,7 +26,10 @@ def build_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
         case Rounds():
             topology = world.scenario.topology
             hops = hops_of(world.scenario, topology.method_graph, topology.sampler)
-            return RoundProtocol(world, protocol) if hops is None else HopProtocol(world, protocol, hops)
+            if hops is not None:
+                return HopProtocol(world, protocol, hops)
+            pace = pace_of(world.scenario, topology.method_graph, topology.sampler)
+            return RoundProtocol(world, protocol) if pace is None else PacedProtocol(world, protocol, pace)
         case Modest():
             from netsim.virtual.exchanges.modest import ModestProtocol  # late, because it loads the daemon's libraries
 

@@ -66,7 +66,7 @@ from netsim.virtual.sites import SiteSizes
 from netsim.virtual.workload import counts_work
 from netsim.virtual.world import World
 from peer.config.protocols import Pairs, protocols, traits_of
-from peer.config.sites import counts_rows, hops_of, sends_changes, site_rule, squares_every
+from peer.config.sites import counts_rows, hops_of, max_change, sends_changes, site_rule, squares_every
 from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
@@ -466,6 +466,7 @@ def _new_learning(world: World, threads: int) -> RoundModels:
         return _by_events(world, cohort, composition, attack)
     effects = RoundEffects(
         norm_cap_factor=scenario.limits.norm_cap_factor,
+        max_change=max_change(scenario, scenario.topology.sampler),
         step_counts=_step_counts(world, composition),
         overlap=overlap_of(scenario.protocol),
         noise=GaussianMechanism(scenario.privacy.clip, scenario.privacy.noise) if scenario.privacy.is_on else None,

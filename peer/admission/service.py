@@ -18,6 +18,7 @@ import structlog
 import trio
 
 from peer.admission import statements
+from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import derive_discovery_key
 from peer.admission.register import MemberDocument, RegisterInputs, members_of, names_of, register_of
 from peer.admission.seats import Seats
@@ -42,7 +43,8 @@ from peer.core.admission.discovery_keys import (
     key_fingerprint,
     newest_key_knew_all,
 )
-from peer.core.admission.grants import intermediate_keys
+from peer.core.admission.founders import VoteTally
+from peer.core.admission.grants import issuers_of
 from peer.core.admission.messages import (
     ClientTooOld,
     JoinAccepted,
@@ -52,7 +54,7 @@ from peer.core.admission.messages import (
     JoinRequest,
     MemberAddress,
 )
-from peer.core.admission.policy import AdmissionPolicy, JoinHandler, Statements, VoteTally
+from peer.core.admission.policy import AdmissionPolicy, JoinHandler, Statements
 from peer.core.admission.revisions import DatedRevision
 from peer.core.admission.ticket import SHORT_ID, TicketError, read_ticket, ticket_text
 from peer.core.hybrid_clock import LOGICAL_BITS, unix_ms
@@ -60,6 +62,7 @@ from peer.core.messages import Grant, Grants, PeerId, PeerRecord, PublicKey
 from peer.core.routing.addresses import websocket_of
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_of, verify
+from peer.quoting import short_id
 from peer.state.member_report import KEEPS_MODEL, UNDOES_BANNED, capabilities_in
 from peer.state.schema import Entries
 from peer.status.members import Register
@@ -108,7 +111,9 @@ class AdmissionService:
         on_grants: Callable[[Grants], None],
         tickets: TicketBook,
         discovery: DiscoverySettings | None = None,
+        frozen: FrozenDocuments | None = None,
     ) -> None:
+        self._frozen = frozen or FrozenDocuments()
         self._swarm = swarm
         self._identity = identity
         self.policy = policy
@@ -135,7 +140,7 @@ class AdmissionService:
     def read(self) -> None:
         """Pass the current documents to the policy."""
         before, self._statements = self._statements, {}
-        for author, entries in self._documents.entries_by_author().items():
+        for author, entries in self._documents_to_read().items():
             known = before.get(author)
             if known is None or known.entries is not entries:  # a changed document is a new object
                 known = MemberDocument(entries, statements.statements_in(entries))
@@ -148,6 +153,21 @@ class AdmissionService:
         ):
             self.num_changes += 1
             self._renew()
+        recorded = self._statements_of(self._identity.public_key).elected
+        if elected := {peer: at for peer, at in self.policy.elected.items() if peer not in recorded}:
+            self._documents.put(statements.record_elections(elected))
+
+    def _documents_to_read(self) -> dict[PublicKey, Entries]:
+        """Return the members' documents. That of a founder whom this device has deposed is the one from before."""
+        documents = dict(self._documents.entries_by_author())
+        deposed = statements.statements_in(documents.get(self._identity.public_key, {})).deposed
+        self._frozen.keep_only(deposed)
+        for peer in deposed:
+            author = public_key_of(peer)
+            if peer not in self._frozen.of and author in documents:
+                self._frozen.freeze(peer, documents[author])
+            documents[author] = self._frozen.of.get(peer, {})
+        return documents
 
     def introduce(self) -> None:
         """Publish this device's grants in its document. Its statements count only after that."""
@@ -170,7 +190,7 @@ class AdmissionService:
         """Return the founders' changes to the swarm's settings."""
         return [
             DatedRevision(at, founder, revision)
-            for founder in self.policy.founders
+            for founder in self.policy.offices
             for at, revision in self._statements_of(public_key_of(founder)).revisions.items()
         ]
 
@@ -226,6 +246,8 @@ class AdmissionService:
             log.info("newcomer_refused", peer=peer, reason=decision.fault)
             return JoinRejected(decision.fault)
         *newer, first = self._discovery_keys() or (DiscoveryKey(b""),)
+        if any(self._follows(peer, founder) for founder in self.policy.deposed):
+            newer = []  # it would pass them to the deposed founder
         return JoinAccepted(canonical(self._swarm), decision.grants, first.key, self._places(), newer_keys=tuple(newer))
 
     def _without_seat(self, peer: PeerId, request: JoinRequest) -> JoinRejected | ClientTooOld | None:
@@ -385,23 +407,45 @@ class AdmissionService:
             await self._write(statements.publish_grants({peer: grants}))
 
     async def ban(self, peer: PeerId, reason: str, *, with_invited: bool, keeps_model: bool = False) -> bool:
-        """Vote to ban a device, and return whether it is banned now."""
+        """Vote to ban a device, and return whether it is banned now.
+
+        The ban of a founder that this device does not outrank applies only here (`members_yet_to_ban`).
+        """
         if peer == self._identity.peer_id:
             raise MurmurationError("a device cannot ban itself; stop it to leave the swarm")
-        self._must_outrank(peer, "cannot be banned")
+        deposes = peer in self.policy.deposed or (peer in self.policy.founders and not self._outranks(peer))
+        if deposes and with_invited and public_key_of(peer) in issuers_of(self._own_grants()):
+            raise MurmurationError(f"{peer} has admitted this device too; ban it without --with-invited")
         async with self._lock:
-            guests = (
-                None if with_invited or not self._join_handler.may_invite else self._invitees_of(public_key_of(peer))
-            )
+            lists_guests = not with_invited and (deposes or self._join_handler.may_invite)
+            guests = self._invitees_of(public_key_of(peer)) if lists_guests else None
             try:
                 name = names_of({peer: MemberDocument(self._entries(peer), Statements())}).get(peer, "")
                 changes = statements.vote_to_ban(peer, reason, self._documents.timestamp(), guests, name)
             except ValueError as error:
                 raise MurmurationError(f"{peer} has invited {error}; ban it --with-invited") from None
             changes |= statements.keep_model(peer, self._documents.timestamp() if keeps_model else None)
-            changes |= self._without_ticket(peer) | self._without_founder(peer) | self._with_new_key(against=peer)
+            changes |= statements.depose(peer, self._documents.timestamp()) if deposes else self._without_founder(peer)
+            changes |= self._without_ticket(peer) | self._with_new_key(against=peer)
             await self._write(changes)
         return peer in self.policy.banned
+
+    def members_yet_to_ban(self) -> dict[str, list[str]]:
+        """Return the names of the members that still follow a founder whom this device has deposed, by its name."""
+        if not self.policy.deposed:
+            return {}
+        sources = self._sources()
+        names = names_of(sources.documents)
+        members = [PeerId(row.peer) for row in members_of(sources)]
+        found = {}
+        for founder in sorted(self.policy.deposed):
+            if following := [one for one in members if self._follows(one, founder)]:
+                found[names.get(founder) or founder] = sorted(names.get(one) or short_id(one) for one in following)
+        return found
+
+    def _follows(self, member: PeerId, founder: PeerId) -> bool:
+        """Return whether `member` still takes `founder` for one. It does not if a higher founder has dismissed it."""
+        return founder in self.policy.offices and founder not in self._statements_of(public_key_of(member)).deposed
 
     def members_that_undo_all_bans(self) -> list[str]:
         """Return the names of the members with version 0.6.0, which return to an earlier version after any ban."""
@@ -445,7 +489,8 @@ class AdmissionService:
         """Vote to demote a founder, and return whether it is still one."""
         if peer not in self.policy.founders:
             raise MurmurationError(f"{peer} is not a founder; `murmuration swarm founders` lists the founders")
-        self._must_outrank(peer, "stays one")
+        if not self._outranks(peer):
+            raise MurmurationError(f"{peer} is a founder, and stays one: only founders named before it could do that")
         async with self._lock:
             changes = statements.vote_to_demote(peer, self._documents.timestamp())
             changes |= self._without_founder(peer) | self._with_new_key(against=peer)
@@ -459,14 +504,10 @@ class AdmissionService:
         entries = [key for one in banned if one not in self.policy.founders for key in statements.withdraw_ban(one)]
         return {key: theirs[key] for key in entries if key in theirs}
 
-    def _must_outrank(self, peer: PeerId, what: str) -> None:
-        """Raise `MurmurationError` if `peer` is a founder and this device is not an earlier founder."""
+    def _outranks(self, founder: PeerId) -> bool:
+        """Return whether this device was named a founder before that one."""
         founders = self.policy.founders
-        if peer not in founders:
-            return
-        own = self._identity.peer_id
-        if own not in founders or founders.index(peer) <= founders.index(own):
-            raise MurmurationError(f"{peer} is a founder, and {what}: only founders named before it could do that")
+        return self._identity.peer_id in founders[: founders.index(founder)]
 
     def key_fingerprints(self) -> dict[int, bytes]:
         """Return the marks of the founders' discovery keys, by their time."""
@@ -541,11 +582,22 @@ class AdmissionService:
     def _invitees_of(self, inviter: PublicKey) -> list[Grant]:
         """Return the grants of all members that `inviter` invited, directly or indirectly."""
         chains = [grants for grants in self._shown().values() if grants]
-        return [grants[-1] for grants in chains if inviter in intermediate_keys(grants)]
+        if peer_id_of(inviter) in self.policy.deposed:  # a repeated ban must not admit its later guests
+            chains = [grants for grants in chains if not self.policy.rejection_reason(grants[-1].member, grants)]
+        if peer_id_of(inviter) in self.policy.founders and not self._outranks(peer_id_of(inviter)):
+            chains += filter(
+                None, self._statements_of(inviter).allowed.values()
+            )  # a new founder may not use its own yet
+        return [grants[-1] for grants in chains if inviter in issuers_of(grants)]
 
     async def unban(self, peer: PeerId) -> bool:
-        """Withdraw the vote to ban a device, and return whether the votes of others still ban it."""
+        """Withdraw the vote to ban a device, and return whether the votes of others still ban it.
+
+        This also lifts the bans of it by deposed founders, on this device.
+        """
         async with self._lock:
+            for founder, entries in list(self._frozen.of.items()):
+                self._frozen.freeze(founder, statements.without_ban(entries, peer))
             await self._write(statements.withdraw_ban(peer))
         return peer in self.policy.banned
 

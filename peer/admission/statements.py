@@ -6,6 +6,8 @@
                "invitation/" -> at                   the invitation is closed
                "founder/peer id" -> at               a vote to promote
                "dismissed/peer id" -> at             a vote to demote
+               "deposed/peer id" -> at               the ban of this higher founder applies on the author's device
+               "elected/peer id" -> at               the author has seen this founder elected for good
                "revision/at" -> Revision             a change of the swarm's settings, as JSON in a text
                "called/peer id" -> name              a banned device's name, because its document is deleted
                "kept/peer id" -> at                  the ban of this device keeps the model
@@ -38,7 +40,7 @@ from peer.state.member_report import KEPT, bans_keeping_model
 from peer.state.schema import MAX_DEPTH, Ban, Entries, as_text, depth_of, read
 
 FOUNDER, DISMISSED, REVISION, CALLED, MOVED = "founder", "dismissed", "revision", "called", "moved"
-DISCOVERY_KEY = "door"
+DISCOVERY_KEY, DEPOSED, ELECTED = "door", "deposed", "elected"
 
 Changes = dict[tuple[str, str], str | None]
 
@@ -58,6 +60,7 @@ def statements_in(entries: Entries) -> Statements:
     settled, closed, guests = Counter[bytes](), set[bytes](), dict[PeerId, frozenset[bytes]]()
     named, dismissed, revisions = dict[PeerId, int](), set[PeerId](), dict[int, Revision]()
     key_fingerprints = dict[int, KeyAnnouncement]()
+    deposed, elected = set[PeerId](), dict[PeerId, int]()
     for (root, key), text in entries.items():
         first, is_pair, second = key.partition("/")
         try:
@@ -69,6 +72,11 @@ def statements_in(entries: Entries) -> Statements:
                 named[PeerId(second)] = _at.decode(text)
             elif root == "admitted" and first == DISMISSED:
                 dismissed.add(PeerId(second))
+            elif root == "admitted" and first == DEPOSED:
+                deposed.add(PeerId(second))
+            elif root == "admitted" and first == ELECTED:
+                public_key_of(PeerId(second))
+                elected[PeerId(second)] = _at.decode(text)
             elif root == "admitted" and first == REVISION:
                 revisions[_time_in(second)] = _revision_in(msgspec.json.decode(text, type=str).encode())
             elif root == "admitted" and first == DISCOVERY_KEY:
@@ -98,6 +106,8 @@ def statements_in(entries: Entries) -> Statements:
         revisions=revisions,
         key_fingerprints=key_fingerprints,
         keeps_model=bans_keeping_model(entries),
+        deposed=frozenset(deposed & bans),
+        elected=elected,
     )
 
 
@@ -175,10 +185,27 @@ def keep_model(peer: PeerId, at: int | None) -> Changes:
     return {("admitted", f"{KEPT}/{peer}"): None if at is None else as_text(at)}
 
 
+def depose(peer: PeerId, at: int | None) -> Changes:
+    """Mark the ban of `peer` as that of a higher founder. With None, remove the mark."""
+    return {("admitted", f"{DEPOSED}/{peer}"): None if at is None else as_text(at)}
+
+
+def record_elections(elected: Mapping[PeerId, int]) -> Changes:
+    """Record that these members are elected for good, each with the time of its last vote."""
+    return {("admitted", f"{ELECTED}/{peer}"): as_text(at) for peer, at in elected.items()}
+
+
+def without_ban(entries: Entries, peer: PeerId) -> Entries:
+    """Return a founder's entries without its ban and its dismissal of `peer`."""
+    removed = {*withdraw_ban(peer), ("admitted", f"{DISMISSED}/{peer}")}
+    return {key: text for key, text in entries.items() if key not in removed}
+
+
 def withdraw_ban(peer: PeerId) -> Changes:
     """Withdraw a vote to ban."""
     guests = [("allowed", f"{peer}/{number}") for number in range(MAX_PIECES)]
-    return dict.fromkeys([("bans", peer), ("admitted", f"{CALLED}/{peer}"), *guests]) | keep_model(peer, None)
+    marks = keep_model(peer, None) | depose(peer, None)
+    return dict.fromkeys([("bans", peer), ("admitted", f"{CALLED}/{peer}"), *guests]) | marks
 
 
 def publish_grants(chains: Mapping[PeerId, Grants]) -> Changes:

@@ -118,6 +118,9 @@ def peers(folder: Path, as_json: bool) -> None:
 
     "due" is the weight that a member's models should have had in this device's recent mixes, and "weight" is the one
     that they got. Both show "-" for members that are not neighbours.
+
+    "change" is how far a member's recent models have moved in a round, as a multiple of the usual change. Above 5, its
+    device or data is probably broken. Only a terminal and --json show it.
     """
     answer = PEERS.send_raw(peer_file_in(folder))
     if as_json:
@@ -127,10 +130,15 @@ def peers(folder: Path, as_json: bool) -> None:
     figures = ("round", found.metric, "loss", "worth", *WEIGHTS)
     headings: tuple[str, ...] = (*PLACE, *figures, "can", "address")
     rows = [_peer_cells(row, found.metric, now) for row in found.peers]
+    if sys.stdout.isatty() and any(row.change is not None for row in found.peers):
+        place = len(PLACE) + len(figures)
+        changes = ["change", *(UNKNOWN if row.change is None else f"{row.change:.1f}" for row in found.peers)]
+        lines = zip((headings, *rows), changes, strict=True)
+        headings, *rows = [(*cells[:place], change, *cells[place:]) for cells, change in lines]
     if sys.stdout.isatty() and all(row.accuracy is None for row in found.peers):  # programs count the columns
         place = len(PLACE) + 1
         headings, *rows = [(*cells[:place], *cells[place + 1 :]) for cells in (headings, *rows)]
-    table = plain_table(headings, rows, right=("since", *figures), uncut=("peer",))
+    table = plain_table(headings, rows, right=("since", "change", *figures), uncut=("peer",))
     counts = Counter(row.state for row in found.peers if row.state != "here")
     total = ", ".join(f"{count} {state}" for state, count in counts.items()) or "no other member yet"
     print_wide(table, footer=f"this device, and {total}")

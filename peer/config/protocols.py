@@ -24,6 +24,7 @@ from peer.config.traits import traits_in
 from peer.core.merge.secret_member import MIN_MEMBERS
 from peer.core.modest.messages import (
     ActivityWindow,
+    Adaptive,
     AggregationTimeout,
     Aggregators,
     Hedge,
@@ -300,6 +301,7 @@ class Modest:
         watchdog_s: WatchdogPeriod = 30.0
         suspicion_s: SuspicionLength = 300.0
         hedge: Hedge = 2
+        adaptive: Adaptive = False
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -314,6 +316,7 @@ class Modest:
                 watchdog_s=config.watchdog_s,
                 suspicion_s=config.suspicion_s,
                 hedge=config.hedge,
+                adaptive=config.adaptive,
                 max_members=1_000_000,
             )
         except ValueError as error:

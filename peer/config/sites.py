@@ -65,24 +65,41 @@ def hops_of(settings: SharedSettings, topology: ComponentSpec, sampler: Componen
 def pace_of(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> Pace | None:
     """Return how rounds follow the members' speeds, or None if no member measures and publishes them."""
     family, method = hops_of(settings, topology, sampler), settings.method
-    growth = 0.0 if why_no_growth(settings) else method.max_growth
-    has_leaves = settings.rounds.leaves and not why_no_leaves(settings)
-    if family is None or not Disclosure.for_swarm(settings).allows(Source.SPEED) or not (growth or has_leaves):
+    growth = 0.0 if why_no_pace(settings, topology, sampler) else method.max_growth
+    has_leaves = family is not None and settings.rounds.leaves and not why_no_leaves(settings)
+    if not Disclosure.for_swarm(settings).allows(Source.SPEED) or not (growth or has_leaves):
         return None
     # A higher rate makes a pretrained model forget, and a script sets its rate itself.
     has_strides = settings.task.name not in (*PRETRAINED_TASKS, SCRIPT_TASK)
     return Pace(family, max_growth=growth, has_leaves=has_leaves, has_strides=has_strides)
 
 
-def why_no_growth(settings: SharedSettings) -> str:
-    """Return why the steps of `local_epochs` cannot follow the speeds, even with hops, or ""."""
-    count = settings.method.step_count
+def why_no_pace(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> str:
+    """Return why `method.max_growth` has no effect, or "". A value of 1 changes only the steps of slow devices."""
+    method = settings.method
+    count = method.step_count
     if count is not None and count.name != "between":
         return f"method.step_count is {count.name!r}"
+    if method.max_growth != 1:
+        return why_not_in_hops(settings, topology, sampler) or _why_no_growth(settings)
+    reasons = {
+        f"method.site_weights is {method.site_weights!r}": method.site_weights != "rows",
+        f"sampler is {sampler.name!r}": sampler.name != "static",
+        "a script has its own optimizer": settings.task.name == SCRIPT_TASK,
+    }
+    return _why_no_plain_exchanges(settings) or why_not_by_rows(settings) or _first(reasons)
+
+
+def _why_no_growth(settings: SharedSettings) -> str:
     if settings.method.local_steps:
         return "method.local_steps is set"
     is_counted_script = settings.task.name == SCRIPT_TASK and settings.method.script_rounds == "counted"
     return "" if is_counted_script else why_no_stretch(settings)
+
+
+def why_not_in_hops(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> str:
+    """Return why this swarm has no hops, or ""."""
+    return why_no_hops(settings, sampler) if topology.name == "hops" else f"topology is {topology.name!r}"
 
 
 def why_no_leaves(settings: SharedSettings) -> str:
@@ -177,6 +194,20 @@ def why_no_running_mean(settings: SharedSettings) -> str:
         HIDDEN: _is_hidden(settings),
     }
     return _why_not_gossip(settings.method) or _first(reasons)
+
+
+def why_no_change_bound(settings: SharedSettings, sampler: ComponentSpec) -> str:
+    """Return why `method.max_change` has no effect, or "". A device must keep the model that all start a round from."""
+    method = settings.method
+    has_start = method.mean_rounds > 1 or settings.task.params.get("embeds")
+    of_start = _first({"method.mean_rounds is 1": not has_start}) or why_no_running_mean(settings)
+    return _why_not_mixer(method, Trait.LINEAR) or _why_no_common_mix(settings, sampler) or of_start
+
+
+def max_change(settings: SharedSettings, sampler: ComponentSpec) -> float:
+    """Return `method.max_change`, or 0 if it has no effect."""
+    bound = settings.method.max_change
+    return bound if bound and not why_no_change_bound(settings, sampler) else 0.0
 
 
 def _why_no_plain_exchanges(settings: SharedSettings) -> str:

@@ -224,13 +224,27 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         setting(
             "While an exchange takes long, the steps of local_epochs grow by up to this factor, and slow devices do "
             "fewer and longer steps. Only with hops, weights by rows and the step adam. 1: only slow devices change "
-            "their steps. 0: speeds change no steps.",
+            "their steps; this needs only weights by rows. 0: speeds change no steps.",
             ge=0.0,
             le=100,
             larger="fewer rounds on slow lines; models drift further apart between two mixings",
             smaller="devices spend more of their time on transfers",
             used_if="mixes_in_rounds",
             since="0.6.0",
+            change="between rounds",
+        ),
+    ] = 0.0
+    max_change: Annotated[
+        float,
+        setting(
+            "A model that has changed more than this multiple of the usual change in a round gets little or no weight. "
+            "Only with the plain mean, and a running mean or a table's network. 0: no bound.",
+            ge=0.0,
+            le=1000,
+            larger="a broken member does more harm",
+            smaller="an honest site with unusual data may be left out",
+            used_if="mixes_in_rounds",
+            since="0.7.0",
             change="between rounds",
         ),
     ] = 0.0

@@ -7,15 +7,17 @@ from collections.abc import Iterator
 from peer.config.protocols import traits_of, unused_by_protocol
 from peer.config.sites import (
     SharedSettings,
+    why_no_change_bound,
     why_no_changes,
-    why_no_growth,
     why_no_hops,
     why_no_leaves,
     why_no_momentum,
+    why_no_pace,
     why_no_running_mean,
     why_no_squares,
     why_no_stretch,
     why_not_by_rows,
+    why_not_in_hops,
 )
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import REGISTRIES, traits_in
@@ -59,9 +61,9 @@ def _turned_off(settings: SharedSettings, topology: ComponentSpec, sampler: Comp
         return
     if method.round_momentum:
         yield _momentum(settings, topology, sampler)
-    without_hops = _why_not_in_hops(settings, topology, sampler)
+    without_hops = why_not_in_hops(settings, topology, sampler)
     if method.max_growth:
-        yield "method.max_growth", without_hops or why_no_growth(settings)
+        yield "method.max_growth", why_no_pace(settings, topology, sampler)
     if settings.rounds.leaves:
         yield "rounds.leaves", without_hops or why_no_leaves(settings)
     if method.script_momentum and not method.round_momentum:
@@ -70,6 +72,8 @@ def _turned_off(settings: SharedSettings, topology: ComponentSpec, sampler: Comp
         yield "method.squares_every", why_no_squares(settings)
     if method.changes:
         yield "method.changes", why_no_changes(settings, topology, sampler)
+    if method.max_change:
+        yield "method.max_change", why_no_change_bound(settings, sampler)
     if method.mean_rounds > 1:
         yield "method.mean_rounds", why_no_running_mean(settings)
 
@@ -78,8 +82,4 @@ def _momentum(settings: SharedSettings, topology: ComponentSpec, sampler: Compon
     reason = why_no_momentum(settings, sampler)
     if reason or topology.name == COMPLETE_GRAPH:
         return "method.round_momentum", reason
-    return "method.round_momentum while the graph is not complete", _why_not_in_hops(settings, topology, sampler)
-
-
-def _why_not_in_hops(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> str:
-    return why_no_hops(settings, sampler) if topology.name == GRAPH_WITH_HOPS else f"topology is {topology.name!r}"
+    return "method.round_momentum while the graph is not complete", why_not_in_hops(settings, topology, sampler)

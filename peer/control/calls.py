@@ -212,6 +212,9 @@ class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
     votes: int = 0  # to make it a founder
     votes_needed: int = 0
     num_tickets: int = 0  # that are still open after a ban
+    yet_to_ban: tuple[str, ...] = ()  # the members that must repeat this device's ban of a higher founder
+    founders: tuple[str, ...] = ()  # that remain on this device; only after such a ban
+    is_local: bool = False  # the ban was of that kind
     undoing: tuple[str, ...] = ()  # the members whose release cannot keep the model after a ban
 
 

@@ -176,9 +176,13 @@ def admission_routes(admission: AdmissionService, hand_over: Callable[[], Awaita
         is_banned = await admission.ban(
             PeerId(request.peer), request.reason, with_invited=request.with_invited, keeps_model=request.keeps_model
         )
+        is_local = request.peer in admission.policy.deposed
         return MembershipResult(
             peer=request.peer,
             is_banned=is_banned,
+            is_local=is_local,
+            yet_to_ban=tuple(sorted({name for names in admission.members_yet_to_ban().values() for name in names})),
+            founders=admission.policy.founders if is_local else (),
             num_tickets=len(admission.register().tickets),
             undoing=tuple(admission.members_that_undo_all_bans()) if request.keeps_model else (),
         )

@@ -41,7 +41,7 @@ from peer.learning.parts.endings import FinalModel, Freeze, GroupMerge, SecretMe
 from peer.learning.parts.flower_app import AppEnding, AppServer, AppTurn
 from peer.learning.parts.newest_model import Adoption, NewestModel
 from peer.learning.parts.overlap import Overlap
-from peer.learning.parts.pace import PacedExchange, Pacer
+from peer.learning.parts.pace import PacedExchange, PacedHops, Pacer
 from peer.learning.parts.partners import PartnerExchange
 from peer.learning.parts.pause import RoundPause
 from peer.learning.parts.records import RoundLog, WeightRecord
@@ -337,9 +337,11 @@ class LearningFactory:
             files = ChangeFiles(node, supervisor, core)
         exchange: RoundExchange
         if isinstance(core, HopCore) and self._pacer is not None:
-            exchange = PacedExchange(node, core, self._sites, files, self._plan_hops, self._pacer)
+            exchange = PacedHops(node, core, self._sites, files, self._plan_hops, self._pacer)
         elif isinstance(core, HopCore):
             exchange = HopExchange(node, core, self._sites, files, partial(self._plan_hops, {}))
+        elif self._pacer is not None:
+            exchange = PacedExchange(node, core, self._sites, files, self._pacer)
         elif opened.initial:
             await supervisor.retry_until_done(KeepExchanges(()))  # removes the copies from before a restart
             exchange = StreamExchange(node, core, self._sites, supervisor, opened.initial)

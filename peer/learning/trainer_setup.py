@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile, store_for
-from peer.config.sites import sends_changes, squares_every
+from peer.config.sites import max_change, sends_changes, squares_every
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
 from peer.learning.protocols.round_partners import kept_snapshots
@@ -42,7 +42,9 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
     if swarm.privacy.is_on or has_flower_app(swarm):
         train = replace(train, checkpoint_every_s=0.0)
     return TrainConfig(
-        **asdict(replace(swarm.method, squares_every=squares_every(swarm))),
+        **asdict(
+            replace(swarm.method, squares_every=squares_every(swarm), max_change=max_change(swarm, swarm.sampler))
+        ),
         train=train,
         swarm=swarm_id(swarm),
         seed=swarm.seed,

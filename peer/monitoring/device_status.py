@@ -13,12 +13,13 @@ import structlog
 import trio
 
 from aggregation.contribution import median_reputations
+from peer.config.sites import is_trusting, max_change
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.config.unused import warnings_of_swarm
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId, PeerRecord, PublicKey
 from peer.core.rounds.exchange import ExchangeCore
-from peer.core.rounds.influence import RecentWeights
+from peer.core.rounds.influence import ABSENT, RecentWeights, WeightLossCause
 from peer.core.rounds.snapshots import MixSlot
 from peer.core.routing.discovery import SOURCES
 from peer.core.routing.reachability import ReachStatus
@@ -31,6 +32,7 @@ from peer.learning.protocols.events import EventLearning
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import LearningProgress
+from peer.monitoring.change_notices import RecentChanges, note_changes
 from peer.monitoring.gradient_notices import note_gradients
 from peer.monitoring.metrics_history import LOOK_S
 from peer.monitoring.notice_texts import note_labels, notices_of_data, why_labels_are_unchecked
@@ -69,6 +71,7 @@ def peer_rows(
     started: float,
     metric: str = ACCURACY,
     weights: Sequence[WeightRow] = (),
+    changes: Mapping[PeerId, float] | None = None,
 ) -> PeerList:
     """Return a row for each known member: this device first, then online members, then the rest.
 
@@ -86,6 +89,7 @@ def peer_rows(
         rows.append(_row(state, peer, member.record, standing, member.since, path_to(peer) or "", worth))
     weighed = {one.peer: {"weight_due": one.due, "weight_got": one.got} for one in weights}
     rows = [msgspec.structs.replace(row, **weighed.get(row.peer, {})) for row in rows]
+    rows = [msgspec.structs.replace(row, change=(changes or {}).get(PeerId(row.peer))) for row in rows]
     order = ("here", "alive", "suspected", "lost", "left")
     return PeerList(
         peers=tuple(sorted(rows, key=lambda row: (order.index(row.state), row.name, row.peer))), metric=metric
@@ -169,6 +173,7 @@ class StatusReporter:
         self._transport = parts.transport
         self._learning, self._executor = learning, executor
         self.metrics = DaemonMetrics()
+        self.changes = RecentChanges()
         self._version = version
         self._common, self._site_gain = common, site_gain
         consent = consent_needed(peer, swarm)
@@ -199,6 +204,8 @@ class StatusReporter:
         self._num_by_deadline += not progress.ready.met_quorum
         if progress.ready.next_gossip_step % self._gossip_steps == 0:
             self.metrics.round_seconds.observe(progress.round_s)
+        self.changes.note(progress.mixed.changes)
+        self._note_changes()
         note_labels(self._notices, progress.mixed.label_doubts, self._name)
         for slot in progress.ready.slots:
             self.metrics.mixed_age_seconds.observe(slot.age_s)
@@ -209,10 +216,20 @@ class StatusReporter:
             await trio.sleep(LOOK_S)
             if self._learning is not None:
                 sites, state = self._learning.sites, self._node.state
-                note_weights(self._notices, self._swarm, self._recent(), self._rounds_without_mix, self._name)
+                outliers = self._note_changes()
+                recent = {peer: one for peer, one in self._recent().items() if peer not in outliers}
+                note_weights(self._notices, self._swarm, recent, self._rounds_without_mix, self._name)
                 is_founder = state is not None and public_key_of(self._peer_id) in state.retention.founders
                 note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
             note_gradients(self._notices, self._published_gradients() | {self._peer_id: self.gradients}, self._name)
+
+    def _note_changes(self) -> set[PeerId]:
+        """Update the notice about online members whose models change far too much, and return them."""
+        bound = max_change(self._swarm, self._swarm.sampler)
+        is_judged = is_trusting(self._swarm.method)  # a robust rule has its own notice
+        outliers = self.changes.outliers(self._node.membership.learners(), bound) if is_judged else set()
+        note_changes(self._notices, outliers, self._name, is_bounded=bound > 0)
+        return outliers
 
     @property
     def gradients(self) -> GradientHealth:
@@ -251,7 +268,13 @@ class StatusReporter:
 
     def _recent(self) -> dict[PeerId, RecentWeights]:
         learners = set(self._node.membership.learners())
-        return {} if self._learning is None or len(learners) < 2 else self._learning.sites.influence.among(learners)
+        if self._learning is None or len(learners) < 2:
+            return {}
+        recent = self._learning.sites.influence.among(learners)
+        for peer, one in recent.items():
+            if one.cause in ABSENT and self._node.has_sent_invalid_model(peer):  # its link was closed on purpose
+                recent[peer] = one._replace(cause=WeightLossCause.INVALID)
+        return recent
 
     @property
     def _rounds_without_mix(self) -> int:
@@ -405,6 +428,7 @@ class StatusReporter:
         state = self._node.state
         if state is None:
             return SharedStatus()
+        online = map(public_key_of, self._node.membership.members())
         return SharedStatus(
             documents=len(list(state.documents.authors())),
             keys=len(state.values.all()),
@@ -412,6 +436,7 @@ class StatusReporter:
             is_banned=public_key_of(self._peer_id) in state.liars(),
             refused_by=dict(Counter(self._node.links.refused_by.values())),
             is_founder=public_key_of(self._peer_id) in state.retention.founders,
+            is_founder_online=not state.retention.founders or not state.retention.founders.isdisjoint(online),
         )
 
     def _sources(self) -> dict[str, SourceStatus]:

@@ -515,6 +515,19 @@ def ban(case: Evidence) -> Finding | None:
     return Finding("membership", "problem", *explain_rejection(EQUIVOCATED, PeerId(status.peer), str(folder)))
 
 
+def founder(case: Evidence) -> Finding | None:
+    """Report that no founder is online."""
+    if case.status is None or case.status.shared.is_founder_online or not case.status.num_links:
+        return None
+    return Finding(
+        "founder",
+        "note",
+        "No founder is online. Only founders can change settings, order versions, and ban without a vote.",
+        "If all founders are lost, `murmuration restore` brings one back from its backup. Otherwise more than half of "
+        "the members elect one with `murmuration swarm promote NAME`.",
+    )
+
+
 def backup(case: Evidence) -> Finding | None:
     """Check that a founder's device has a recent backup."""
     if case.status is None or not case.status.shared.is_founder:
@@ -601,6 +614,7 @@ RULES: tuple[Rule, ...] = (
     saving,
     room,
     ban,
+    founder,
     backup,
     swarm_file,
     version,

@@ -168,6 +168,7 @@ _DISK = {
     "admission_not_written": "A new device was rejected, because its admission could not be recorded. Check that the "
     "disk has room, and let it join again.",
     "admissions_not_tidied": "Old records of tickets could not be deleted. The device tries again.",
+    "banned_founder_not_saved": "The copy of a banned founder's statements was not saved.",
     "membership_card_not_written": "This device's proof of membership was not updated. Check that the disk has room.",
     "address_book_not_written": "The members' addresses were not saved. " + _RETRIED,
     "history_not_written": "The newest points of the curve were not saved. " + _RETRIED,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import structlog
@@ -66,6 +66,16 @@ def note_refusals(
         notices.say("membership", *explain_rejection(fault, own_id, str(folder)))
     else:
         notices.end("membership")
+
+
+def note_deposed(notices: Notices, yet_to_ban: Mapping[str, Sequence[str]]) -> None:
+    """Show a notice while members follow a founder that this device has banned. The keys are such founders' names."""
+    if not yet_to_ban:
+        notices.end("banned founder")
+        return
+    says = " ".join(f"{listed(members)} must still ban the founder {one}." for one, members in yet_to_ban.items())
+    do = "Until then, it can read all values and models there. Type `murmuration swarm ban NAME` on each of them."
+    notices.say("banned founder", says, do)
 
 
 def note_move(notices: Notices, folder: Path, *, has_moved: bool) -> None:

@@ -32,6 +32,7 @@ TOPICS = {
     WeightLossCause.UNLINKED: "not linked",
     WeightLossCause.TOO_FEW: "too few models",
     WeightLossCause.REJECTED: "rejected",
+    WeightLossCause.INVALID: "invalid models",
     WeightLossCause.BEHIND: "too slow",
     WeightLossCause.ENDED: "script ended",
 }
@@ -96,6 +97,7 @@ def _problem(cause: WeightLossCause, names: str, swarm: SwarmFile) -> str:
     reasons = {
         WeightLossCause.LATE: "they arrive too late or not at all",
         WeightLossCause.UNLINKED: "there is no link",
+        WeightLossCause.INVALID: "they are far too large, not finite or damaged",
         WeightLossCause.TOO_FEW: f"too few models arrive for the mixer {swarm.method.mixer.name!r}",
         WeightLossCause.REJECTED: f"the mixer {swarm.method.mixer.name!r} rejects them as unlike the others",
     }
@@ -105,7 +107,9 @@ def _problem(cause: WeightLossCause, names: str, swarm: SwarmFile) -> str:
 def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
     plain_mean = "`murmuration swarm set method.mixer linear`"
     if cause is WeightLossCause.UNLINKED:
-        return "Run `murmuration doctor` on both devices."
+        return "Run `murmuration doctor` on both devices. The other one may have rejected the models of this one."
+    if cause is WeightLossCause.INVALID:
+        return "Ask the owner to check that device and its data. A founder can remove it with `murmuration swarm ban`."
     if cause is WeightLossCause.ENDED:
         return "Give all scripts the same number of epochs. If they count steps, pass `by_epochs=False` to `join`."
     if cause is WeightLossCause.TOO_FEW:

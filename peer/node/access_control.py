@@ -19,6 +19,7 @@ from typing import Final
 import structlog
 import trio
 
+from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import Keyring, MembershipCard, read_card
 from peer.admission.service import AdmissionService
 from peer.admission.statements import statements_in
@@ -63,6 +64,7 @@ class AccessControl:
         self._files = content_to_send(swarm.task, folder)
         self._identity = identity
         self._tickets = TicketBook(state)
+        self._frozen = FrozenDocuments(state)
         self.policy = AdmissionPolicy(rules_of(swarm), verify=verify, peer_id_of=peer_id_of, own=identity.peer_id)
         self._keyring = Keyring(card, self._own_card(card), identity) if self.policy.rules.is_private else None
 
@@ -109,7 +111,8 @@ class AccessControl:
         )
 
     def _founders(self) -> frozenset[PublicKey]:
-        return frozenset(map(public_key_of, self.policy.founders))
+        """Return the authors whose documents stay. A newcomer learns from a deposed founder's whom that has named."""
+        return frozenset(map(public_key_of, self.policy.offices))
 
     def _peer_rejection(self, peer: PeerId) -> str:
         return "banned" if peer in self.policy.banned else ""
@@ -146,6 +149,7 @@ class AccessControl:
             on_grants=lambda grants: self._renew(node, grants),
             tickets=self._tickets,
             discovery=discovery,
+            frozen=self._frozen,
         )
         state.retention.founders = self._founders()
         server = JoinServer(service.answer, node.faults, ip_of=ip_of, files=self._files, uplink=node.server.uplink)

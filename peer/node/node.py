@@ -13,6 +13,7 @@ Call `Node.flush` after every change to a state machine. Everything runs in one 
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
@@ -43,6 +44,9 @@ from peer.store.content import ContentStore
 from topology.errors import ComponentError
 from topology.families.base import Family
 from topology.graph import Graph
+
+INVALID_MODEL = ("bad_file", "wrong_shape", "not_finite", "norm_too_large", "negative_variance", "bad_weight")
+INVALID_S = 600.0  # for so long, an invalid model explains a missing link; its ban and the next dial take less
 
 log = structlog.get_logger()
 
@@ -126,6 +130,7 @@ class Node:
         self.state: SharedState | None = None  # set this before `run`
         self.layouts: LayoutChecker | None = None  # the same
         self.graph: Graph[PeerId] = Graph({})  # of all members that train; not updated while this device does not
+        self._invalid_at: dict[PeerId, float] = {}  # when a member's model has last failed the check
         self._shell: ProtocolShell | None = None
         self._neighbours: tuple[PeerId, ...] = ()
         self._expected: tuple[PeerId, ...] = ()  # see `expect`
@@ -344,8 +349,14 @@ class Node:
             return
         ban_s = self.links.settings.ban_s
         self.faults.note(kind, peer, ban_s=ban_s)
+        if kind in INVALID_MODEL and peer in self.membership.known():
+            self._invalid_at[peer] = trio.current_time()
         if self._nursery is not None:
             self._nursery.start_soon(self.links.drop, peer, kind, ban_s)
+
+    def has_sent_invalid_model(self, peer: PeerId) -> bool:
+        """Return whether a member's link was closed lately, because its model failed the check."""
+        return trio.current_time() < self._invalid_at.get(peer, -math.inf) + INVALID_S
 
     def leave_out(self, peer: PeerId) -> None:
         """Continue the exchanges without a member whose model differs, as if it were offline."""

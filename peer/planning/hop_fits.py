@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from aggregation.weights.outliers import OUTLIER_RATIO
 from peer.config.components import PRETRAINED_TASKS, SCRIPT_TASK
 from peer.config.recipes import DEFAULT, PLAIN
-from peer.config.sites import HALF, sends_changes, squares_every
+from peer.config.sites import HALF, sends_changes, squares_every, why_no_change_bound
 from peer.config.swarm_file import SwarmFile
 from peer.train.client.trial import Trial
 from peer.train.task import task_traits
@@ -41,6 +42,9 @@ def for_task(swarm: SwarmFile) -> SwarmFile:
     else:
         method = replace(method, squares_every=SQUARES_EVERY, max_growth=MAX_GROWTH)
     method = replace(method, squares_packed=method.squares_every > 0)
+    is_measured = traits.trains_from_scratch and method.step.name == "adam"  # `benchmarks.broken_members`
+    if is_measured and not why_no_change_bound(replace(swarm, method=method), swarm.sampler):
+        method = replace(method, max_change=OUTLIER_RATIO)
     return replace(swarm, method=method, rounds=replace(swarm.rounds, leaves=swarm.task.name != SCRIPT_TASK))
 
 
@@ -84,5 +88,7 @@ def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:
 def without_hops(swarm: SwarmFile) -> SwarmFile:
     """Return plain gossip, for a large model whose other settings rule out hops."""
     method = replace(swarm.method, round_momentum=0.0, squares_every=0, squares_packed=False, mean_rounds=1)
-    swarm = replace(swarm, method=replace(method, max_growth=0.0), rounds=replace(swarm.rounds, leaves=False))
+    swarm = replace(
+        swarm, method=replace(method, max_growth=0.0, max_change=0.0), rounds=replace(swarm.rounds, leaves=False)
+    )
     return replace(swarm, recipe=PLAIN, topology=SwarmFile(name=swarm.name, task=swarm.task).topology)

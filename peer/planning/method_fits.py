@@ -40,6 +40,7 @@ class MethodFit(NamedTuple):
 _ROUND: Changes = {"method.local_steps": 20, "method.batch_size": 32, "method.local_epochs": 1}
 _SHORT_ROUND: Changes = {"method.local_steps": 5, "method.batch_size": 128, "rounds.interval_s": SHORT_ROUND_S}
 _RUNNING_MEAN: Changes = {"method.mean_rounds": 8}
+_PACE: Changes = {"method.max_growth": 1.0}  # slow devices do fewer and longer steps, and keep their weight
 
 _DAMPED_ADAM: Changes = {"method.step": {"name": "adam", "lr": 0.02, "epsilon": 0.1, "weight_decay": 0.01}}
 """Plain Adam enlarges the tiny gradients of the sites that lack a class, so they outvote the site that has it."""
@@ -48,6 +49,7 @@ METHOD_FITS: Mapping[str, MethodFit] = {
     "dfedsam-mgs": MethodFit(
         always={
             **_RUNNING_MEAN,
+            **_PACE,
             "method.step.lr": 0.05,
             "method.step.decay": 1.0,
             "method.gossip_steps": 1,
@@ -61,7 +63,7 @@ METHOD_FITS: Mapping[str, MethodFit] = {
         takes_any_step=True,
     ),
     "vc-average": MethodFit(
-        always={**_RUNNING_MEAN, "method.step.lr": 0.05},
+        always={**_RUNNING_MEAN, **_PACE, "method.step.lr": 0.05},
         for_table={},
         takes_any_step=True,
     ),

@@ -114,6 +114,7 @@ def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> Swa
         site_weights="off",
         max_stretch=1.0,
         max_growth=0.0,
+        max_change=0.0,
         mean_rounds=1,
     )
     privacy = PrivacySettings(

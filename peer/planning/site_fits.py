@@ -33,7 +33,7 @@ def counted_by_rows(swarm: SwarmFile) -> SwarmFile:
         method = replace(method, step_count=BOUNDED)
     protocol = swarm.protocol
     if not traits_of(protocol.name).all_members_train:  # the default would always drop the slowest fifth of a sample
-        protocol = ComponentSpec(protocol.name, {"success_fraction": 1.0, **protocol.params})
+        protocol = ComponentSpec(protocol.name, {"success_fraction": 1.0, "adaptive": True, **protocol.params})
     return replace(swarm, method=method, protocol=protocol)
 
 

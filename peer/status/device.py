@@ -103,6 +103,7 @@ class SharedStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_banned: bool = False  # this device signed two conflicting entries
     refused_by: dict[str, int] = {}  # reason -> number of members that reject this device for it
     is_founder: bool = False
+    is_founder_online: bool = True  # also True if the swarm has never had one
 
 
 class SavedStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,7 +7,7 @@ import msgspec
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.status.device import Status, describe_common_metric, resting_version, version_line
 from peer.status.history import finite
-from peer.status.versions import HASH_DIGITS
+from peer.status.versions import CHECK_MEMBERS, HASH_DIGITS
 
 
 class PageLead(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,12 +28,13 @@ def lead_of(status: Status, title: str, activity: str) -> PageLead:
         line = version_line(status).replace("`", "")
         return PageLead(title=title, figure=figure, basis=basis, version=line, activity=activity)
     assert status.version is not None
-    remarks = status.version.default_note.replace("`", "")
+    advice = f" {CHECK_MEMBERS}" if current.flaw else ""
+    remarks = (current.unlearned_note + status.version.default_note + advice).replace("`", "")
     rollback = " A founder has returned to it." if current.is_rollback else ""
     stated = current.headline
     digits = current.hash[:HASH_DIGITS]
     return PageLead(
-        title=f"{current.title} is ready",
+        title=current.outcome,
         figure="" if stated.value is None else _named(stated.metric, stated.value),
         basis=current.figure and f"{capitalised(current.figure)}.",
         version=f"It is the model of {current.attendance}, with the hash {digits}.{rollback}{remarks}",

@@ -29,6 +29,7 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     samples: int | None = None  # in its training set, as it claims; None: unknown or hidden
     weight_due: float | None = None  # as in `WeightRow`; None: this device has not mixed with it recently
     weight_got: float | None = None
+    change: float | None = None  # of its recent models, as a multiple of the usual change; None: not measured here
 
 
 class PeerList(msgspec.Struct, frozen=True, kw_only=True):

@@ -25,9 +25,9 @@ from peer.evaluation.histograms import (
     ranking_metrics,
     wilson_interval,
 )
-from peer.evaluation.metrics import ACCURACY, EvaluationResult, Sums, total
+from peer.evaluation.metrics import ACCURACY, AUC, R2, EvaluationResult, Sums, total
 from peer.status.device import GainStatus, PrivacyStatus
-from peer.status.versions import CommonFigure
+from peer.status.versions import CommonFigure, VersionFlaw
 
 MIN_ROWS = MIN_SUMMED
 MAX_GROUPS = 20
@@ -35,6 +35,7 @@ MIN_SITE_GROUPS = 3  # fewer hardly show how the model orders the rows of a site
 MIN_RESOLVED = 0.8  # the share of all rows that must be at sites with that many groups
 MIN_MEDIAN_SITES = 3
 MIN_RANKED_GROUPS = 10  # fewer would understate the AUC clearly
+NEAR_CHANCE, FAR_WORSE = 0.05, 0.2  # differences of a metric from 0 to 1
 
 MISSING_IDEAS = {
     "sam": (
@@ -121,6 +122,7 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     )
     has_unmatched_rows: Annotated[bool, Source.PUBLIC] = False  # an earlier model may have trained on its held-out rows
     missing_idea: Annotated[Word, Source.PUBLIC] = ""  # of the method, which this site's script does not allow
+    is_far_worse: Annotated[bool, Source.LOCAL_MODEL] = False  # than the site's last model before mixing
 
     @property
     def main(self) -> SetFigures | None:
@@ -195,6 +197,31 @@ def common_figure(sites: Iterable[SiteFigures]) -> CommonFigure | None:
         rows=found.rows,
         auc=ranked.auc if ranked else None,
     )
+
+
+def is_far_worse(figures: SetFigures, unmixed: float) -> bool:
+    """Return whether a model is far worse than one that had the value `unmixed` on the same rows."""
+    chance_margin = 1 / math.sqrt(max(1, figures.rows))
+    return figures.metric in (ACCURACY, AUC, R2) and figures.value < unmixed - FAR_WORSE - chance_margin
+
+
+def is_near_chance(figures: SetFigures) -> bool:
+    """Return whether a model is hardly better than guessing. A metric of the team's own has no known chance level."""
+    if figures.ranked is not None:
+        return figures.ranked.auc.value < 0.5 + NEAR_CHANCE
+    if figures.metric == ACCURACY and figures.num_classes > 1:
+        chance = 1 / figures.num_classes
+        return figures.value < chance + min(chance, NEAR_CHANCE)
+    return figures.value < {AUC: 0.5 + NEAR_CHANCE, R2: NEAR_CHANCE / 5}.get(figures.metric, -math.inf)
+
+
+def flaw_of(stated: SetFigures | None, sites: Sequence[SiteFigures]) -> VersionFlaw:
+    """Return why a version with the `stated` figures is no success, or ""."""
+    if stated is not None and is_near_chance(stated):
+        return "near chance"
+    measured = [site for site in sites if site.main]
+    num_worse = sum(site.is_far_worse for site in measured)
+    return "far worse" if num_worse and 2 * num_worse >= len(measured) else ""
 
 
 def favours_earlier_models(sites: Sequence[SiteFigures], *, is_robust: bool) -> bool:

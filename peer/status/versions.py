@@ -8,6 +8,7 @@ import msgspec
 
 from peer.evaluation.histograms import IntervalEstimate
 from peer.evaluation.metrics import ACCURACY, format_metric
+from peer.quoting import listed
 
 VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
 """The way to the next version.
@@ -19,6 +20,12 @@ VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
     ready      the current version is on this device, and there is nothing new to learn
 """
 
+VersionFlaw = Literal["", "near chance", "far worse"]
+FLAWS = {
+    "near chance": "is hardly better than guessing",
+    "far worse": "is far worse than the sites' models before mixing",
+}
+CHECK_MEMBERS = "Check the data, and look for a broken member with `murmuration peers` and `murmuration doctor`."
 
 HASH_DIGITS = 12  # that people see
 
@@ -71,6 +78,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     is_median: bool = False  # its metric is that of the median site, because sites may be hostile
     common: CommonFigure | None = None  # None: there is no common test set
     may_be_too_high: bool = False  # an earlier version may have trained on held-out rows
+    flaw: VersionFlaw = ""  # why it is no success
 
     @property
     def headline(self) -> VersionRow:
@@ -85,6 +93,17 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def title(self) -> str:
         return f"Version {self.number}" if self.number else "A provisional version"
+
+    @property
+    def outcome(self) -> str:
+        """A clause such as "Version 1 is ready", or one that names its flaw."""
+        return f"{self.title} {FLAWS.get(self.flaw, 'is ready')}"
+
+    @property
+    def unlearned_note(self) -> str:
+        """A sentence with a leading space if it has not learned from sites that were present, or else ""."""
+        names = [site.name for site in self.sites if site.is_present and not site.share]
+        return f" It has not learned from {listed(names)}." if names else ""
 
     @property
     def attendance(self) -> str:
@@ -141,7 +160,12 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
         if self.state == "fetching":
             return f"{newest.title} is agreed. This device is downloading and checking its model."
         facts = "; ".join(filter(None, [newest.attendance, newest.figure, f"hash {newest.hash[:HASH_DIGITS]}"]))
-        ready = f"{newest.title} is ready{', after a rollback' * newest.is_rollback}: {facts}.{self.default_note}"
+        notes = newest.unlearned_note + self.default_note
+        ready = f"{newest.outcome}{', after a rollback' * newest.is_rollback}: {facts}.{notes}"
+        if newest.flaw:
+            ready += f" {CHECK_MEMBERS}"
+        if self.state == "ready" and newest.flaw:
+            return ready
         if self.state == "ready":
             return f"{ready} Next: `murmuration report`, or `murmuration export -o model`"
         return f"{ready} {self._of_next()}"

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
+from peer.config.disclosure import Disclosure
 from peer.core.versions.log import SignedEvaluation
 from peer.identity import Identity
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import TRAINED_ALONE
-from peer.status.site_figures import SetFigures, SiteFigures
+from peer.status.site_figures import SetFigures, SiteFigures, is_far_worse
 from peer.store.content_objects import StoredObject
 from peer.train.client.version_requests import EvaluateModel
 from peer.versions.files import VersionFiles
@@ -17,7 +18,15 @@ from peer.versions.files import VersionFiles
 class ModelEvaluator:
     """Uses the open trainer of `supervisor`. Methods raise `StoreError` or `TrainerError`."""
 
-    def __init__(self, identity: Identity, swarm_id: bytes, files: VersionFiles, supervisor: TrainerSupervisor) -> None:
+    def __init__(
+        self,
+        identity: Identity,
+        swarm_id: bytes,
+        files: VersionFiles,
+        supervisor: TrainerSupervisor,
+        policy: Disclosure,
+    ) -> None:
+        self._policy = policy
         self._identity = identity
         self._swarm_id = swarm_id
         self._files = files
@@ -40,6 +49,7 @@ class ModelEvaluator:
         opened = self._supervisor.progress.opened
         if figures is None or opened is None or stored.root.space != opened.space:
             return None
+        figures = self._compared_with_unmixed(figures)
         main = figures.main
         evaluation = SignedEvaluation(
             peer=self._identity.peer_id,
@@ -50,3 +60,12 @@ class ModelEvaluator:
         )
         signature = self._identity.sign(evaluation.signed_part(self._swarm_id))
         return msgspec.structs.replace(evaluation, signature=signature)
+
+    def _compared_with_unmixed(self, figures: SiteFigures) -> SiteFigures:
+        """Add whether the model is far worse than the local one after its last local steps."""
+        trained = self._supervisor.progress.trained
+        measured = figures.common or figures.held_out  # as `SnapshotWritten.accuracy`
+        if trained is None or measured is None:
+            return figures
+        is_worse = is_far_worse(measured, trained.accuracy)
+        return self._policy.redact(msgspec.structs.replace(figures, is_far_worse=is_worse))

@@ -21,10 +21,12 @@ from peer.status.site_figures import (
     SiteFigures,
     common_figure,
     favours_earlier_models,
+    flaw_of,
     median_site,
+    on_common_test,
     pooled,
 )
-from peer.status.versions import SiteRow, VersionRow
+from peer.status.versions import FLAWS, SiteRow, VersionFlaw, VersionRow
 from peer.store.content_folder import object_file
 from peer.store.dag import root_cid
 from peer.store.record import read_record
@@ -141,7 +143,7 @@ class SavedVersions:
         """Return the facts that a user must know before using a version."""
         served = self.log.standing(version).served
         names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}
-        notes = []
+        notes = [f"It {FLAWS[flaw]}."] if (flaw := self.flaw(version)) else []
         figures = self.figures(version)
         if unmatched := sorted(names[peer] for peer in names.keys() & figures if figures[peer].has_unmatched_rows):
             notes.append(
@@ -210,6 +212,11 @@ class SavedVersions:
         """Return the figures that a version states."""
         sites = list(self.figures(version).values())
         return (median_site(sites) if version.is_robust else None) or pooled(sites)
+
+    def flaw(self, version: Version) -> VersionFlaw:
+        """Return why a version is no success, or ""."""
+        sites = list(self.figures(version).values())
+        return flaw_of(on_common_test(sites) or self.overall(version), sites)
 
     def numbered(self, number: int) -> Version:
         """Return a version. Raises `ConfigError` if there is none with this number."""
@@ -280,6 +287,7 @@ class SavedVersions:
             is_stored=self.path(version).exists(),
             common=common_figure(figures.values()),
             may_be_too_high=favours_earlier_models(list(figures.values()), is_robust=version.is_robust),
+            flaw=self.flaw(version),
         )
 
 

@@ -46,7 +46,9 @@ class VersionedTraining:
     """The loop `learning` with the settings `swarm`."""
 
     def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, retries: Retries) -> None:
-        self._evaluator = ModelEvaluator(parts.identity, parts.board.swarm_id, parts.files, learning.supervisor)
+        self._evaluator = ModelEvaluator(
+            parts.identity, parts.board.swarm_id, parts.files, learning.supervisor, parts.board.policy
+        )
         self._best = BestModel(learning, swarm, parts.files, self._evaluator)
         self.merge = VersionMerge(parts, learning, swarm, self._best, self._evaluator)
         self._site = SiteReporter(parts, learning, swarm)

@@ -46,6 +46,7 @@ class Table:
         self.documents: dict[PublicKey, dict[tuple[str, str], str]] = {}
         self.desks: dict[PublicKey, AdmissionService] = {}
         self.halves: dict[PublicKey, int] = {}
+        self.gone: set[PublicKey] = set()  # they have left, or have been offline for long
         self.time = 0
 
     def everybody_reads(self) -> None:
@@ -69,7 +70,7 @@ class Documents:
         return self.seen
 
     def electors(self) -> Collection[PublicKey]:
-        return list(self.table.desks)
+        return [author for author in self.table.desks if author not in self.table.gone]
 
     def liars(self) -> Collection[PublicKey]:
         return ()
@@ -112,11 +113,11 @@ class House:
         self.records: dict[PeerId, PeerRecord] = {}
         self.judges: dict[PublicKey, AdmissionPolicy] = {}
 
-    def moves_in(self, identity: Identity, grants: Grants = (), address: str = "") -> AdmissionService:
+    def moves_in(self, identity: Identity, grants: Grants = (), address: str = "", **options) -> AdmissionService:
         addresses = (address or f"/memory/{identity.peer_id[-6:]}",)
         record = PeerRecord(identity.public_key, swarm_id(self.swarm), 1, 0, addresses, grants=grants)
         self.records[identity.peer_id] = record
-        policy = AdmissionPolicy(rules_of(self.swarm), verify=verify, peer_id_of=peer_id_of)
+        policy = AdmissionPolicy(rules_of(self.swarm), verify=verify, peer_id_of=peer_id_of, own=identity.peer_id)
         desk = AdmissionService(
             self.swarm,
             identity,
@@ -127,6 +128,7 @@ class House:
             own_grants=lambda: self.records[identity.peer_id].grants,
             on_grants=lambda grants: self._renew(identity.peer_id, grants),
             tickets=Notes(),
+            **options,
         )
         self.table.desks[identity.public_key] = desk
         self.judges[identity.public_key] = policy

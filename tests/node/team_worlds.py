@@ -25,11 +25,13 @@ from unittest.mock import AsyncMock, patch
 import trio
 
 from peer.cli.device import backup
+from peer.config.peer_file import AttackerSettings
 from peer.errors import MurmurationError
 from peer.learning.gain import SiteGain
 from peer.train.data.saved_split import SavedSplit
 from tests.node import quality_worlds, worlds
 from tests.node.quality_worlds import CLASSES, Setting, Site, World, check_figure
+from topology.registry import ComponentSpec
 
 METHODS = ("hops", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao")
 FLOOR = 0.05  # of accuracy, below a new swarm
@@ -232,6 +234,54 @@ async def lose_link(world):
     assert len(version.present) == len(world.members), "an online member is no contributor"
 
 
+async def broken_member(world):
+    """A newcomer sends its model with flipped signs. If that reaches a version, no status calls it a success."""
+    founder, broken = world.members[0], world.newcomer()
+    good = founder.saved().default
+    before = world.accuracy(founder.saved().path(good), world.members)
+    honest = world.members
+    broken.attack = AttackerSettings(attack=ComponentSpec("sign-flip", {"factor": 1.0, "of": "own"}))
+    world.start(broken)
+    await world.until(lambda: broken.learning is not None and broken.learning.round > good.round + 15)
+    await order(founder, lambda daemon: daemon.versions.finish())
+    await world.until(lambda: founder.saved().default != good)
+    version = founder.saved().default
+    notices = str([one.daemon.notices.all() for one in honest if one.daemon is not None])
+    if world.setting.method == "hops":
+        assert f"The models of {broken.name} change" in notices
+    if not founder.saved().row(version).flaw:
+        assert world.accuracy(founder.saved().path(version), honest) > before - 2 * FLOOR, "it is spoiled in silence"
+    await order(founder, lambda daemon: daemon.admission.ban(broken.identity.peer_id, "", with_invited=False))
+    await world.stop(broken)
+    await trio.sleep(30.0)
+
+
+async def remove_founder(world):
+    """The first founder is stolen, and keeps running. All others ban it, and make the next version without it."""
+    stolen, heir, *_ = members = world.members
+    peer = stolen.identity.peer_id
+    before = stolen.saved().default
+
+    async def promote(daemon):
+        if heir.identity.peer_id not in daemon.admission.policy.founders:
+            await daemon.admission.promote(heir.identity.peer_id)
+
+    await order(stolen, promote)
+    await world.until(lambda: all(one.daemon and len(one.daemon.admission.policy.founders) == 2 for one in members))
+    for member in members[1:]:
+        await order(member, lambda daemon: daemon.admission.ban(peer, "", with_invited=False, keeps_model=True))
+    await order(stolen, lambda daemon: daemon.admission.ban(heir.identity.peer_id, "", with_invited=False))
+    await world.grow(heir, 20)
+    version = await world.until_rest(members[1:])
+    assert version.number > before.number
+    assert version.present == {one.identity.peer_id for one in members[1:]}
+    assert version.number not in stolen.saved().log.versions
+    assert not any("must still ban" in str(one.daemon.notices.all()) for one in members[1:])
+    await world.stop(stolen)
+    for device in world.devices:
+        device.founder = heir if device.founder else None
+
+
 ACTS = (
     ban,
     ban_newcomer,
@@ -246,6 +296,8 @@ ACTS = (
     meet_in_pairs,
     lose_link,
     ban_lost_device,
+    broken_member,
+    remove_founder,
 )
 
 

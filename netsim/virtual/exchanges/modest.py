@@ -34,12 +34,13 @@ from peer.core.modest.work import Deliveries
 from peer.learning.protocols.transfers import MAX_TRIES
 
 FOUNDER = PeerId("founder")
+FAILED_DIAL_S = 1.0  # assumed time until a dial to an unreachable peer fails
 
 
 class ModestPeer(Peer[ModestCore]):
     """The shell of one peer. `round` is the round of its newest averaged model."""
 
-    __slots__ = ("_deliveries", "_held", "_saved", "_training", "has_trained")
+    __slots__ = ("_deliveries", "_held", "_members", "_saved", "_training", "has_trained")
 
     protocol: ModestProtocol
 
@@ -47,13 +48,45 @@ class ModestPeer(Peer[ModestCore]):
         super().__init__(protocol, index)
         self.has_trained = False  # since it adopted the last mean
         self._training: int | None = None
+        self._members: frozenset[PeerId] = frozenset()  # as the core knows them
         self._held: set[Version] = set()
         self._saved = protocol.first_model  # the newest mean, which a daemon keeps on its disk
 
     def make_core(self) -> ModestCore:
-        self._deliveries = Deliveries(self.protocol.config.ping_timeout_s)
-        now = self.world.queue.now
-        return ModestCore(self.protocol.config, self.name, rng=self.rng, now=now, first_idx=self.round)
+        core = ModestCore(self.protocol.config, self.name, rng=self.rng, now=self.world.queue.now, first_idx=self.round)
+        self._deliveries = Deliveries(core.timeouts.delivery_s)
+        self._members = frozenset(self.world.directory.view(self.index))
+        return core
+
+    def view_changed(self) -> None:
+        """Pass changes of the swarm's members to the core."""
+        before, self._members = self._members, frozenset(self.world.directory.view(self.index))
+        core, now = self.core, self.world.queue.now
+        if core is not None and core.is_member and before != self._members:
+            core.add_members(sorted(self._members - before))
+            core.suspect_members(sorted(before - self._members), now)
+            core.check_progress(now)
+            self.act(now)
+
+    def link_down(self, other: int) -> None:
+        """Links also close when the graph changes, so only a failed dial shows that a member is lost."""
+        super().link_down(other)
+        core, name, now = self.core, self.world.names[other], self.world.queue.now
+        if core is None:
+            return
+        core.check_member(name)
+        for model in self._deliveries.lost(name):
+            core.send_failed(name, model, now)
+        self.later(now + FAILED_DIAL_S, partial(self._dialed, other))
+        self.act(now)
+
+    def _dialed(self, other: int) -> None:
+        world = self.world
+        if self.core is not None and not (
+            self.protocol.peers[other].is_online and world.wire.can_reach(self.index, other)
+        ):
+            self.core.lose_member(world.names[other], world.queue.now)
+            self.act(world.queue.now)
 
     def begin(self) -> None:
         core, world, first = self.core, self.world, self._saved
@@ -203,7 +236,7 @@ class ModestPeer(Peer[ModestCore]):
 
 
 class ModestProtocol(Peers[ModestPeer]):
-    """All peers of a world. They have no neighbours, because samples are drawn from all members."""
+    """All peers of a world. Samples are drawn from all members, and the links of the graph show who is lost."""
 
     def __init__(self, world: WorldAccess, config: ModestConfig) -> None:
         super().__init__(world)
@@ -211,14 +244,15 @@ class ModestProtocol(Peers[ModestPeer]):
         self.first_model = ModelRef(0, "aggregated", FOUNDER, name_of(world.learning.publish(0, 0)))
         self.newest_round = 0
         self.peers = [ModestPeer(self, index) for index in world.everybody()]
+        world.directory.view_changed = self._view_changed
 
     def stop(self, peer: int, *, says_goodbye: bool) -> None:
         if says_goodbye:
             self.peers[peer].leave()
         super().stop(peer, says_goodbye=says_goodbye)
 
-    def dial(self, peer: int) -> None:
-        """Do nothing, because this protocol needs no standing links."""
+    def _view_changed(self, peer: int) -> None:
+        self.world.queue.after(0.0, self.peers[peer].view_changed, owner=peer)  # waits while the peer is frozen
 
     def measured(self, peers: Sequence[int]) -> list[int]:
         """Return the peer with the newest model, because the swarm has only one model."""

@@ -25,7 +25,7 @@ from aggregation.algorithms import Algorithm, shared_squares
 from aggregation.algorithms.base import PublicCopies
 from aggregation.algorithms.gossip import Gossip
 from aggregation.attacks.base import Attack, AttackView
-from aggregation.best_model import BEST, CANDIDATE, MEAN
+from aggregation.best_model import BEST, CANDIDATE, ITERATE, MEAN
 from aggregation.codecs import Codec, changes
 from aggregation.codecs.models import ModelCodec
 from aggregation.method import Method, SlotWeights
@@ -38,6 +38,7 @@ from aggregation.seeding import derived_seed, peer_number
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.step_counts.base import StepCount
 from aggregation.store import MessageLayout, Store, model_channel
+from aggregation.weights.outliers import ChangeWatch, with_kept_shares
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
 from netsim.virtual.models.bases import BaseNames
@@ -94,6 +95,7 @@ class RoundEffects:
     """What shapes a round besides the method: unequal steps, noise, compression and attacks."""
 
     norm_cap_factor: float
+    max_change: float = 0.0
     step_counts: StepCounts | None = None
     overlap: float = 0.0
     noise: GaussianMechanism | None = None
@@ -129,6 +131,8 @@ class PlannedRounds(DeferredModels):
         self._tally = tally or WeightTally(n)
         self._numbers = [peer_number(name) for name in names]
         self._norm_cap = effects.norm_cap_factor
+        self._max_change = effects.max_change
+        self._changes = ChangeWatch(n)
         self._codec = None if effects.codec is None else ModelCodec(effects.codec, cohort.space)
         self._noise = effects.noise
         self._attack = effects.attack
@@ -583,6 +587,8 @@ class PlannedRounds(DeferredModels):
         if first.has_shares:
             shares = [[header.share for _, header in one.slots] + [0.0] * (most - len(one.slots)) for one in work]
             inbox = replace(inbox, shares=torch.tensor(shares, dtype=torch.float64))
+        if self._max_change and not first.catching_up:
+            inbox = replace(inbox, kept=self._kept(work, inbox.neighbourhood("x", sub["x"])))
         if self._codec is not None:
             self._codec.note_sent(sub, sub["x"], ctx)
         if self._public is not None:
@@ -604,10 +610,24 @@ class PlannedRounds(DeferredModels):
         ok_BK = self._admitted(work, is_slot_BK, x_BD)
         sums = self._channels(torch.from_numpy(ids_BK), is_bare=work[0].is_bare)["x"]
         around = Neighbourhood(x_BD, sums, Meta.of(ok_BK))
-        mean_BD = combine(around, torch.from_numpy(share_BK), Linear.chunk_entries)
+        w_BK = torch.from_numpy(share_BK)
+        kept_BK = ok_BK.double()
+        if self._max_change:
+            kept_BK *= self._kept(work, around)
+            w_BK = with_kept_shares(w_BK * ok_BK, kept_BK.where(ok_BK, 1.0))
+        mean_BD = combine(around, w_BK, Linear.chunk_entries)
         put_rows(self._rows.matrix, torch.tensor([one.into for one in work]), mean_BD)
         authors = np.array([header.author for _, header in slots])
-        self._tally.note_weights(authors, ok_BK.double().numpy()[is_slot_BK], np.zeros(len(slots), np.bool_))
+        self._tally.note_weights(authors, kept_BK.numpy()[is_slot_BK], np.zeros(len(slots), np.bool_))
+
+    def _kept(self, work: Sequence[Mixing], around: Neighbourhood) -> Tensor:
+        """Return the share of its weight that each slot keeps under `method.max_change`, [B, K]."""
+        peers_B = torch.tensor([one.peer for one in work])
+        round_B = torch.tensor([one.round for one in work])
+        start_BD = self._state[ITERATE][peers_B]
+        return self._changes.judge(
+            peers_B, round_B, around, start_BD, self._cohort.space.trained, self._max_change
+        ).kept
 
     def _channels(self, ids: Tensor, *, is_bare: bool) -> dict[str, Values]:
         """Return the channels of the snapshots in the rows `ids` [B, K]."""

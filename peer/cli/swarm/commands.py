@@ -389,11 +389,21 @@ def ban(peer: str, folder: Path, reason: str, with_invited: bool, keep_model: bo
     a ban by an ordinary member applies only to its device. If PEER joined with a ticket for several devices, that
     ticket is revoked. Other open tickets stay valid until `murmuration swarm withdraw`.
 
+    The ban of a founder that was named before this device, such as the first one, applies only to this device. So type
+    it on every member. Each then follows the next founder.
+
     Without --keep-model, the swarm returns to the last version that has not learned from PEER, and trains on from it.
     """
     result = _send_about(calls.BAN, folder, peer, reason=reason, with_invited=with_invited, keeps_model=keep_model)
     peer = result.peer  # the full id, because `unban` needs it once the name is forgotten
     click.echo(f"{peer} is banned" if result.is_banned else f"{peer} will be banned when more members ban it")
+    if result.is_local:
+        following = listed(list(map(short_id, result.founders))) or "none; elect one with `murmuration swarm promote`"
+        click.echo(
+            f"It was a higher founder, so this ban applies only to this device. Remaining founders: {following}."
+        )
+        if result.yet_to_ban:
+            click.echo(f"Type the same ban on {listed(result.yet_to_ban)}.")
     if result.undoing:
         click.echo(
             f"warning Version 0.6.0 on {listed(result.undoing)} may still return the swarm to an earlier version."

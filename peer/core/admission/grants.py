@@ -109,9 +109,9 @@ def grant_fingerprint(grant: Grant) -> bytes:
     return hashlib.sha256(grant.signature).digest()[:FINGERPRINT_BYTES]
 
 
-def intermediate_keys(grants: Grants) -> set[bytes]:
-    """Return the keys of the intermediate members and inviters that a chain depends on."""
-    return {grant.member for grant in grants[:-1]} | {grant.inviter for grant in grants if grant.inviter}
+def issuers_of(grants: Grants) -> set[bytes]:
+    """Return the keys of the issuers and inviters that a chain depends on, from the first founder on."""
+    return {grant.issuer for grant in grants} | {grant.inviter for grant in grants if grant.inviter}
 
 
 class Invitation(msgspec.Struct, frozen=True, array_like=True):

@@ -1,9 +1,11 @@
 """Decides which devices belong to the swarm, from the swarm file, their grants, and the members' documents.
 
 Each member writes `Statements` into its document of the shared state. The verdict depends on nothing else. Members may
-disagree during a partition, but agree again once they have read the same documents.
+disagree during a partition, but agree again once they have read the same documents. There is one exception: a ban of
+a higher founder, which *deposes* it, applies only on the device that has written it. No vote could decide that, because
+a stolen founder can invent voters.
 
-- `founders_of` computes the founders, `effective_bans` the bans, and `InvitationUses` the invitations that are used up.
+- `founders.py` computes the founders, `effective_bans` the bans, and `InvitationUses` the invitations that are used up.
 - `AdmissionPolicy` combines them into a verdict on a peer. `JoinHandler` uses it to answer join requests.
 
 A chain through a banned member is invalid, because that member could keep issuing grants. To keep the devices that it
@@ -20,101 +22,24 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from heapq import heappop, heappush
-from typing import NamedTuple
 
 import msgspec
 
 from peer.core.admission.discovery_keys import KeyAnnouncement
+from peer.core.admission.founders import Elector, FounderVotes, VoteTally, elected_for_good, founders_of, tally_for
 from peer.core.admission.grants import (
     AdmissionRules,
     Invitation,
     Verify,
     chain_rejection,
     grant_fingerprint,
-    intermediate_keys,
+    issuers_of,
     may_invite,
     proof_rejection,
 )
 from peer.core.admission.messages import JoinRequest
 from peer.core.admission.revisions import Revision
 from peer.core.messages import Grant, Grants, PeerId
-
-
-@dataclass(frozen=True, slots=True)
-class FounderVotes:
-    """One member's statements about founders."""
-
-    named: Mapping[PeerId, int] = field(default_factory=dict)  # proposed founder -> time of the proposal
-    dismissed: Collection[PeerId] = ()
-
-
-class Elector(NamedTuple):
-    """A member with a vote."""
-
-    by: frozenset[PeerId] = frozenset()  # the members that its chain depends on
-
-
-class VoteTally(NamedTuple):
-    """The votes for one candidate."""
-
-    votes: int
-    needed: int
-
-
-def founders_of(
-    first: PeerId | None,
-    stated: Mapping[PeerId, FounderVotes],
-    electors: Mapping[PeerId, Elector] | None = None,
-    liars: Collection[PeerId] = (),
-) -> tuple[PeerId, ...]:
-    """Return the founders by rank, or none if the swarm file names no `first` founder.
-
-    A founder can name further founders, which rank in the order of naming. It can dismiss or ban only those that rank
-    after it, and their nominees fall with them. So a stolen device cannot depose earlier founders. `liars` (members
-    that forked their chain) lose the office, except for the first founder.
-
-    A majority of the members can elect a founder, in case all founders' devices are lost. Members that the candidate
-    admitted have no vote. Dates do not limit the electorate, because voters write the dates. So a growing swarm may
-    have to confirm an election.
-    """
-    if first is None:
-        return ()
-    waiting = [(0, first), *((at, peer) for peer, at in _elected(stated, electors or {}).items())]
-    waiting.sort()
-    dismissed = set(liars) - {first}
-    founders: dict[PeerId, None] = {}
-    while waiting:
-        since, founder = heappop(waiting)
-        if founder in founders or founder in dismissed:
-            continue
-        founders[founder] = None
-        offices = stated.get(founder, FounderVotes())
-        dismissed.update(peer for peer in offices.dismissed if peer not in founders)
-        for peer, at in offices.named.items():
-            heappush(waiting, (max(at, since + 1), peer))
-    return tuple(founders)
-
-
-def _elected(stated: Mapping[PeerId, FounderVotes], electors: Mapping[PeerId, Elector]) -> dict[PeerId, int]:
-    """Return the candidates that have a majority, each with the time of its last vote."""
-    ballots: dict[PeerId, dict[PeerId, int]] = {}
-    for voter in electors:
-        for peer, at in stated.get(voter, FounderVotes()).named.items():
-            ballots.setdefault(peer, {})[voter] = at
-    elected = {}
-    for peer, ballot in ballots.items():
-        count = tally_for(peer, stated, electors)
-        if count.votes >= count.needed:
-            elected[peer] = max(ballot.values())
-    return elected
-
-
-def tally_for(peer: PeerId, stated: Mapping[PeerId, FounderVotes], electors: Mapping[PeerId, Elector]) -> VoteTally:
-    """Count the votes for `peer`. It needs more than half of the electors that do not depend on it."""
-    electorate = [one for one, elector in electors.items() if peer not in elector.by]
-    return VoteTally(sum(peer in stated.get(one, FounderVotes()).named for one in electorate), len(electorate) // 2 + 1)
-
 
 Votes = Mapping[PeerId, Collection[PeerId]]
 """Maps each member to the peers that it wants to ban."""
@@ -208,6 +133,8 @@ class Statements:
         default_factory=dict
     )  # discovery keys, by the time of their introduction
     keeps_model: frozenset[PeerId] = frozenset()  # those of `bans` whose data may stay in the model
+    deposed: frozenset[PeerId] = frozenset()  # those of `bans` that were higher founders
+    elected: Mapping[PeerId, int] = field(default_factory=dict)  # the elections that the author has seen won for good
 
 
 class AdmissionPolicy:
@@ -229,6 +156,9 @@ class AdmissionPolicy:
         self._peer_id_of = peer_id_of
         self._first = peer_id_of(rules.founder) if rules.founder else None
         self.founders: tuple[PeerId, ...] = founders_of(self._first, {})  # by rank
+        self.offices = self.founders  # also the deposed ones, whose earlier statements still apply
+        self.deposed: frozenset[PeerId] = frozenset()  # by this device
+        self.elected: Mapping[PeerId, int] = {}  # for good; the caller records them in the local document
         self.ballot: Callable[[PeerId], VoteTally] = lambda peer: tally_for(peer, {}, {})  # votes to make it a founder
         self._allowed: dict[PeerId, list[Grants]] = {}
         self._uses = InvitationUses()
@@ -241,22 +171,27 @@ class AdmissionPolicy:
     def read(
         self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId] = ()
     ) -> bool:
-        """Read the current documents of all members. Return whether any verdict may have changed."""
+        """Read the current documents of all members. Return whether any verdict may have changed.
+
+        For a founder that this device has deposed, the caller passes the statements from before that ban.
+        """
         before = self.founders, self.banned, self.kept_in_model, self._allowed, self._uses, self._invitees
+        own = self._own_in(statements)
+        self.deposed = own.deposed
         self._settle_founders(statements, members, liars)
         self._invitees = self._invitees_of(statements, ())
-        self.banned = self._bans(statements, members, liars)
-        by_founders = effective_bans(self.founders, _votes(statements), (), ())
+        self.banned = self._bans(statements, members, liars) | self.deposed
+        by_founders = self._certain_bans(statements, ())
         self.voted_out = by_founders | self.banned.difference(liars) if self.rules.is_private else by_founders
-        self.kept_in_model = self._kept_in_model(statements, members, liars)
+        self.kept_in_model = self._kept_in_model(statements, members, liars) | (own.deposed & own.keeps_model)
         self._invitees = self._invitees_of(
-            statements, {a for a, stated in statements.items() if self._admits(a, stated)}
+            statements, {a for a, stated in statements.items() if self._admits(a, stated, self.banned)}
         )
         self._allowed, self._uses = {}, InvitationUses()
         for author, stated in sorted(statements.items()):
             for peer, grants in stated.allowed.items():
                 self._allowed.setdefault(peer, []).append(grants)
-            if (stated.admitted or stated.settled or stated.closed) and self._admits(author, stated):
+            if (stated.admitted or stated.settled or stated.closed) and self._admits(author, stated, self.banned):
                 self._uses.add(author, stated.admitted, stated.settled, stated.closed)
         return before != (self.founders, self.banned, self.kept_in_model, self._allowed, self._uses, self._invitees)
 
@@ -265,28 +200,61 @@ class AdmissionPolicy:
     ) -> None:
         stated = {author: FounderVotes(one.named, one.dismissed | one.bans) for author, one in statements.items()}
         electors = {}
+        self.elected = self._recorded_elections(statements)
         if self.rules.is_private and any(one.named for author, one in statements.items() if author != self._first):
-            self._set_founders(founders_of(self._first, stated, liars=liars))  # ignore the previous result
+            self._set_offices(founders_of(self._first, stated, liars=liars))  # ignore the previous result
             self._invitees = self._invitees_of(statements, ())
-            certain = effective_bans(self.founders, _votes(statements), (), liars)
-            voters = [member for member in members if self._has_a_vote(member, statements, certain)]
-            electors = {
-                voter: self._elector(statements.get(voter, Statements()).allowed.get(voter, ())) for voter in voters
+            certain = self._certain_bans(statements, liars)
+            admitted = {
+                voter: self._elector(statements.get(voter, Statements()).allowed.get(voter, ()))
+                for voter in {*members, *statements}
+                if self._has_a_vote(voter, statements, certain)
             }
-        self._set_founders(founders_of(self._first, stated, electors, liars))
+            electors = {voter: admitted[voter] for voter in members if voter in admitted}
+            num_unknown = self._num_without_document(statements, certain)
+            self.elected = elected_for_good(self._first, stated, admitted, num_unknown) | self.elected
+        self._set_offices(founders_of(self._first, stated, electors, liars, self.elected))
         self.ballot = lambda peer: tally_for(peer, stated, electors)
 
-    def _set_founders(self, founders: tuple[PeerId, ...]) -> None:
-        if founders != self.founders:
-            self.founders = founders
+    def _own_in(self, statements: Mapping[PeerId, Statements]) -> Statements:
+        return Statements() if self._own is None else statements.get(self._own, Statements())
+
+    def _recorded_elections(self, statements: Mapping[PeerId, Statements]) -> dict[PeerId, int]:
+        """Return the elections that this device has recorded, and those on which its own membership rests."""
+        own = self._own_in(statements)
+        recorded = dict(own.elected)
+        chain = () if self._own is None or self.rules.members_invite else own.allowed.get(self._own, ())
+        for inviter in (self._peer_id_of(grant.member) for grant in chain[:-1] if not grant.may_invite):
+            if inviter in statements and inviter in statements[inviter].elected:
+                recorded.setdefault(inviter, statements[inviter].elected[inviter])
+        return recorded
+
+    def _num_without_document(self, statements: Mapping[PeerId, Statements], banned: Collection[PeerId]) -> int:
+        """Count the devices that inviters have admitted, and whose documents are not here.
+
+        Guests of an elected founder are left out, because that founder has no office while its votes are counted.
+        """
+        inviters = [stated for author, stated in statements.items() if self._admits(author, stated, banned)]
+        listed = {peer for stated in inviters for _, peer in stated.admitted}
+        listed.update(peer for stated in inviters for peer in stated.allowed)
+        num_compacted = sum(sum(stated.settled.values()) for stated in inviters)
+        return len(listed.difference(statements, banned)) + num_compacted
+
+    def _certain_bans(self, statements: Mapping[PeerId, Statements], liars: Collection[PeerId]) -> frozenset[PeerId]:
+        """Return the bans that need no vote."""
+        return effective_bans(self.offices, _votes(statements), (), liars) | self.deposed
+
+    def _set_offices(self, offices: tuple[PeerId, ...]) -> None:
+        self.founders = tuple(founder for founder in offices if founder not in self.deposed)
+        if offices != self.offices:
+            self.offices = offices
             self._chain_rejection.cache_clear()  # founders may invite regardless of their grants
 
     def _elector(self, grants: Grants) -> Elector:
-        keys = intermediate_keys(grants) | {grant.issuer for grant in grants}
-        return Elector(frozenset(map(self._peer_id_of, keys)))
+        return Elector(frozenset(map(self._peer_id_of, issuers_of(grants))))
 
     def _is_founder(self, member: bytes) -> bool:
-        return self._peer_id_of(member) in self.founders
+        return self._peer_id_of(member) in self.offices
 
     def rejection_reason(self, member: bytes, grants: Grants = ()) -> str:
         """Return why the public key `member` with these grants does not belong to the swarm, or "" if it does."""
@@ -343,13 +311,13 @@ class AdmissionPolicy:
         votes = _votes(statements)
         if not self.rules.is_private:  # an attacker could create a key per vote
             mine = votes.get(self._own, frozenset()) if self._own is not None else frozenset()
-            return effective_bans(self.founders, votes, (), {*liars, *mine})
-        return effective_bans(self.founders, votes, self._electors(statements, members, liars), liars)
+            return effective_bans(self.offices, votes, (), {*liars, *mine})
+        return effective_bans(self.offices, votes, self._electors(statements, members, liars), liars)
 
     def _electors(
         self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId]
     ) -> list[PeerId]:
-        certain = effective_bans(self.founders, _votes(statements), (), liars)
+        certain = self._certain_bans(statements, liars)
         return [member for member in members if self._has_a_vote(member, statements, certain)]
 
     def _kept_in_model(
@@ -361,7 +329,7 @@ class AdmissionPolicy:
             return frozenset()
         undoing = {author: stated.bans - stated.keeps_model for author, stated in statements.items()}
         electors = self._electors(statements, members, liars) if self.rules.is_private else []
-        kept = effective_bans(self.founders, keeping, electors) - effective_bans(self.founders, undoing, electors)
+        kept = effective_bans(self.offices, keeping, electors) - effective_bans(self.offices, undoing, electors)
         return kept & self.voted_out
 
     def _has_a_vote(self, author: PeerId, statements: Mapping[PeerId, Statements], banned: Collection[PeerId]) -> bool:
@@ -369,8 +337,8 @@ class AdmissionPolicy:
 
         This excludes devices that used an unlimited ticket, and those that depend on a banned member.
         """
-        if author in self.founders:
-            return True
+        if author in self.offices:
+            return author not in self.deposed
         stated = statements.get(author)
         grants = stated.allowed.get(author, ()) if stated is not None else ()
         return (
@@ -395,25 +363,30 @@ class AdmissionPolicy:
         self, statements: Mapping[PeerId, Statements], inviters: Collection[PeerId]
     ) -> dict[PeerId, frozenset[bytes]]:
         """Return the grants that stay valid for each banned member. `inviters` have no effect on a founder's ban."""
-        rules = [statements[founder] for founder in self.founders if founder in statements]
+        rules = [statements[founder] for founder in self.offices if founder in statements]
         banned = {peer for stated in rules for peer in stated.bans}
         found: dict[PeerId, frozenset[bytes]] = {}
+        for (
+            peer
+        ) in self.deposed:  # this device lists the guests itself, and trusts only the remaining founders with more
+            lists = [self._own_in(statements), *(statements[one] for one in self.founders if one in statements)]
+            found[peer] = frozenset().union(*(stated.guests.get(peer, ()) for stated in lists))
         for stated in (*rules, *(statements[author] for author in inviters)):
             for peer, guests in stated.guests.items():
-                if peer not in banned or any(stated is rule for rule in rules):
+                if peer not in self.deposed and (peer not in banned or any(stated is rule for rule in rules)):
                     found[peer] = found.get(peer, frozenset()) | guests
         return found
 
-    def _admits(self, author: PeerId, stated: Statements) -> bool:
-        """Return whether the author's document proves that it may invite."""
-        if author in self.banned or not self.rules.is_private:
+    def _admits(self, author: PeerId, stated: Statements, banned: Collection[PeerId]) -> bool:
+        """Return whether the author's document proves that it may invite, or that it might before it was deposed."""
+        if author in self.offices:
+            return self.rules.is_private
+        if author in banned or not self.rules.is_private:
             return False
-        if author in self.founders:
-            return True
         grants = stated.allowed.get(author, ())
         return (
             self._is_chain_of(author, grants)
-            and not self._depends_on(grants, self.banned)
+            and not self._depends_on(grants, banned)
             and may_invite(self.rules, grants[-1].member, grants)
         )
 

@@ -240,6 +240,13 @@ SuspicionLength = Annotated[
         ge=0,
     ),
 ]
+Adaptive = Annotated[
+    bool,
+    _setting(
+        "Whether the three timeouts follow the measured rounds and round trips, up to their values. Costs more pings "
+        "while a round stalls."
+    ),
+]
 Hedge = Annotated[
     int,
     _setting(
@@ -268,6 +275,7 @@ class ModestConfig:
     watchdog_s: WatchdogPeriod = 30.0
     suspicion_s: SuspicionLength = 300.0
     hedge: Hedge = 2
+    adaptive: Adaptive = False
     reping_s: Annotated[
         float,
         _setting("A ping without answer is repeated once after this long. Larger: slower over lossy links.", gt=0),

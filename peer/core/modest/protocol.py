@@ -19,6 +19,7 @@ In the paper, training stops if all aggregators or too many participants of a ro
   newer and the sample is not working, the device starts the next round with its newest model.
 - *Work reports.* No timeout fits every training time and line. So a pong reports the rounds for which its sender trains
   and aggregates. A round is not lost while an aggregator gathers it or enough participants train.
+- *Measured timeouts.* With `adaptive`, they follow the rounds and the round trips (`timeouts.py`).
 - *Suspicion.* Members that did not answer move to the end of the local orders.
 - *Lost members.* If the shell cannot reach a member any more, no search and no aggregator waits for it.
 - *Shrunken swarm.* With fewer than s unsuspected members, an aggregator expects fewer models, but at least two if there
@@ -70,6 +71,7 @@ from peer.core.modest.messages import (
     ViewRequest,
     ViewStatus,
 )
+from peer.core.modest.timeouts import Timeouts
 from peer.core.modest.view import ModestSuspects, ModestView, admit_all, utf8
 from peer.core.modest.work import (
     ActiveRounds,
@@ -126,15 +128,17 @@ class ModestCore(QueuedCore[ModestEvent]):
             id_bytes=id_bytes,
             admits=admits,
         )
-        self._pools = AggregationPools(config.aggregation_timeout_s)
+        self.timeouts = Timeouts(config)
+        self._pools = AggregationPools(config.aggregation_timeout_s, lambda: self.timeouts.aggregation_s)
         self._work = ActiveRounds(self.participant, self._pools)
         self._watchdog = Watchdog(
             config.watchdog_s,
+            timeouts=self.timeouts,
             total_rounds=config.total_rounds,
             place=lambda round: int.from_bytes(hash_position(id_bytes(own_id), round)[:4], "big") / 2**32,
         )
         self._suspicion = ModestSuspects(config.suspicion_s, self.view)
-        self._searches = SampleSearches(config, self.view, self._suspicion, rng)
+        self._searches = SampleSearches(config, self.view, self._suspicion, self.timeouts, rng)
         self._joining = JoinProtocol(config, self.view, self._queue, self.counters, rng, now)
         self._lost_in: dict[PeerId, int] = {}  # unreachable members, and the newest round at that time
         self._ranks_results = ranks_results
@@ -184,7 +188,7 @@ class ModestCore(QueuedCore[ModestEvent]):
 
     def check_progress(self, now: float) -> None:
         """Have the watchdog look soon, because members have come or gone."""
-        self._watchdog.hurry(self.config.ping_timeout_s, now)
+        self._watchdog.hurry(self.timeouts.ping_s, now)
 
     def check_member(self, peer: PeerId) -> None:
         """Ping a member whose link has closed. If that cannot be delivered, the shell calls `lose_member`."""
@@ -384,7 +388,7 @@ class ModestCore(QueuedCore[ModestEvent]):
 
     def _receive_pong(self, pong: ModestPong, sender: PeerId, now: float) -> None:
         self._note_alive(sender, pong.round, pong.idx)
-        self._searches.pong(pong, sender)
+        self._searches.pong(pong, sender, now)
         if pong.gathers > self._newest_round() and self._watchdog.is_patient(now):
             self._note_work(now)
 
@@ -542,7 +546,10 @@ class ModestCore(QueuedCore[ModestEvent]):
         search = self._searches.open.get(purpose)
         if search is None:
             return
-        self._ping(search.scan.advance(now), search.scan.nonce)
+        peers = search.scan.advance(now)
+        for peer in peers:
+            self.timeouts.note_ping(peer, search.scan.nonce, now)
+        self._ping(peers, search.scan.nonce)
         found = search.scan.result()
         if found is None:
             return

@@ -415,6 +415,13 @@ class LivenessScan:
         """Record an answer. It is ignored unless `peer` was pinged."""
         self._apply(peer, ProbeInput.PONG)
 
+    def shorten(self, pace: ScanTiming, now: float) -> None:
+        """Switch to `pace` if its timeout is shorter, also for the open pings."""
+        if pace.timeout_s < self._pace.timeout_s:
+            self._pace = pace
+            for probe in self._probes.values():
+                probe.expires_at = min(probe.expires_at, now + pace.timeout_s)
+
     def lost(self, peer: PeerId) -> None:
         """Record that `peer` has left or a transfer to it failed."""
         self._apply(peer, ProbeInput.LOST)

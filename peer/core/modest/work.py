@@ -1,4 +1,4 @@
-"""The parts of a MoDeST device's work, which `modest.py` combines.
+"""The parts of a MoDeST device's work, which `protocol.py` combines.
 
 - `AggregationPools` gathers trained models at an aggregator, and `Participant` is the state machine of training.
 - `ActiveRounds` reports both roles in pongs, and `Watchdog` restarts a lost round.
@@ -29,6 +29,7 @@ from peer.core.modest.messages import (
     ViewRequest,
     ViewStatus,
 )
+from peer.core.modest.timeouts import Timeouts
 from peer.core.modest.view import LivenessScan, ModestSuspects, ModestView, ScanTiming
 from peer.core.timers import UniformSource
 
@@ -46,19 +47,21 @@ class _Pool:
 
 
 class AggregationPools:
-    """The trained models at an aggregator, by round and sender. `patience_s` is T_agg, or 0 for no timeout.
+    """The trained models at an aggregator, by round and sender. `patience_s` is the configured T_agg, or 0 for none.
 
         gathering ──enough, or late and not too few──▶ averaging ──the mean is ready──▶ removed
             └──late and too few, or outdated──▶ removed
 
-    A round is *late* after T_agg, and the core may then `extend` it. It is *overdue* when its first model has waited
-    `PATIENCE` times the median time for training and transfer. Slower participants are then left out.
+    A round is *late* after `late_s()`, the current T_agg, and the core may then `extend` it. It is *overdue* when its
+    first model has waited `patience_s`, and `PATIENCE` times the median time for training and transfer. Slower
+    participants are then left out.
 
     At most `MAX_POOLS` rounds are kept, and the lowest is evicted. After a round is averaged, neither it nor an earlier
     one is gathered again.
     """
 
-    def __init__(self, patience_s: float) -> None:
+    def __init__(self, patience_s: float, late_s: Callable[[], float] | None = None) -> None:
+        self._late_s = late_s or (lambda: patience_s)
         self.completed = 0  # highest round that was averaged here
         self._patience_s = patience_s
         self._pools: dict[int, _Pool] = {}
@@ -118,7 +121,7 @@ class AggregationPools:
 
     def extend(self, round: int, now: float) -> None:
         """Give the round another T_agg."""
-        self._pools[round].deadline = now + self._patience_s
+        self._pools[round].deadline = now + self._late_s()
 
     def is_overdue(self, round: int, now: float) -> bool:
         pool = self._pools[round]
@@ -147,7 +150,7 @@ class AggregationPools:
             if lowest > round:
                 return None
             del self._pools[lowest]
-        pool = self._pools[round] = _Pool(now, deadline=now + self._patience_s if self._patience_s else None)
+        pool = self._pools[round] = _Pool(now, deadline=now + self._late_s() if self._patience_s else None)
         return pool
 
     @staticmethod
@@ -289,9 +292,10 @@ _PATIENCE_ROUNDS = 8
 class Watchdog:
     """Decides when a device that sees no progress restarts the training. The paper has no such rule.
 
-    Progress is a rise of the round estimate. The device wakes after a silence of T_w·(1 + u/2). T_w is `period_s`,
-    where 0 turns the watchdog off. u = `place(round)` in [0, 1) is its position in the next order, so the next
-    aggregator wakes first. The watchdog stops after `total_rounds`, unless that is 0.
+    Progress is a rise of the round estimate. The device wakes after a silence of T_w·(1 + u/2). `period_s` is the
+    configured T_w, where 0 turns the watchdog off, and `timeouts` may shorten it. u = `place(round)` in [0, 1) is its
+    position in the next order, so the next aggregator wakes first.
+    The watchdog stops after `total_rounds`, unless that is 0.
 
     After the first silence, a device starts the round after its newest model, if that model is at most one round old.
     (The newest known round may never have completed.) Each further silence doubles the allowed age, so eventually any
@@ -302,7 +306,10 @@ class Watchdog:
     that takes longer is overrun once.
     """
 
-    def __init__(self, period_s: float, *, total_rounds: int, place: Callable[[int], float]) -> None:
+    def __init__(
+        self, period_s: float, *, total_rounds: int, place: Callable[[int], float], timeouts: Timeouts
+    ) -> None:
+        self._timeouts = timeouts
         self.timer: float | None = None
         self._period_s = period_s
         self._total_rounds = total_rounds
@@ -324,7 +331,7 @@ class Watchdog:
         self.timer = None
         if self._period_s and not is_over:
             short_s, until = self._short_period
-            period_s = short_s if now < until else self._period_s
+            period_s = min(self._timeouts.watchdog_s, short_s if now < until else self._period_s)
             self.timer = now + period_s * (1 + _JITTER * self._place(self._known_round + 1))
 
     def hurry(self, period_s: float, now: float) -> None:
@@ -343,6 +350,7 @@ class Watchdog:
         if estimate <= self._known_round:
             return False
         self._known_round, self._silences = estimate, 0
+        self._timeouts.note_round(now - self._progress_at)
         self._long_s = max(now - self._progress_at, self._long_s / 2)
         self._progress_at = now
         self.arm(now)
@@ -368,7 +376,7 @@ class Watchdog:
 
 
 class Deliveries:
-    """Tracks the `ModelHeader`s that were sent but not acknowledged within `patience_s`.
+    """Tracks the `ModelHeader`s that were sent but not acknowledged within `patience_s()`.
 
         sender     SendModel ─▶ ModelHeader ─────▶ receiver: merges the view in it, then
                           seen ◀── HeaderAck ─────┤
@@ -377,15 +385,15 @@ class Deliveries:
     The shell reports a late receiver with `ModestCore.send_failed`. The watchdog handles failures after `HeaderAck`.
     """
 
-    def __init__(self, patience_s: float) -> None:
+    def __init__(self, patience_s: Callable[[], float]) -> None:
         self._patience_s = patience_s
-        self._unseen: dict[tuple[PeerId, bytes], tuple[float, ModelRef]] = {}  # in order of deadline
+        self._unseen: dict[tuple[PeerId, bytes], tuple[float, ModelRef]] = {}  # in the order of sending
 
     def begin(self, event: SendModel, now: float) -> ModelHeader:
         """Start tracking a delivery, and return the header to send."""
         key = (event.to, event.ref.digest)
         self._unseen.pop(key, None)
-        self._unseen[key] = (now + self._patience_s, event.ref)
+        self._unseen[key] = (now + self._patience_s(), event.ref)
         return ModelHeader(event.ref, event.view_delta)
 
     def seen(self, message: HeaderAck, sender: PeerId) -> None:
@@ -397,18 +405,12 @@ class Deliveries:
         return [self._unseen.pop(key)[1] for key in keys]
 
     def get_timer(self) -> float | None:
-        return next((until for until, _ in self._unseen.values()), None)
+        return min((until for until, _ in self._unseen.values()), default=None)
 
     def late(self, now: float) -> list[tuple[PeerId, ModelRef]]:
         """Remove and return the deliveries that have timed out."""
-        late = []
-        while self._unseen:
-            key, (until, ref) = next(iter(self._unseen.items()))
-            if until > now:
-                break
-            del self._unseen[key]
-            late.append((key[0], ref))
-        return late
+        keys = [key for key, (until, _) in self._unseen.items() if until <= now]
+        return [(key[0], self._unseen.pop(key)[1]) for key in keys]
 
 
 class SearchPurpose(enum.Enum):
@@ -438,10 +440,12 @@ class SampleSearch:
 class SampleSearches:
     """The open searches, at most one per `SearchPurpose`. `rng` draws the nonces of their pings."""
 
-    def __init__(self, config: ModestConfig, view: ModestView, suspicion: ModestSuspects, rng: UniformSource) -> None:
+    def __init__(
+        self, config: ModestConfig, view: ModestView, suspicion: ModestSuspects, timeouts: Timeouts, rng: UniformSource
+    ) -> None:
         self.open: dict[SearchPurpose, SampleSearch] = {}
         self._config = config
-        self._pace = ScanTiming(config.hedge, config.reping_s, config.ping_timeout_s)
+        self._timeouts = timeouts
         self._view = view
         self._suspicion = suspicion
         self._rng = rng
@@ -468,10 +472,16 @@ class SampleSearches:
             own_id=own_id,
             doubted=frozenset(self._suspicion.doubted),
             nonce=int(self._rng.uniform(0, 2**52)),
-            pace=self._pace,
+            pace=self._timing(),
             among=self._config.sample_size if at_work_for else None,
         )
         self.open[purpose] = SampleSearch(scan, ref, num_models, is_restart, at_work_for)
+
+    def _timing(self) -> ScanTiming:
+        config = self._config
+        ping_s = self._timeouts.ping_s
+        reping_s = config.reping_s if ping_s == config.ping_timeout_s else min(config.reping_s, ping_s / 2)
+        return ScanTiming(config.hedge, reping_s, ping_s)
 
     def _candidates(self, round: int, wanted: int) -> list[PeerId]:
         """Return the round's order with suspects last. Only one batch of them is included, unless all are suspects."""
@@ -490,8 +500,10 @@ class SampleSearches:
         """End the searches for models of earlier rounds."""
         self.open = {purpose: search for purpose, search in self.open.items() if search.ref.round >= round}
 
-    def pong(self, pong: ModestPong, sender: PeerId) -> None:
+    def pong(self, pong: ModestPong, sender: PeerId, now: float) -> None:
+        self._timeouts.note_pong(sender, pong.nonce, now)
         for search in self.open.values():
+            search.scan.shorten(self._timing(), now)  # the first search of a device begins without a measured time
             if search.scan.nonce == pong.nonce:
                 search.scan.pong(sender)
                 if pong.trains < search.at_work_for:

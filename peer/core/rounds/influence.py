@@ -29,8 +29,12 @@ class WeightLossCause(enum.Enum):
     LATE = "late"  # it arrived too late, or not at all
     TOO_FEW = "too_few"  # too few models arrived for the mixing rule
     REJECTED = "rejected"  # the mixing rule gave it less weight
+    INVALID = "invalid"  # it failed the check on receipt, so the link to its author was closed
     BEHIND = "behind"  # it is the local model, and this device had to catch up
     ENDED = "ended"  # it is the local model, and has no local steps, because the training script has ended
+
+
+ABSENT = (WeightLossCause.UNLINKED, WeightLossCause.LATE)
 
 
 class ModelWeight(NamedTuple):
@@ -38,6 +42,13 @@ class ModelWeight(NamedTuple):
 
     planned: float
     got: float
+
+
+class ModelChange(NamedTuple):
+    """How a received model has changed in its round (`aggregation.weights.outliers`)."""
+
+    ratio: float  # to the usual change
+    is_reversed: bool
 
 
 class MixShare(NamedTuple):
@@ -70,7 +81,7 @@ class Influence:
     def note_mix(self, turns: Mapping[PeerId, MixShare], now: float) -> None:
         """Record the members of one mix."""
         for peer, turn in turns.items():
-            is_absent = not turn.got and turn.cause in (WeightLossCause.UNLINKED, WeightLossCause.LATE)
+            is_absent = not turn.got and turn.cause in ABSENT
             if not (self._meet(peer, now) and is_absent):
                 self._turns[peer].append(turn)
 

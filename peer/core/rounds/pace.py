@@ -119,10 +119,11 @@ class _Lines(NamedTuple):
 class Pace:
     """The published speeds of all members. `max_growth` and `has_leaves` are the swarm's settings.
 
-    With `has_strides`, a slow device does fewer steps at a higher rate.
+    With `has_strides`, a slow device does fewer steps at a higher rate. `family` is None without hops, and only
+    the steps of slow devices change then.
     """
 
-    def __init__(self, family: Hops, *, max_growth: float, has_leaves: bool, has_strides: bool = True) -> None:
+    def __init__(self, family: Hops | None, *, max_growth: float, has_leaves: bool, has_strides: bool = True) -> None:
         self._family = family
         self._max_growth = max_growth
         self._has_leaves = has_leaves
@@ -165,6 +166,8 @@ class Pace:
         return Tempo(lines.hosts, steps_s[len(steps_s) // 2], steps_s[-1], lines.exchange_s)
 
     def _lines_in(self, members: Sequence[PeerId], round: int) -> _Lines:
+        if self._family is None:
+            return _Lines({}, 0.0)
         lines = {member: _line_in(self._speeds.get(member, ()), round) for member in members}
         lines_s = {member: transfer_s for member, (transfer_s, _) in lines.items() if transfer_s}
         relayed = {member for member, (transfer_s, is_relayed) in lines.items() if transfer_s and is_relayed}
@@ -178,7 +181,10 @@ class Pace:
 
         The steps do not grow if one step of any device outlasts the exchange, because all would wait for that device.
         """
-        if not self._max_growth or not tempo.step_s or not site.rows:
+        counts_by_rows = site.rows if site.cap else site.typical
+        if self._max_growth == 1 and self._has_strides and not step_s:  # else all might wait long for this device
+            return msgspec.structs.replace(site, is_probe=True)
+        if not self._max_growth or not tempo.step_s or not counts_by_rows:
             return site
         if tempo.exchange_s > max(SHORT_EXCHANGE_S, tempo.slowest_step_s):
             filling = math.ceil(tempo.exchange_s / tempo.step_s)

@@ -1,4 +1,4 @@
-"""Hops that follow the members' speeds: connects `peer.core.rounds.pace` to the shared state and to the shell."""
+"""Rounds that follow the members' speeds: connects `peer.core.rounds.pace` to the shared state and to the shell."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.core.messages import Manifest, PeerId
+from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.pace import Pace, SpeedMeter, Tempo, is_mostly_relayed
 from peer.identity import public_key_of
 from peer.learning.protocols.hop_exchange import HopExchange
+from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.snapshot_files import SnapshotFiles
 from peer.learning.sites import Sites
 from peer.node.node import Node
@@ -52,7 +54,22 @@ class Pacer:
         return self._pace.paced(site, self.tempo(gossip_step), self.meter.step_s, rows)
 
 
-class PacedExchange(HopExchange):
+class PacedExchange(RoundExchange):
+    """An exchange without hops, in which slow devices do fewer and longer steps."""
+
+    def __init__(self, node: Node, core: ExchangeCore, sites: Sites, files: SnapshotFiles, pacer: Pacer) -> None:
+        self._pacer = pacer
+        super().__init__(node, core, sites, files)
+
+    def weighting(self, samples: int) -> Weighting:
+        return self._pacer.paced(super().weighting(samples), self.core.gossip_step, self.sites.rows)
+
+    def note_steps(self, num_steps: int, took_s: float) -> None:
+        self._pacer.meter.note_steps(num_steps, took_s)
+        self._pacer.publish(self.core.gossip_step)
+
+
+class PacedHops(HopExchange):
     """Hops in which the members' speeds decide on the number of local steps, and on the leaves of the plan."""
 
     def __init__(

@@ -89,7 +89,7 @@ class ModestExchange(CoreShell[ModestCore]):
         self.transfers = transfers
         self._ask, self._make_way = ask, make_way
         self._here: Counter[int] = Counter()  # trained models by round, checked or not
-        self._deliveries = Deliveries(core.config.ping_timeout_s)
+        self._deliveries = Deliveries(core.timeouts.delivery_s)
         self._members: frozenset[PeerId] = frozenset()
         self._linked: set[PeerId] = set()
         self._fetching: Counter[PeerId] = Counter()

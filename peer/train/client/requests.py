@@ -22,7 +22,7 @@ import msgspec
 from aggregation.sites import Weighting
 from peer.core.layouts import ModelLayout
 from peer.core.messages import Digest, Manifest, PeerId
-from peer.core.rounds.influence import ModelWeight
+from peer.core.rounds.influence import ModelChange, ModelWeight
 from peer.core.rounds.snapshots import Summand
 from peer.evaluation.metrics import EvaluationResult
 from peer.status.device import DataStatus, PrivacyStatus
@@ -144,6 +144,7 @@ class Mixed(msgspec.Struct, frozen=True):
     weights: dict[PeerId, ModelWeight] = {}  # of the models that the mixing rule has seen
     rounds_without_progress: int | None = None  # by the held-out loss of all sites; None: no best model is kept
     base: bytes = b""  # names the model from which the next local steps start, if the swarm sends changes
+    changes: dict[PeerId, ModelChange] = {}  # of single models, and not of sums
 
 
 class Train(TrainerRequest[SnapshotWritten], frozen=True, tag=True):

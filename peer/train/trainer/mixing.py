@@ -10,11 +10,13 @@ import torch
 from torch import Tensor
 
 from aggregation.algorithms import Algorithm
+from aggregation.best_model import ITERATE
 from aggregation.contribution import slot_reputations
 from aggregation.neighbourhood import Ctx, Inbox, Meta
 from aggregation.seeding import derived_seed, peer_number
+from aggregation.weights.outliers import ChangeWatch
 from peer.core.messages import PeerId
-from peer.core.rounds.influence import ModelWeight
+from peer.core.rounds.influence import ModelChange, ModelWeight
 from peer.identity import peer_id_of
 from peer.train.client.requests import LabelSuspects, Slot
 from peer.train.oracles.local import LocalOracle
@@ -25,6 +27,7 @@ from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import MixInput
 from peer.train.trainer.snapshots import ReceivedMessages
 
+MAX_RATIO = 1e9  # an infinite one would not fit into JSON
 VIEW = "trainer.view"  # store key: a hash of the neighbours in the previous gossip step, int64 [1]
 
 
@@ -34,6 +37,8 @@ class Mixing:
     def __init__(self, learner: Learner) -> None:
         self._learner = learner
         self._labels = _label_check(learner)
+        self._watch = ChangeWatch(1)
+        self.changes: dict[PeerId, ModelChange] = {}  # of the single models in the last mix
 
     @property
     def label_suspects(self) -> LabelSuspects:
@@ -75,6 +80,7 @@ class Mixing:
         has_other_base_B = torch.tensor([mix.received.has_other_base])
         inbox = Inbox(meta, channels, arrived, _hop_weights(slots, is_behind), has_other_base_B)
         self._check_labels(inbox, slots, ctx)
+        inbox = self._judge_changes(inbox, mix, authors)
         is_last_step = (mix.gossip_step + 1) % learner.config.gossip_steps == 0
         ends_round = is_last_step and not (learner.is_over(mix.gossip_step) or mix.has_more_hops)
         given = learner.method.mix(
@@ -83,6 +89,22 @@ class Mixing:
         if not learner.method.has_enough_models(meta).all():
             return {}
         return dict(zip(authors, map(ModelWeight, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
+
+    def _judge_changes(self, inbox: Inbox, mix: MixInput, authors: Sequence[PeerId]) -> Inbox:
+        """Measure the changes, if the method keeps the model that the round began with. Return the bounded inbox."""
+        learner = self._learner
+        store = learner.state.store
+        self.changes = {}
+        if ITERATE not in store or mix.catching_up or inbox.cov or learner.is_over(mix.gossip_step):
+            return inbox
+        around = inbox.neighbourhood("x", store["x"])
+        node, step = torch.tensor([0]), torch.tensor([mix.gossip_step])
+        found = self._watch.judge(node, step, around, store[ITERATE], learner.judged.trained, learner.config.max_change)
+        changes = map(ModelChange, found.ratio[0].clamp_max(MAX_RATIO).tolist(), found.is_reversed[0].tolist())
+        for author, slot, change in zip(authors, mix.slots, changes, strict=True):
+            if not (slot.is_sum or slot.age_rounds or math.isnan(change.ratio)):
+                self.changes[author] = change
+        return replace(inbox, kept=found.kept) if learner.config.max_change else inbox
 
     def reputations(self, slots: Sequence[Slot]) -> dict[PeerId, float]:
         """Return the contribution score of each author in `slots` that has one."""

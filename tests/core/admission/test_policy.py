@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from peer.core.admission.founders import Elector, FounderVotes, founders_of
 from peer.core.admission.grants import grant_fingerprint, proof_text
 from peer.core.admission.messages import JoinRequest
-from peer.core.admission.policy import SHORT_BYTES, Elector, FounderVotes, effective_bans, founders_of
+from peer.core.admission.policy import SHORT_BYTES, effective_bans
 from peer.core.messages import PeerId
 from peer.identity import Identity
 

@@ -545,7 +545,7 @@ def model(round: int, digest: bytes = b"model") -> ModelRef:
 
 
 def test_who_says_nothing_in_time_is_late_once() -> None:
-    deliveries = Deliveries(5.0)
+    deliveries = Deliveries(lambda: 5.0)
     assert deliveries.get_timer() is None
     assert deliveries.begin(SendModel(A, model(1), ()), 1.0) == ModelHeader(model(1), ())
     deliveries.begin(SendModel(B, model(1), ()), 2.0)
@@ -558,7 +558,7 @@ def test_who_says_nothing_in_time_is_late_once() -> None:
 
 
 def test_who_has_seen_it_is_not_late_and_speaks_for_itself_only() -> None:
-    deliveries = Deliveries(5.0)
+    deliveries = Deliveries(lambda: 5.0)
     deliveries.begin(SendModel(A, model(1), ()), 0.0)
     deliveries.begin(SendModel(B, model(1), ()), 0.0)
     deliveries.seen(HeaderAck(b"model"), A)
@@ -567,7 +567,7 @@ def test_who_has_seen_it_is_not_late_and_speaks_for_itself_only() -> None:
 
 
 def test_a_peer_that_cannot_be_reached_is_not_waited_for() -> None:
-    deliveries = Deliveries(5.0)
+    deliveries = Deliveries(lambda: 5.0)
     deliveries.begin(SendModel(A, model(1), ()), 0.0)
     deliveries.begin(SendModel(B, model(1), ()), 0.0)
     assert deliveries.lost(A) == [model(1)]
@@ -576,7 +576,7 @@ def test_a_peer_that_cannot_be_reached_is_not_waited_for() -> None:
 
 
 def test_the_same_bytes_under_a_later_label_are_waited_for_anew() -> None:
-    deliveries = Deliveries(5.0)
+    deliveries = Deliveries(lambda: 5.0)
     deliveries.begin(SendModel(A, model(1), ()), 0.0)
     deliveries.begin(SendModel(A, model(2), ()), 3.0)
     assert deliveries.late(5.0) == []

@@ -3,7 +3,8 @@
 import pytest
 
 from peer.core.messages import PeerId
-from peer.core.modest.messages import ModelRef, ModestPing, ModestPong
+from peer.core.modest.messages import ModelRef, ModestConfig, ModestPing, ModestPong
+from peer.core.modest.timeouts import Timeouts
 from peer.core.modest.work import Watchdog
 from tests.core.modest.by_hand import aggregated, gather, peers, pings, started, trained
 from tests.core.modest.harness import Swarm, Weather, config
@@ -123,7 +124,7 @@ def test_one_aggregator_at_work_is_enough_and_one_participant_is_not():
 
 
 def test_signs_of_life_count_until_patience_is_over_and_that_grows():
-    dog = Watchdog(30.0, total_rounds=0, place=lambda round: 0.0)
+    dog = Watchdog(30.0, total_rounds=0, place=lambda round: 0.0, timeouts=Timeouts(ModestConfig()))
     dog.begin(1000.0)
     dog.note(1, 1000.0)
     assert dog.is_patient(3999.0)

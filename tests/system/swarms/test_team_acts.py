@@ -31,6 +31,7 @@ SMALL = Site(CLASSES, 150)
         (team_worlds.ban_lost_device, 0),
         (team_worlds.restore_after_rollback, 0),
         (team_worlds.finish_without_offline, 0),
+        pytest.param(team_worlds.remove_founder, 0, marks=pytest.mark.slow),
         pytest.param(team_worlds.ban, 0, marks=pytest.mark.slow),
         pytest.param(team_worlds.new_export, 0, marks=pytest.mark.slow),
         pytest.param(team_worlds.lose_link, 0, marks=pytest.mark.slow),
@@ -39,6 +40,12 @@ SMALL = Site(CLASSES, 150)
 def test_version_is_right_after_an_act(act, newcomers):
     setting = Setting(1, "hops", [SMALL, SMALL, Site(CLASSES, 500)], 3, LINEAR, newcomers)
     assert played(setting, lambda world: acted(world, [act], finish_in=10)) > 0.8, "the best possible answers have 87 %"
+
+
+@pytest.mark.slow
+def test_a_broken_member_is_named_and_spoils_no_version():
+    setting = Setting(1, "hops", [SMALL, SMALL, Site(CLASSES, 500), SMALL], 3, newcomers=1)
+    assert played(setting, lambda world: acted(world, [team_worlds.broken_member], finish_in=30)) > 0.8
 
 
 def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_can_link(monkeypatch):

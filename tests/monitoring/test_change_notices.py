@@ -1,0 +1,20 @@
+"""A member whose models keep changing far too much is named."""
+
+import pytest
+
+from peer.core.rounds.influence import ModelChange
+from peer.monitoring.change_notices import RecentChanges
+
+USUAL, FAR, REVERSED = ModelChange(1.0, False), ModelChange(40.0, False), ModelChange(2.0, True)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_named"),
+    [([FAR] * 6, True), ([REVERSED] * 6, True), ([USUAL] * 9 + [FAR] * 3, False), ([FAR] * 9 + [USUAL] * 5, False)],
+)
+def test_only_a_lasting_outlier_is_named(changes, is_named):
+    recent = RecentChanges()
+    for change in changes:
+        recent.note({"west": change, "east": USUAL})
+    assert recent.outliers(["east", "west"], 0.0) == ({"west"} if is_named else set())
+    assert not recent.outliers(["east"], 0.0), "it is offline or banned"
