@@ -33,3 +33,9 @@ def test_forged_offers_enter_a_mean_but_do_not_move_a_median(study):
         x = world.learning.models([0])[0]
         honest = {peer: x for peer in range(6) if peer not in world.population.attackers}
         assert torch.allclose(version.model(honest), x if is_robust else x / 3, atol=1e-6)
+
+
+def test_forged_rows_do_not_end_a_run_under_a_robust_rule(study):
+    method = 'method = { mixer = { name = "median" }, site_weights = "rows" }'
+    version, world = version_of(study, SWARM + ATTACK + method)
+    assert not version.is_due([peer for peer in range(6) if peer not in world.population.attackers])
