@@ -54,6 +54,53 @@ TORCH_ALLOWED = (
     "peer.train.tensors",
     "peer.train.trainer",
 )
+KERNEL = (
+    "aggregation.method",
+    "peer.core.rounds.delivery",
+    "peer.core.rounds.exchange",
+    "peer.core.rounds.feeds",
+    "peer.core.rounds.gathering",
+    "peer.core.rounds.hops",
+    "peer.core.rounds.snapshots",
+    "peer.core.rounds.stragglers",
+    "peer.core.rounds.sums",
+    "peer.learning.protocols.hop_exchange",
+    "peer.learning.protocols.round_exchange",
+    "peer.learning.protocols.round_parts",
+    "peer.learning.protocols.rounds",
+    "peer.learning.protocols.snapshot_files",
+    "peer.train.client.requests",
+    "peer.train.trainer.learner",
+    "peer.train.trainer.local_steps",
+    "peer.train.trainer.mixing",
+    "peer.train.trainer.part",
+    "peer.train.trainer.rounds",
+    "peer.train.trainer.saving",
+)
+PARTS = (
+    "peer.core.merge",
+    "peer.core.rounds.changes",
+    "peer.core.rounds.pace",
+    "peer.core.rounds.partners",
+    "peer.core.rounds.stream",
+    "peer.core.versions",
+    "peer.learning.factory",
+    "peer.learning.parts",
+    "peer.learning.pauses",
+    "peer.learning.protocols.merge",
+    "peer.learning.protocols.secret_merge",
+    "peer.train.client.app_requests",
+    "peer.train.client.data_requests",
+    "peer.train.client.event_requests",
+    "peer.train.client.merge_requests",
+    "peer.train.client.version_requests",
+    "peer.train.flower",
+    "peer.train.script",
+    "peer.train.trainer.kinds",
+    "peer.train.trainer.merges",
+    "peer.train.trainer.parts",
+    "peer.versions",
+)
 
 
 @functools.cache
@@ -124,6 +171,44 @@ def test_imports_follow_the_arrows() -> None:
 def test_there_is_no_cycle() -> None:
     graph = {module: {name for name in imports_of(module) if name in modules()} - {module} for module in modules()}
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names the cycle
+
+
+def test_the_kernel_imports_no_part() -> None:
+    assert {*KERNEL, *PARTS} <= modules().keys()
+    imports = [(module, name) for module in KERNEL for name in imports_of(module)]
+    assert [(module, name) for module, name in imports if any(is_within(name, part) for part in PARTS)] == []
+
+
+@functools.cache
+def classes_in(module: str) -> dict[str, ast.ClassDef]:
+    tree = ast.parse(modules()[module].read_text(encoding="utf-8"))
+    return {node.name: node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)}
+
+
+def ancestors(module: str, name: str) -> Iterator[tuple[str, str]]:
+    """The module and the name of each class of ours from which this one inherits."""
+    homes = [one for one in (module, *sorted(imports_of(module))) if one in modules()]
+    for base in classes_in(module)[name].bases:
+        parent = ast.unparse(base).partition("[")[0].rpartition(".")[2]
+        home = next((one for one in homes if parent in classes_in(one) and (one, parent) != (module, name)), None)
+        if home is not None:
+            yield home, parent
+            yield from ancestors(home, parent)
+
+
+def private_names(module: str, name: str) -> set[str]:
+    """The private methods of a class, and the private members of `self` that it uses."""
+    nodes = list(ast.walk(classes_in(module)[name]))
+    methods = {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
+    members = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}
+    return {one for one in methods | members if one.startswith("_") and not one.endswith("__")}
+
+
+def test_no_class_overrides_or_uses_a_private_name_of_the_kernel() -> None:
+    classes = [(module, name) for module in modules() for name in classes_in(module)]
+    heirs = [(one, parent) for one in classes for parent in ancestors(*one) if parent[0] in KERNEL]
+    assert (("peer.core.rounds.hops", "HopCore"), ("peer.core.rounds.exchange", "ExchangeCore")) in heirs
+    assert not {one: shared for one, parent in heirs if (shared := private_names(*one) & private_names(*parent))}
 
 
 def parts_that_differ(module: str, imported: str) -> tuple[str, str] | None:

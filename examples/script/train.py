@@ -23,7 +23,7 @@ def accuracy(model):
 
 x, y = read(sys.argv[1])
 test_x, test_y = read(sys.argv[2])
-torch.manual_seed(1)  # the same first weights on every device
+torch.manual_seed(1)
 model = nn.Sequential(nn.BatchNorm1d(13, affine=False), nn.Linear(13, 16), nn.ReLU(), nn.Linear(16, 3))
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 

@@ -36,7 +36,7 @@ def endless(loader):
 mean, deviation = test_x.mean(0), test_x.std(0)  # the same scale on every device
 x, test_x = (x - mean) / deviation, (test_x - mean) / deviation
 accelerator = Accelerator(step_scheduler_with_optimizer=False)
-torch.manual_seed(1)  # the same first weights on every device
+torch.manual_seed(1)
 model = nn.Sequential(nn.Linear(13, 16), nn.ReLU(), nn.Linear(16, 3))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)

@@ -45,7 +45,7 @@ def accuracy(model):
 test_x, test_y = read(sys.argv[2])
 mean, deviation = test_x.mean(0), test_x.std(0)  # the same scale on every device
 loader = DataLoader(TensorDataset(*read(sys.argv[1])), batch_size=8, shuffle=True)
-lightning.seed_everything(1)  # the same first weights on every device
+lightning.seed_everything(1)
 model = Wines()
 trainer = lightning.Trainer(
     max_epochs=20,

@@ -25,7 +25,7 @@ def metrics(result):
     return {"accuracy": (result.predictions.argmax(1) == result.label_ids).mean()}
 
 
-transformers.set_seed(1)  # the same first weights on every device
+transformers.set_seed(1)
 model = transformers.AutoModelForSequenceClassification.from_pretrained(base, id2label=dict(enumerate(classes)))
 args = transformers.TrainingArguments(
     out, num_train_epochs=6, learning_rate=2e-4, per_device_train_batch_size=16, save_strategy="no", disable_tqdm=True

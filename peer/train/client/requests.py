@@ -8,7 +8,8 @@ struct, and return its handler from the `handlers` of a trainer's part. The hand
 Models are passed as files, never as bytes. Any request may raise `peer.errors.StoreError` if a write fails, and the
 trainer remains usable after that. The daemon imports this module, so it must not import torch.
 
-`site` is how this site counts beside the others (`aggregation.sites`).
+`site` is how this site counts beside the others (`aggregation.sites`). Each `round` counts gossip steps. It keeps that
+name, because a script's process may have another release than its daemon.
 """
 
 from __future__ import annotations
