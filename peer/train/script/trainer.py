@@ -43,13 +43,14 @@ from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
 from peer.train.models.layout import space_of, tied_names, unfreezable_parameters
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
-from peer.train.script.client_requests import ClientRequests
-from peer.train.script.early_end import EarlyEnd
 from peer.train.script.files import ScriptLayout
 from peer.train.script.loop import ScriptLoop
-from peer.train.script.median_statistics import MedianStatistics
+from peer.train.script.parts.client_requests import ClientRequests
+from peer.train.script.parts.early_checkpoints import EarlyCheckpoints
+from peer.train.script.parts.early_end import EarlyEnd
+from peer.train.script.parts.median_statistics import MedianStatistics
+from peer.train.script.parts.random_start import StartCheck
 from peer.train.script.process import LoopState, ScriptProcess
-from peer.train.script.random_start import StartCheck
 from peer.train.script.script import Script
 from peer.train.script.steps import FIRST_SCORE, ScriptSteps
 from peer.train.trainer.kinds import STREAM, trainer_kind
@@ -85,7 +86,7 @@ class ScriptTrainer:
         setup, self._loop = _script_setup(config, script, space, on_notice)
         process = process or ScriptProcess(script.model, LoopState())
         kind = trainer_kind(config)
-        parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd]
+        parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd, EarlyCheckpoints]
         parts.append(partial(StartCheck, script=script))
         if script.client is not None:
             parts.append(partial(ClientRequests, advance_app=advance_app))

@@ -225,6 +225,8 @@ class CheckpointWriter:
     def __init__(self, config: TrainConfig, space: bytes, *, on_progress: ProgressHook, on_notice: NoticeHook) -> None:
         self.clock: Callable[[], float] = time.monotonic
         self.saved = self.saved_before = CheckpointId()  # the newest checkpoint on disk, and the one before it
+        self.every_s = config.train.checkpoint_every_s
+        self.duration_s = 0.0  # of the last checkpoint
         self._config = config
         self._space = space
         self._on_progress = on_progress
@@ -319,7 +321,7 @@ class CheckpointWriter:
         config = self._config
         if is_over:
             return state.gossip_step > self.saved.gossip_step
-        has_time = self.clock() - self._begun_s >= config.train.checkpoint_every_s
+        has_time = self.clock() - self._begun_s >= self.every_s
         return (
             has_time
             and state.gossip_step - self.saved.gossip_step >= config.checkpoint_every_rounds * config.gossip_steps
@@ -342,6 +344,7 @@ class CheckpointWriter:
                 self._begun_s = -math.inf
             else:
                 self._error, self._written_s = "", self.clock()
+                self.duration_s = self._written_s - self._begun_s
                 self.saved_before = self.saved
                 self.saved = place
 

@@ -24,7 +24,7 @@ def new_swarm(recipe="hops", **settings):
 class Site:
     """A script whose `loop` yields the loss after each optimizer step."""
 
-    def __init__(self, folder, swarm, script: Script, loop):
+    def __init__(self, folder, swarm, script: Script, loop, checkpoint_every_s=3600.0):
         self.model = script.model
         self.notices = []
         self.steps_by_round = []
@@ -39,7 +39,7 @@ class Site:
             folder=folder,
             sends_changes=sends_changes(swarm, swarm.topology, swarm.sampler),
             total_rounds=swarm.rounds.total,
-            train=TrainSettings(checkpoint_every_s=3600.0),
+            train=TrainSettings(checkpoint_every_s=checkpoint_every_s),
         )
         self.trainer = ScriptTrainer(
             config, script, process=self.process, on_notice=lambda *notice: self.notices.append(notice)

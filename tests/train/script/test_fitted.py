@@ -300,3 +300,18 @@ def test_the_limit_and_the_codec_follow_the_model():
     assert size_limit(changed(swarm, {"limits.model_max_bytes": 5000}), 4 * width) == 5000
     assert with_codec_for(swarm.method, "rounds", width).codec is not None
     assert with_codec_for(new_swarm(script_fit="off").method, "rounds", width).codec is None
+
+
+@pytest.mark.parametrize(("every_s", "first_saved"), [(60.0, [1, 2, 3, 4]), (61.0, [1, 1, 1, 1])])
+def test_a_short_script_saves_each_round_and_a_long_one_once_a_minute(tmp_path, every_s, first_saved):
+    swarm, model = new_swarm(), network()
+    loop = epochs(model, torch.optim.SGD(model.parameters(), lr=0.01), 10, 10, 10_000)
+    one = Site(tmp_path / "a", swarm, Script(model, 10), loop, checkpoint_every_s=every_s)
+    writer, saved = one.trainer.trainer.saver.writer, []
+    writer.clock = lambda: 10.0 * len(saved)
+    for _ in range(80):
+        play([one], swarm, 1)
+        writer.wait()
+        saved.append(writer.saved.gossip_step)
+    assert saved[:4] == first_saved
+    assert len(set(saved[-12:])) <= 3

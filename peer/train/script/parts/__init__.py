@@ -1,0 +1,1 @@
+"""The parts that a trainer has only with a training script."""
