@@ -8,9 +8,11 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 from rich.console import Console
 
+from netsim.demo.outcome import REPORT_FILE, await_version, version_lines
 from netsim.demo.results import PeerResult, Results, curve, plot_curves, say, summary, write_results
-from netsim.demo.run import DemoOptions, DemoRun, plan_demo, show_notes
+from netsim.demo.run import DemoOptions, DemoRun, plan_demo, show_notes, with_versions
 from netsim.local_swarm import LocalDaemon, LocalSwarm, SwarmError, round_lines
+from peer.cli.swarm.versions import write_version_report
 from peer.config.peer_file import DataSettings
 from peer.config.protocols import traits_of
 from peer.planning.plan import SwarmPlan, SwarmRequest
@@ -39,6 +41,7 @@ def plan_digits(options: DemoOptions) -> SwarmPlan:
 def run_on_digits(plan: SwarmPlan, options: DemoOptions, console: Console) -> Results:
     """Run the demo in the empty folder `options.out`, and return its results. Raises `SwarmError`."""
     alone = plan_digits(dataclasses.replace(options, method="")).swarm
+    plan = with_versions(plan)
     show_notes(plan, console)
     if options.method:
         say(console, f"The peers use {plan.swarm.recipe}. The models alone and on all data use the default method.")
@@ -55,6 +58,8 @@ def run_on_digits(plan: SwarmPlan, options: DemoOptions, console: Console) -> Re
         with run.display:
             statuses = _last_statuses(run, console)
         learning_s = run.display.elapsed_s
+        has_version = plan.swarm.rounds.versions and all(status.state == "done" for status in statuses.values())
+        version = await_version(run.honest, ends_early=False) if has_version else None
         swarm.stop()
         say(console, "Training the same model alone and on all honest data in one place, to compare ...")
         run.check_alone(waits=True)
@@ -75,6 +80,9 @@ def run_on_digits(plan: SwarmPlan, options: DemoOptions, console: Console) -> Re
     write_results(results, options.out / "results.json")
     plot_curves(results, options.out / "curves.png")
     console.print(summary(results, options.out))
+    if version is not None:
+        write_version_report(run.honest[0].folder, None, options.out / REPORT_FILE)
+        say(console, version_lines(version, options.out))
     return results
 
 

@@ -1,10 +1,11 @@
-"""The end of the demo on the user's data: the version, its figure on the test set, and whether it has learned."""
+"""The end of a demo: the version, its figure on the test set, and whether it has learned."""
 
 from __future__ import annotations
 
 import math
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 from netsim.demo.results import POLL_S
 from netsim.local_swarm import LocalDaemon, SwarmError
@@ -15,9 +16,10 @@ from peer.errors import MurmurationError
 from peer.evaluation.histograms import Z_95, wilson_interval
 from peer.evaluation.metrics import ACCURACY, AUC, COMMON, EvaluationResult
 from peer.status.device import Status, version_line
-from peer.status.versions import VersionRow
+from peer.status.versions import HASH_DIGITS, VersionRow
 
 VERSION_LIMIT_S = 600.0
+REPORT_FILE = "report.html"
 
 
 class MissedTargetError(MurmurationError):
@@ -38,6 +40,12 @@ def await_version(daemons: Sequence[LocalDaemon], *, ends_early: bool) -> Versio
     status = founder.status()
     cause = "" if status is None else f" {version_line(status)}"
     raise SwarmError(f"the devices have not agreed on a version; their logs are in {founder.folder.parent}.{cause}")
+
+
+def version_lines(version: VersionRow, out: Path) -> str:
+    """Return the lines that name the version, and its report in the folder `out`."""
+    ready = f"{version.title} is ready: one model from {version.attendance}; hash {version.hash[:HASH_DIGITS]}."
+    return f"{ready}\nReport: {out / REPORT_FILE}\n"
 
 
 def _ready_version(status: Status | None) -> VersionRow | None:

@@ -21,7 +21,7 @@ from netsim.demo.alone import training_alone
 from netsim.demo.outage import Outage
 from netsim.demo.results import POLL_S, Display, say
 from netsim.local_swarm import LocalDaemon, LocalSwarm, SwarmError, ends_all_on_second_interrupt
-from peer.config.swarm_file import SwarmFile
+from peer.config.swarm_file import MembershipSettings, SwarmFile
 from peer.config.template import swarm_toml
 from peer.errors import ConfigError
 from peer.planning.checks import min_members
@@ -62,6 +62,12 @@ def plan_demo(request: SwarmRequest, seed: int, *, tries: bool = True) -> SwarmP
         )
     swarm = replace(plan.swarm, seed=seed, rounds=replace(plan.swarm.rounds, patience=0))
     return dataclasses.replace(plan, swarm=swarm)
+
+
+def with_versions(plan: SwarmPlan) -> SwarmPlan:
+    """Return the plan of an open swarm with versions, unless its method has no common model."""
+    plan = plan.founded_by("the first daemon", SwarmRequest(name=plan.swarm.name))  # `LocalSwarm` fills in its peer id
+    return dataclasses.replace(plan, swarm=replace(plan.swarm, membership=MembershipSettings()))
 
 
 def show_notes(plan: SwarmPlan, console: Console) -> None:

@@ -30,9 +30,17 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from netsim.demo.outcome import MissedTargetError, await_version, has_learned, main_figure, measure_model
+from netsim.demo.outcome import (
+    REPORT_FILE,
+    MissedTargetError,
+    await_version,
+    has_learned,
+    main_figure,
+    measure_model,
+    version_lines,
+)
 from netsim.demo.results import say
-from netsim.demo.run import DemoRun, plan_demo, show_notes
+from netsim.demo.run import DemoRun, plan_demo, show_notes, with_versions
 from netsim.demo.samples import MIN_SAMPLES, DataOptions, Share, divide, given_test, read_samples
 from netsim.local_swarm import (
     LocalDaemon,
@@ -47,14 +55,14 @@ from peer.cli.swarm.versions import write_version_report
 from peer.config.column_map import category_key, key
 from peer.config.peer_file import DataSettings
 from peer.config.protocols import traits_of
-from peer.config.swarm_file import MembershipSettings, SwarmFile
+from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
 from peer.evaluation.metrics import ACCURACY, AUC, format_metric, uncertainty
 from peer.planning.chosen_task import Source
 from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.quoting import escape_unprintable
 from peer.status.device import Status
-from peer.status.versions import HASH_DIGITS, VersionRow
+from peer.status.versions import VersionRow
 from peer.system.atomic import atomic_write
 from topology.registry import ComponentSpec
 
@@ -66,7 +74,6 @@ ROUNDS, DADAO_ROUNDS = 50, 200  # a round of DADAO is one short step
 LARGE_TABLE, SHORT_ROUNDS = 3000, 300  # from this number of rows, the network needs this many rounds
 UNTIMED_ROUNDS = 5  # they load the model, and a pretrained one computes each sample once
 DEADLINE_S = 3600.0  # devices on one busy machine wait for each other
-REPORT_FILE = "report.html"
 LONGEST_LIST = 60  # characters of a list of names in a message or a command
 
 
@@ -86,8 +93,7 @@ def founder_plan(data: Path, task: str, options: DataOptions, members: int | Non
     except ConfigError as error:
         cause = str(error).replace("--task language", "`swarm new --task language`")  # the demo needs labels
         raise ConfigError(f"{cause} ({data} is a copy of {options.data})" if str(data) in cause else cause) from error
-    plan = plan.founded_by("the first daemon", request)  # `LocalSwarm` fills in its peer id
-    return dataclasses.replace(plan, swarm=replace(plan.swarm, membership=MembershipSettings()))
+    return with_versions(plan)
 
 
 def _usual_rounds(swarm: SwarmFile, num_samples: int) -> int:
@@ -183,17 +189,12 @@ def run_on_data(options: DataOptions, console: Console) -> None:
             say(console, "The models may still improve. A larger --rounds extends the time limit.")
         say(console, f"Results: {options.out / 'results.json'}\n\n{verdict(found)}.\n{caveat(found)}")
         if found.version is not None:
-            say(console, _version_lines(found.version, options.out))
+            say(console, version_lines(found.version, options.out))
         first = {category_key(labels[number]) for number in shares[0].numbers}
         if not isinstance(ending, MissedTargetError):
             say(console, real_commands(found, options, first) + _activation())
     if ending is not None:
         raise ending
-
-
-def _version_lines(version: VersionRow, out: Path) -> str:
-    ready = f"{version.title} is ready: one model from {version.attendance}; hash {version.hash[:HASH_DIGITS]}."
-    return f"{ready}\nReport: {out / REPORT_FILE}\n"
 
 
 def _task_line(params: Mapping[str, Any], columns: Sequence[str]) -> str:

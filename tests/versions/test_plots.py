@@ -19,7 +19,8 @@ def test_roc_needs_several_groups_at_a_site_and_ten_rows_of_each_class(num_sites
 
 
 def test_names_stay_clear_of_the_bars():
-    plot = learning_curve([], "", {50: "v1"}, [("north", [(0, 50)]), ("south", [(0, 18), (38, 50)])])
+    plot = learning_curve([], "", {50: "v1"}, [("north", [(0, 50)]), ("south", [(0, 18), (38, 50)])], "<n>")
+    assert "in which &lt;n&gt; saw" in plot
     bars = [
         (float(y), float(y) + float(height)) for y, height in re.findall(r'<rect [^>]*y="(\d+)"[^>]*t="(\d+)"', plot)
     ]

@@ -160,6 +160,8 @@ def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
     if not rounds.patience or rounds.rest_max_s <= round_s:
         return [f"  traffic     about {in_rounds(MONTH_S / round_s)} a month{each}, sent and received"]
     short_run = f"{in_rounds(SHORT_RUN)} in {SHORT_RUN} rounds{each}"
+    if rounds.versions:
+        return [f"  traffic     about {short_run}; no models while the swarm rests"]
     at_rest = in_rounds(MONTH_S / rounds.rest_max_s)
     if is_brief():
         return [f"  traffic     {short_run}; at rest {at_rest} a month"]

@@ -118,9 +118,9 @@ def online_spans(events: Sequence[MemberEvent], last_round: int) -> dict[str, li
 
 
 def learning_curve(
-    points: Sequence[Point], metric: str, marks: Mapping[int, str], lanes: Sequence[tuple[str, list[XY]]]
+    points: Sequence[Point], metric: str, marks: Mapping[int, str], lanes: Sequence[tuple[str, list[XY]]], site: str
 ) -> str:
-    """Return the metric by round, above a bar for each member. `marks` are labels by round."""
+    """Return the metric by round, above a bar for each member. `marks` are labels by round, and `site` has seen it."""
     local = [(point.round, point.accuracy) for point in points if point.accuracy is not None]
     common = [(point.round, point.mean) for point in points if point.mean is not None]
     lanes = lanes[:MAX_LANES]
@@ -132,7 +132,7 @@ def learning_curve(
         chart.mark(round, text)
     for number, (name, spans) in enumerate(lanes):
         chart.lane(number, name, spans)
-    keys = ["Green: all members, as they last reported." * bool(common), "Grey: this device." * bool(local)]
+    keys = ["Green: all members, as they last reported." * bool(common), f"Grey: {site}." * bool(local)]
     return chart.figure(
-        " ".join(filter(None, ["Learning curve.", *keys, "Bars: the rounds in which this device saw a site online."]))
+        " ".join(filter(None, ["Learning curve.", *keys, f"Bars: the rounds in which {site} saw a site online."]))
     )

@@ -58,6 +58,7 @@ class VersionPage:
         self._genesis = genesis
         self._own_id = own_id
         self._names = {site.peer: site.name for site in self._row.sites}
+        self._own_name = self._names.get(own_id, short_id(own_id))
 
     def html(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
         """Return the page. `points` and `events` are this device's history."""
@@ -224,7 +225,9 @@ class VersionPage:
             point for point in points if first_round <= point.round <= version.round and self._may_show_curve()
         ]
         plots, note = self._answer_plots()
-        plots.append(learning_curve(shown_points, self._row.metric if shown_points else "", marks, lanes))
+        plots.append(
+            learning_curve(shown_points, self._row.metric if shown_points else "", marks, lanes, self._own_name)
+        )
         return f'<h2>Curves</h2>{note}<div class="plots">{"".join(plots)}</div>{self._events(events)}'
 
     def _answer_plots(self) -> tuple[list[str], str]:
@@ -252,7 +255,7 @@ class VersionPage:
             )
             for event in events[-MAX_EVENTS:]
         ]
-        note = _paragraph("This device has seen these events. The time is when it recorded them.")
+        note = _paragraph(f"These are the events that {self._own_name} has seen, with the times of its records.")
         return f"<h2>Joins and outages</h2>{table(('time', 'round', 'site', 'event'), rows, [1])}{note}" if rows else ""
 
     def _method(self) -> str:

@@ -438,6 +438,8 @@ def test_traffic_is_that_of_a_month_only_if_training_never_ends() -> None:
     training, resting = _traffic(swarm, trial)
     assert "200.0 kB in 100 rounds" in training
     assert "8.6 MB a month" in resting
+    (line,) = _traffic(msgspec.structs.replace(swarm, rounds=RoundSettings(patience=200, versions=True)), trial)
+    assert line.endswith("200.0 kB in 100 rounds for each neighbour; no models while the swarm rests")
     (endless,) = _traffic(msgspec.structs.replace(swarm, rounds=RoundSettings(interval_s=2.0)), trial)
     assert "2.6 GB a month" in endless
     (line,) = _traffic(msgspec.structs.replace(swarm, rounds=RoundSettings(total=10)), trial)

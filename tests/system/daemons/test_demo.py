@@ -17,3 +17,4 @@ def test_two_peers_learn_digits_and_one_survives_a_kill(tmp_path: Path) -> None:
     assert [peer["num_starts"] for peer in results["peers"]] == [1, 2]
     assert results["killed_at_round"] <= results["restarted_at_round"]
     assert min(peer["accuracy"] for peer in results["peers"]) > 0.7
+    assert "One model from 2 sites" in (tmp_path / "report.html").read_text()

@@ -54,6 +54,7 @@ class StartCheck(Part):
         self._is_client = script.client is not None
         is_new_client = script.client is not None and not script.client.arrays and not learner.state.gossip_step
         self._start = RandomStart(learner.x, learner.space) if is_new_client else None
+        self._has_common_start = False
         self._do_starts_differ = False
         self._chosen: Tensor | None = None
 
@@ -76,6 +77,7 @@ class StartCheck(Part):
             learner.init_method(0)
         elif not torch.equal(learner.x, start_D):
             learner.on_notice("start_kept", "they differ from the swarm's first weights, and are not just random")
+        self._has_common_start = torch.equal(learner.x, start_D)
         self._saver.forget_copy()
         self._saver.save()
         return TrainerAck()
@@ -94,7 +96,7 @@ class StartCheck(Part):
             learner.init_method(mix.gossip_step)
             learner.on_notice("start_chosen", "the sites began with different random weights")
         is_apart = mix.disagreement > APART and learner.config.first_weights == "common"
-        if _is_first(mix) and is_apart and not self._may_choose_start:
+        if _is_first(mix) and is_apart and not (self._has_common_start or self._may_choose_start):
             learner.on_notice(
                 "models_far_apart",
                 "after the first round already: all scripts must begin with the same weights; load pretrained ones, or"
