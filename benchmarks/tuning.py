@@ -8,9 +8,9 @@ files, with the columns `text` and `category`. All ways get `ROUNDS` rounds of `
     all, head         ResNet-18 on Fashion-MNIST in 32 × 32 pixels: all weights, or the last layer
     lora, sentence    MiniLM on the texts: adapters, or one layer on sentence embeddings
 
-    new        simulated with the settings of `swarm new`
-    plain      the same without momentum and squares, and with whole models, as in 0.6.0 below 10 million parameters
-    one-place  one simulated device has all data, and batches of three times the size
+    new        trainers in one process, with the settings of `swarm new`
+    plain      the same without momentum and squares, and with whole models
+    one-place  one trainer has all data, and batches of three times the size
     daemons    three real daemons with the settings of `swarm new`. One is killed and started again. The figure is
                that of their version
 """
@@ -25,27 +25,35 @@ import tempfile
 import time
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pandas as pd
+from msgspec.structs import replace
 from PIL import Image
 
-import murmuration
 from benchmarks.gossip import Settings
 from benchmarks.large import MURMURATION, joined, on_loopback, wait_for_rounds
 from benchmarks.real_data import new_swarm
 from netsim.local_swarm import LocalDaemon
-from peer.config.reading import read_peer_file
+from peer.config.changes import changed
+from peer.config.reading import read_peer_file, read_swarm_file
+from peer.config.sites import site_rule
 from peer.config.template import peer_toml
+from peer.core.messages import Manifest
+from peer.identity import Identity
+from peer.learning.trainer_setup import train_config
+from peer.train.client.requests import Slot, SnapshotWritten
+from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.rounds import Trainer
 
 SITES, ROUNDS, STEPS, BATCH = 3, 12, 10, 16
 IMAGES, TESTS = 150, 50  # of each class
 RESNET, MINILM = "microsoft/resnet-18", "sentence-transformers/all-MiniLM-L6-v2"
 CASES = ("all", "head", "lora", "sentence")
+PLAIN: Settings = {"method.round_momentum": 0.0, "method.squares_every": 0, "method.changes": False}
 WAYS: dict[str, Settings] = {
     "new": {},
-    "plain": {"method.round_momentum": 0.0, "method.squares_every": 0, "method.changes": False},
-    "one-place": {"method.round_momentum": 0.0, "method.changes": False, "method.batch_size": SITES * BATCH},
+    "plain": PLAIN,
+    "one-place": PLAIN | {"method.batch_size": SITES * BATCH},
 }
 
 
@@ -83,18 +91,43 @@ def found(folder: Path, case: str, suffix: str) -> None:
     new_swarm(folder / "founder", folder / f"all{suffix}", [*options, "--listen", "/ip4/127.0.0.1/tcp/0"])
 
 
-def simulated(folder: Path, way: str, suffix: str, seed: int) -> float:
-    """Return the accuracy of the mean of all models after the last round."""
-    sites, peers = ("all", "peers.count = 1\n") if way == "one-place" else ("site-*", "")
-    scenario = folder / f"{way}.toml"
-    scenario.write_text(
-        f'swarm = "founder/swarm.toml"\ndata = {{ path = "{sites}{suffix}", test = "test{suffix}" }}\n'
-        f"{peers}rounds.start_members = 1\nstop.version = false\n"
-        f"measure = {{ every_rounds = {ROUNDS}, adaptive = false }}\n"
-    )
-    runs = murmuration.simulate(scenario, WAYS[way], seeds=[seed], out=folder / "runs", workers=1, progress=False)
-    last = runs.totals().sort_values("at_s").iloc[-1]
-    return float(last.accuracy_mean)
+def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> float:
+    """Let a trainer for each site play all rounds without a network. Return the accuracy of the first one's model."""
+    founder = folder / "founder"
+    swarm, peer = changed(read_swarm_file(founder / "swarm.toml"), WAYS[way]), read_peer_file(founder / "peer.toml")
+    config = replace(train_config(peer, swarm, Identity.load(founder / "identity.key")), seed=seed)
+
+    def trainer_for(name: str) -> Trainer:
+        data = replace(config.data, path=folder / f"{name}{suffix}")
+        train = replace(config.train, checkpoint_every_s=3600.0)
+        return new_trainer(replace(config, node=name, data=data, train=train, folder=folder / way / name / "snapshots"))
+
+    names = ["all"] if way == "one-place" else [f"site-{site}" for site in range(SITES)]
+    trainers = [trainer_for(name) for name in names]
+    rows = [trainer.learner.oracle.num_samples for trainer in trainers]
+    rule = site_rule(swarm, swarm.sampler)
+    assert rule is not None
+    sites = [rule.weighting(count, rule.sizes(rows), is_complete=True) for count in rows]
+    for round in range(ROUNDS):
+        written = [trainer.train(round, site) for trainer, site in zip(trainers, sites, strict=True)]
+        slots = [slot_of(one, place, rows[place], round) for place, one in enumerate(written)]
+        for place, (trainer, site) in enumerate(zip(trainers, sites, strict=True)):
+            trainer.mix(round, round + 1, len(slots) - 1, slots[:place] + slots[place + 1 :], site)
+    return evaluated(founder, folder / f"test{suffix}", "--snapshot", str(trainers[0].snapshot().path))
+
+
+def slot_of(written: SnapshotWritten, place: int, rows: int, round: int) -> Slot:
+    """Return a snapshot as the other sites get it."""
+    blank, author = bytes(32), bytes([place]) * 32
+    manifest = Manifest(blank, blank, author, round, round, written.steps, rows, SITES - 1, written.size_bytes, blank)
+    return Slot(written.path, manifest, 0)
+
+
+def evaluated(device: Path, test: Path, *model: str) -> float:
+    """Return the accuracy that `murmuration evaluate` prints."""
+    command = [*MURMURATION, "evaluate", str(device), str(test), *model, "--json"]
+    answer = subprocess.run(command, check=True, capture_output=True, text=True)
+    return float(json.loads(answer.stdout.splitlines()[0])["value"])
 
 
 def with_daemons(folder: Path, suffix: str) -> float:
@@ -102,17 +135,15 @@ def with_daemons(folder: Path, suffix: str) -> float:
     daemons = joined([folder / "founder", *(folder / f"member-{site}" for site in range(1, SITES))], folder)
     for site, daemon in enumerate(daemons):
         peer = read_peer_file(daemon.folder / "peer.toml")
-        data = msgspec.structs.replace(peer.data, path=folder / f"site-{site}{suffix}")
-        (daemon.folder / "peer.toml").write_text(peer_toml(msgspec.structs.replace(peer, data=data)))
+        data = replace(peer.data, path=folder / f"site-{site}{suffix}")
+        (daemon.folder / "peer.toml").write_text(peer_toml(replace(peer, data=data)))
     with on_loopback(daemons):
         wait_for_rounds(daemons, ROUNDS // 3)
         daemons[-1].cut_power()
         daemons[-1].start()
         while not has_version(daemons[0]):
             time.sleep(1.0)
-    command = [*MURMURATION, "evaluate", str(folder / "founder"), str(folder / f"test{suffix}"), "--version", "1"]
-    answer = subprocess.run([*command, "--json"], check=True, capture_output=True, text=True)
-    return float(json.loads(answer.stdout.splitlines()[0])["value"])
+    return evaluated(folder / "founder", folder / f"test{suffix}", "--version", "1")
 
 
 def has_version(daemon: LocalDaemon) -> bool:
@@ -143,7 +174,7 @@ def main() -> None:
                 found(folder, case, suffix)
                 for way in given.ways:
                     accuracy = (
-                        with_daemons(folder, suffix) if way == "daemons" else simulated(folder, way, suffix, seed)
+                        with_daemons(folder, suffix) if way == "daemons" else in_one_process(folder, way, suffix, seed)
                     )
                     print(
                         json.dumps({"case": case, "seed": seed, "way": way, "accuracy": round(accuracy, 4)}), flush=True
