@@ -45,6 +45,12 @@ def test_an_edited_file_drops_what_no_longer_fits(change, expected):
     assert in_effect(changed(NEW, change)) == expected
 
 
+@pytest.mark.parametrize(("part", "expected"), [("all", (True, 0.7, 4)), ("head", (True, 0, 0))])
+def test_fine_tuning_has_momentum_and_squares_where_they_were_measured(part, expected):
+    task = ComponentSpec("images", {"classes": ["a", "b"], "train": part})
+    assert in_effect(draft_settings("hops", task)) == expected
+
+
 def test_a_larger_model_leaves_the_complete_graph_sooner():
     sizes = (30_000, 500_000, 5_000_000)
     assert [for_model_size(NEW, size).topology.params["complete_up_to"] for size in sizes] == [8, 7, 4]
