@@ -17,7 +17,7 @@ from topology.registry import ComponentSpec
 SQUARES_EVERY = 4  # rounds; a shorter period costs more bytes than it saves rounds
 TABLE_MOMENTUM = 0.5
 TUNING_MOMENTUM = 0.7
-TUNED_PARTS = ("all", "lora")  # of pretrained models, for which `benchmarks.tuning` has shown a gain
+TUNED_PARTS = ("all",)  # of pretrained models, the only part that `benchmarks.tuning` has measured so far
 MAX_GROWTH = 2.0  # a factor of 6 would save more time, but cost the version over a point
 HALF_BYTES = 100_000  # from this size of a model, half precision saves noticeable time
 HALF_RATE, HALF_WEIGHT = 5e-4, 8.0  # below this rate, or above this weight, rounding could undo the steps of a round
