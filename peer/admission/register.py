@@ -80,8 +80,10 @@ def members_of(found: RegisterInputs) -> Iterable[MemberRow]:
 
 
 def _founders(found: RegisterInputs) -> Iterable[FounderRow]:
-    founders = found.policy.founders
+    founders = found.policy.offices
     for place, founder in enumerate(founders):
+        if founder in found.policy.deposed:
+            continue
         votes = {
             by: one.statements.named[founder] for by, one in found.documents.items() if founder in one.statements.named
         }

@@ -52,7 +52,9 @@ def note_changes(
         notices.end(TOPIC)
         return
     names = listed(sorted(map(name, outliers)))
-    effect = "They get little or no weight." if is_bounded else "They may spoil the swarm's model."
+    effect = "They may spoil the swarm's model."
+    if is_bounded:
+        effect = "They get little or no weight in training, but may still spoil a version."
     notices.say(
         TOPIC,
         f"The models of {names} change far more than the others, or point the opposite way. {effect}",

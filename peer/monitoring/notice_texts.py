@@ -74,7 +74,8 @@ def note_deposed(notices: Notices, yet_to_ban: Mapping[str, Sequence[str]]) -> N
         notices.end("banned founder")
         return
     says = " ".join(f"{listed(members)} must still ban the founder {one}." for one, members in yet_to_ban.items())
-    do = "Until then, it can read all values and models there. Type `murmuration swarm ban NAME` on each of them."
+    risk = "Until then, it can read all values and models there."
+    do = f"{risk} Type `swarm ban NAME` on each of them. A device with version 0.6.0 or older needs an update first."
     notices.say("banned founder", says, do)
 
 

@@ -57,6 +57,7 @@ async def test_the_ban_of_the_first_founder_applies_where_it_is_typed():
     team = await with_second_founder()
     assert await team.bans(ANN, FOUNDER)
     assert (team.founders(ANN), team.members(ANN)) == ([ANN], {ANN, BOB})
+    assert [(row.peer, row.by) for row in team.desks[ANN].register().founders] == [(ANN.peer_id, FOUNDER.peer_id)]
     assert team.founders(BOB) == [FOUNDER, ANN]
     assert list(team.desks[ANN].members_yet_to_ban().values()) == [["bob"]]
     assert await team.bans(BOB, FOUNDER)

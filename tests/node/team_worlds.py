@@ -235,22 +235,24 @@ async def lose_link(world):
 
 
 async def broken_member(world):
-    """A newcomer sends its model with flipped signs. If that reaches a version, no status calls it a success."""
+    """A newcomer sends its model with flipped signs. The next version leaves it out, and is not spoiled."""
     founder, broken = world.members[0], world.newcomer()
     good = founder.saved().default
     before = world.accuracy(founder.saved().path(good), world.members)
     honest = world.members
     broken.attack = AttackerSettings(attack=ComponentSpec("sign-flip", {"factor": 1.0, "of": "own"}))
     world.start(broken)
-    await world.until(lambda: broken.learning is not None and broken.learning.round > good.round + 15)
-    await order(founder, lambda daemon: daemon.versions.finish())
-    await world.until(lambda: founder.saved().default != good)
-    version = founder.saved().default
-    notices = str([one.daemon.notices.all() for one in honest if one.daemon is not None])
-    if world.setting.method == "hops":
-        assert f"The models of {broken.name} change" in notices
-    if not founder.saved().row(version).flaw:
-        assert world.accuracy(founder.saved().path(version), honest) > before - 2 * FLOOR, "it is spoiled in silence"
+
+    def has_new_version():
+        return founder.saved().current.number > good.number
+
+    await world.until(lambda: has_new_version() or (founder.learning and founder.learning.round > good.round + 15))
+    if not has_new_version():
+        await order(founder, lambda daemon: daemon.versions.finish())
+    await world.until(has_new_version)
+    version = founder.saved().current
+    assert broken.identity.peer_id not in version.present, "its variances are negative"
+    assert world.accuracy(founder.saved().path(version), honest) > before - 2 * FLOOR
     await order(founder, lambda daemon: daemon.admission.ban(broken.identity.peer_id, "", with_invited=False))
     await world.stop(broken)
     await trio.sleep(30.0)

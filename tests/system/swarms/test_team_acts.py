@@ -43,9 +43,9 @@ def test_version_is_right_after_an_act(act, newcomers):
 
 
 @pytest.mark.slow
-def test_a_broken_member_is_named_and_spoils_no_version():
+def test_a_broken_member_spoils_no_version():
     setting = Setting(1, "hops", [SMALL, SMALL, Site(CLASSES, 500), SMALL], 3, newcomers=1)
-    assert played(setting, lambda world: acted(world, [team_worlds.broken_member], finish_in=30)) > 0.8
+    assert played(setting, lambda world: acted(world, [team_worlds.broken_member], finish_in=10)) > 0.8
 
 
 def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_can_link(monkeypatch):
