@@ -235,7 +235,7 @@ async def lose_link(world):
 
 
 async def broken_member(world):
-    """A newcomer sends its model with flipped signs. The next version leaves it out, and is not spoiled."""
+    """A newcomer sends its model with flipped signs. The next version is not spoiled."""
     founder, broken = world.members[0], world.newcomer()
     good = founder.saved().default
     before = world.accuracy(founder.saved().path(good), world.members)
@@ -251,7 +251,8 @@ async def broken_member(world):
         await order(founder, lambda daemon: daemon.versions.finish())
     await world.until(has_new_version)
     version = founder.saved().current
-    assert broken.identity.peer_id not in version.present, "its variances are negative"
+    if world.setting.method == "hops":  # under MoDeST, it is listed in a version that keeps the earlier model
+        assert broken.identity.peer_id not in version.present, "its variances are negative"
     assert world.accuracy(founder.saved().path(version), honest) > before - 2 * FLOOR
     await order(founder, lambda daemon: daemon.admission.ban(broken.identity.peer_id, "", with_invited=False))
     await world.stop(broken)
