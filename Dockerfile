@@ -1,4 +1,4 @@
-# Murmuration in containers (docs/containers.md):
+# Murmuration in containers (docs/training/containers.md):
 #   docker build -t murmuration .                          learns; torch for CPUs
 #   docker build -t murmuration --build-arg TORCH=cu130 .  torch for NVIDIA's GPUs
 #   docker build -t murmuration:relay --target relay .     connects and relays: no torch

@@ -156,8 +156,8 @@ bench: dev       ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.swarm_state --peers 200 --sample 20 --hours 48 --spreading-s 60
 
 reference: dev ## Write the generated pages of the manual
-	$(BIN)/python -m manual.reference docs
-	$(BIN)/python -m manual.scenarios docs
+	$(BIN)/python -m manual.reference docs/reference
+	$(BIN)/python -m manual.scenarios docs/reference
 
 site: dev        ## Build the manual with search and all references into build/site; a broken link is an error
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m mkdocs build --strict --config-file manual/mkdocs.yml

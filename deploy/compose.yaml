@@ -1,4 +1,4 @@
-# A swarm in containers, in docker compose's own words; docs/containers.md explains it.
+# A swarm in containers, in docker compose's own words; docs/training/containers.md explains it.
 #
 #   docker compose up --scale peer=8                      # in this folder; the first time it builds the images
 #   docker compose exec --index 3 peer murmuration status

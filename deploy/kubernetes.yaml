@@ -1,4 +1,4 @@
-# One device in Kubernetes. No cluster has run this file; docs/containers.md explains it.
+# One device in Kubernetes. No cluster has run this file; docs/training/containers.md explains it.
 #
 #   kubectl create secret generic murmuration --from-literal ticket=TICKET
 #   kubectl apply -f kubernetes.yaml

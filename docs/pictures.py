@@ -2,8 +2,8 @@
 
 demo      a recording of `make demo`, sped up
 page      a screenshot of `murmuration open`, while the four hospitals of the quick start train on loopback
-routers   three pairs from the measured table in docs/network-details.md
-blackout  the scenario in docs/simulation.md, with fewer peers and more rounds
+routers   three pairs from the measured table in docs/reference/connections.md
+blackout  the scenario in docs/research/simulation.md, with fewer peers and more rounds
 """
 
 # ruff: noqa: S603  # all commands are this project's
@@ -146,7 +146,9 @@ def routers(_folder: Path) -> None:
     for figure, colours in figures("routers", 8, 4.6):
         for axes, (title, pair) in zip(figure.subplots(len(cases)), cases.items(), strict=True):
             row = re.search(
-                rf"^\| {' : '.join(pair)} \| (\w+) \| .*? \| (.*?) \|", text_of("docs/network-details.md"), re.MULTILINE
+                rf"^\| {' : '.join(pair)} \| (\w+) \| .*? \| (.*?) \|",
+                text_of("docs/reference/connections.md"),
+                re.MULTILINE,
             )
             axes.set_title(title, loc="left", fontweight="bold", fontsize=10)
             _two_sites(axes, colours, pair, is_relayed=row[1] == "relay", first_model=row[2])
@@ -174,7 +176,7 @@ def _two_sites(axes: Axes, colours: Colours, pair: tuple[str, str], *, is_relaye
 
 def blackout(folder: Path) -> None:
     """Simulate the blackout, and draw the graph before, during and after it, above the accuracy."""
-    scenario = next(block for block in blocks("docs/simulation.md", "toml") if 'name = "blackout"' in block)
+    scenario = next(block for block in blocks("docs/research/simulation.md", "toml") if 'name = "blackout"' in block)
     (folder / "blackout.toml").write_text(scenario, encoding="utf-8")
     smaller_and_longer = {"peers.count": 50, "topology.family.degree": 10, "rounds.total": 100, "measure.every_s": 3.0}
     murmuration.simulate(folder / "blackout.toml", smaller_and_longer, seeds=[1], out=folder / "runs", workers=1)

@@ -46,27 +46,57 @@ plugins:
             line_length: 80
 
 nav:
-  - Guide:
+  - Getting started:
       - index.md
-      - how-it-works.md
-      - tasks.md
-      - python.md
-      - flower.md
-      - swarms.md
-      - versions.md
-      - operations.md
-      - network.md
-      - slow.md
-      - pace.md
-      - security.md
-      - data-protection.md
-      - containers.md
-      - questions.md
-      - upgrades.md
+      - start/installation.md
+      - start/how-it-works.md
+      - start/tutorial-script.md
+      - start/demo.md
+      - start/questions.md
       - changelog.md
-  - Tutorials: [tutorial-script.md, tutorial-rule.md, tutorial-algorithm.md, tutorial-disaster.md]
-  - Research: [simulation.md, simulation-details.md, methods.md, experiments.md, benchmarks.md]
-  - Data and models: [tables.md, pretrained.md, task-details.md, scripts.md, gpus.md, new-data.md, exports.md, demo.md, limits.md]
-  - Inside a swarm: [hops.md, sites.md, quality.md, faulty-data.md, members.md, device-details.md, file-details.md, network-details.md]
-  - Reference: [commands.md, api.md, settings.md, scenario.md, results.md, metrics.md]
-  - Contributors: [contributing.md, architecture.md, replication.md]
+  - Training on real devices:
+      - Your model:
+          - training/tasks.md
+          - training/scripts.md
+          - training/python-files.md
+          - training/tables.md
+          - training/pretrained.md
+          - training/flower.md
+          - training/python.md
+          - training/gpus.md
+      - The result:
+          - training/averaging.md
+          - training/quality.md
+          - training/versions.md
+          - training/exports.md
+          - training/new-data.md
+      - The devices:
+          - training/swarms.md
+          - training/operations.md
+          - training/slow.md
+          - training/network.md
+          - training/containers.md
+          - training/security.md
+          - training/data-protection.md
+          - training/upgrades.md
+  - Research:
+      - research/methods.md
+      - research/simulation.md
+      - research/experiments.md
+      - research/benchmarks.md
+      - research/tutorial-disaster.md
+      - research/tutorial-rule.md
+      - research/tutorial-algorithm.md
+  - Reference:
+      - commands.md
+      - api.md
+      - reference/settings.md
+      - reference/scenario.md
+      - reference/results.md
+      - reference/metrics.md
+      - reference/files.md
+      - reference/connections.md
+  - Contributing:
+      - contributing.md
+      - architecture.md
+      - contributing/replication.md

@@ -41,7 +41,7 @@ PROTOCOL_MARKS = {"MoDeST: ": "modest", "Pairs: ": "pairs", "Pushes: ": "pushes"
 
 
 def settings_page() -> str:
-    """Return `docs/settings.md`."""
+    """Return `docs/reference/settings.md`."""
     return "\n".join(
         [
             HEAD,
@@ -55,7 +55,7 @@ def settings_page() -> str:
             "an invalid value is an error.",
             "",
             CONVENTIONS,
-            "[pieces.md](pieces.md) lists their names.",
+            "[Components](components.md) lists their names.",
             "",
             *file_tables("swarm.toml", SwarmFile),
             *_protocols(),
@@ -67,7 +67,7 @@ def settings_page() -> str:
 
 
 def metrics_page() -> str:
-    """Return `docs/metrics.md`."""
+    """Return `docs/reference/metrics.md`."""
     lines = [
         HEAD,
         "# Metrics",
@@ -93,15 +93,15 @@ def metrics_page() -> str:
     return "\n".join(lines)
 
 
-def pieces_page() -> str:
-    """Return `docs/pieces.md`."""
+def components_page() -> str:
+    """Return `docs/reference/components.md`."""
     lines = [
         HEAD,
         "# Components",
         "",
         "A method consists of components. `murmuration methods KIND` describes each of a kind in one line, and",
         "`murmuration methods NAME` shows the formula, the parameters and the source of one.",
-        "Other packages [add components](../CONTRIBUTING.md) by the entry points of each kind.",
+        "Other packages [add components](../../CONTRIBUTING.md) by the entry points of each kind.",
         "Daemons reject protocol plug-ins, so these run only in the simulator.",
         "",
         *table_head("kind", "entry points", "names"),
@@ -141,7 +141,7 @@ def table_row(*cells: str) -> str:
 PAGES: dict[str, Callable[[], str]] = {
     "settings.md": settings_page,
     "metrics.md": metrics_page,
-    "pieces.md": pieces_page,
+    "components.md": components_page,
 }
 
 
@@ -247,4 +247,4 @@ def _sample_name(family: Metric) -> str:
 
 
 if __name__ == "__main__":
-    write_pages(PAGES, Path(sys.argv[1] if len(sys.argv) > 1 else "docs"))
+    write_pages(PAGES, Path(sys.argv[1] if len(sys.argv) > 1 else "docs/reference"))

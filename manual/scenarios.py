@@ -1,4 +1,4 @@
-"""Write `docs/scenario.md` and `docs/results.md` from the declarations in the code: `python -m manual.scenarios`.
+"""Write the reference of scenarios and results from the declarations in the code: `python -m manual.scenarios`.
 
 A test fails if a committed page is stale.
 """
@@ -33,14 +33,14 @@ KINDS: tuple[Registry[Any], ...] = (happenings, targets, churns, distributions)
 
 
 def scenario_page() -> str:
-    """Return `docs/scenario.md`."""
+    """Return `docs/reference/scenario.md`."""
     of_swarms = {setting.section for setting in declared_settings(SwarmFile).values() if setting.section}
     shared = [name for name, setting in declared_settings(Scenario).items() if setting.section in of_swarms]
     lines = [
         HEAD,
         "# Scenarios",
         "",
-        "This page lists the settings of a scenario. [Simulation](simulation.md) shows how to run one.",
+        "This page lists the settings of a scenario. [Simulation](../research/simulation.md) shows how to run one.",
         "`murmuration sim --list` describes the bundled scenarios, and `murmuration sim NAME --show` prints one.",
         "",
         CONVENTIONS,
@@ -55,7 +55,7 @@ def scenario_page() -> str:
         "",
         "## Components",
         "",
-        "These components exist only in scenarios, and [pieces.md](pieces.md) lists all others.",
+        "These components exist only in scenarios, and [Components](components.md) lists all others.",
         "The section *Components* of the site (`make site`) has formulas, defaults and sources.",
         "",
     ]
@@ -77,14 +77,15 @@ def _kind_text(registry: Registry[Any]) -> Iterable[str]:
 
 
 def results_page() -> str:
-    """Return `docs/results.md`."""
+    """Return `docs/reference/results.md`."""
     return "\n".join(
         [
             HEAD,
             "# Results",
             "",
             "`sim`, `sweep` and `emulate` leave a folder for each run, `NAME-HASH-sSEED`. From Python,",
-            '`murmuration.results("runs")` reads them as data frames ([simulation.md](simulation.md#from-python)).',
+            '`murmuration.results("runs")` reads them as data frames '
+            "([simulation](../research/simulation.md#from-python)).",
             "",
             "The hash covers the settings, the files that they name, the code of plug-ins, and your modules that this "
             "code imports. It does not cover installed libraries.",
@@ -126,4 +127,4 @@ PAGES: Mapping[str, Callable[[], str]] = {"scenario.md": scenario_page, "results
 
 
 if __name__ == "__main__":
-    write_pages(PAGES, Path(sys.argv[1] if len(sys.argv) > 1 else "docs"))
+    write_pages(PAGES, Path(sys.argv[1] if len(sys.argv) > 1 else "docs/reference"))

@@ -44,9 +44,9 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         files.remove(file)
     components = {f"components/{kind.replace(' ', '-')}.md": page for kind, page in component_pages().items()}
     assert config.nav is not None
-    config.nav.insert(-1, {"Components": [{"Overview": "pieces.md"}, *components]})
+    config.nav.insert(-1, {"Components": [{"Overview": "reference/components.md"}, *components]})
     pages = {"wide.css": STYLE, "api.md": _api_page(), "commands.md": commands_page(), **components}
-    waiting = [*DOCS.glob("*.md"), *(ROOT / name for name in PLACES)]
+    waiting = [*DOCS.glob("*/*.md"), *(ROOT / name for name in PLACES)]
     while waiting:
         path = waiting.pop()
         place = _place_of(path)
@@ -63,7 +63,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def _api_page() -> str:
     """Return the page that mkdocstrings fills."""
-    parts = ["# Python API", "[Python](python.md) is the introduction to the package `murmuration`."]
+    parts = ["# Python API", "[Python](training/python.md) is the introduction to the package `murmuration`."]
     for heading, names in PYTHON_API.items():
         parts += [f"## {heading}", *(f"::: {name}" for name in names)]
     parts.append("## Keywords of a device")

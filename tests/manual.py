@@ -10,15 +10,15 @@ from typing import NamedTuple
 ROOT = Path(__file__).parent.parent
 USER_PAGES = (
     "README.md",
-    "docs/tasks.md",
-    "docs/swarms.md",
-    "docs/operations.md",
-    "docs/network.md",
-    "docs/security.md",
-    "docs/data-protection.md",
-    "docs/containers.md",
-    "docs/questions.md",
-    "docs/simulation.md",
+    "docs/training/tasks.md",
+    "docs/training/swarms.md",
+    "docs/training/operations.md",
+    "docs/training/network.md",
+    "docs/training/security.md",
+    "docs/training/data-protection.md",
+    "docs/training/containers.md",
+    "docs/start/questions.md",
+    "docs/research/simulation.md",
 )
 
 

@@ -1,4 +1,4 @@
-"""`make setup` installs only what the README names, and all that the project requires but two packages."""
+"""`make setup` installs only what the manual names, and all that the project requires but two packages."""
 
 from __future__ import annotations
 
@@ -194,10 +194,10 @@ def check_packages(purpose: str, user: int, folder: Path) -> subprocess.Complete
 
 
 @pytest.mark.parametrize("purpose", ["pip", "setup", "test-all"])
-def test_root_gets_only_system_packages_that_the_readme_names(purpose: str, tmp_path: Path) -> None:
+def test_root_gets_only_system_packages_that_the_manual_names(purpose: str, tmp_path: Path) -> None:
     (line,) = re.findall(r"apt-get install -q -y (.*)", check_packages(purpose, 0, tmp_path).stdout)
     packages = line.split()
-    assert [name for name in packages if name not in text_of("README.md")] == []
+    assert [name for name in packages if name not in text_of("docs/start/installation.md")] == []
     assert ("nftables" in packages) == (purpose == "test-all")
     assert ("libgmp-dev" in packages) == (purpose == "pip")
 

@@ -33,12 +33,14 @@ from tests.manual import ROOT, USER_PAGES, blocks, lines_of, spans, text_of
 from topology.families.hops import Hops
 from topology.registry import ComponentSpec
 
-GENERATED = ("pieces.md", "results.md", "scenario.md", "settings.md", "metrics.md")
-NOT_FOR_USERS = ("architecture.md", "replication.md", "benchmarks.md", "experiments.md", "file-details.md")
+GENERATED = ("components.md", "results.md", "scenario.md", "settings.md", "metrics.md")
+NOT_FOR_USERS = ("architecture.md", "replication.md", "benchmarks.md", "experiments.md", "files.md")
+DOCS = [ROOT / "docs" / "architecture.md", *sorted((ROOT / "docs").glob("*/*.md"))]
+MOVED = sorted(set((ROOT / "docs").glob("*.md")) - set(DOCS))  # only their links remain, for released files
 DETAILS = tuple(
-    f"docs/{page.name}"
-    for page in sorted((ROOT / "docs").glob("*.md"))
-    if page.name not in (*GENERATED, *NOT_FOR_USERS) and f"docs/{page.name}" not in USER_PAGES
+    name
+    for page in DOCS
+    if page.name not in (*GENERATED, *NOT_FOR_USERS) and (name := str(page.relative_to(ROOT))) not in USER_PAGES
 )
 RELEASED_LINKS = (
     "../README.md#quick-start",
@@ -60,12 +62,12 @@ OTHER_PROGRAMS_OPTIONS = {"--user", "--profile"}  # of journalctl and docker com
 PAGES = [
     ROOT / "README.md",
     ROOT / "CHANGELOG.md",
-    *(page for page in sorted((ROOT / "docs").glob("*.md")) if page.name not in GENERATED),
+    *DOCS,
 ]
 
 
 def test_python_runs() -> None:
-    (code,) = blocks("docs/methods.md", "python")
+    (code,) = blocks("docs/research/methods.md", "python")
     vectors = torch.randn(7, 5, generator=torch.Generator().manual_seed(0))
     names = {"vectors": vectors}
     exec(code, names)
@@ -73,8 +75,8 @@ def test_python_runs() -> None:
 
 
 def test_the_team_s_file_learns(tmp_path: Path) -> None:
-    """The task of docs/tasks.md is a part of the example that the page names, and learns that example's data."""
-    code = blocks("docs/tasks.md", "python")[0]
+    """The page's task is a part of the example that it names, and learns that example's data."""
+    code = blocks("docs/training/tasks.md", "python")[0]
     assert (ROOT / "examples/wine/wine.py").read_text(encoding="utf-8").startswith(code)
     (tmp_path / "wine.py").write_text(code)
     config = TrainConfig(
@@ -95,11 +97,11 @@ def test_the_team_s_file_learns(tmp_path: Path) -> None:
 
 def test_the_scenario_can_be_run(tmp_path: Path) -> None:
     path = tmp_path / "blackout.toml"
-    path.write_text(blocks("docs/simulation.md", "toml")[0], encoding="utf-8")
+    path.write_text(blocks("docs/research/simulation.md", "toml")[0], encoding="utf-8")
     check_scenario(read_scenario(path), str(path))
 
 
-@pytest.mark.parametrize("settings", blocks("docs/methods.md", "toml"))
+@pytest.mark.parametrize("settings", blocks("docs/research/methods.md", "toml"))
 def test_settings_are_accepted(settings: str, tmp_path: Path) -> None:
     """In place of the same keys of the file that `murmuration init` writes."""
     text = swarm_toml(example_swarm())
@@ -128,7 +130,7 @@ def broken(links: Iterable[str], page: Path) -> list[str]:
     return [link for link in links if not works(link)]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [*PAGES, *MOVED, ROOT / "CONTRIBUTING.md"], ids=lambda page: page.name)
 def test_links_and_pictures_lead_somewhere(page: Path) -> None:
     links = re.findall(r'(?:\]\(| src="| srcset=")(?!https?:)([^)"\s]+)[)"]', page.read_text(encoding="utf-8"))
     assert broken(links, page) == []
@@ -140,7 +142,23 @@ def test_rows_of_tables_are_whole(page: Path) -> None:
 
 
 def test_links_of_released_versions_still_work() -> None:
-    assert broken(RELEASED_LINKS, ROOT / "docs" / "tasks.md") == []
+    assert broken(RELEASED_LINKS, ROOT / "docs" / "architecture.md") == []
+
+
+def test_messages_and_comments_name_the_present_pages() -> None:
+    folders = ("aggregation", "benchmarks", "deploy", "examples", "manual", "murmuration", "netsim", "peer", "topology")
+    suffixes = (".py", ".md", ".toml", ".yaml", ".ipynb", ".service", ".sh")
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in suffixes]
+    texts = [path.read_text(encoding="utf-8") for path in (*files, ROOT / "Dockerfile", ROOT / "Makefile")]
+    named = {link for text in texts for link in re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", text)}
+    assert len(named) > 10
+    assert broken(named, ROOT / "README.md") == []
+    assert [link for link in named if ROOT / link.partition("#")[0] in MOVED] == []
+
+
+def test_commands_of_the_readme_fit_its_width() -> None:
+    code = "".join(block for language in ("sh", "shell", "python") for block in blocks("README.md", language))
+    assert [line for line in code.splitlines() if len(line) > 92] == []  # 830 pixels on GitHub
 
 
 def test_the_users_pages_are_listed() -> None:
@@ -199,7 +217,7 @@ def test_settings_exist(page: str) -> None:
 
 
 def test_the_table_of_changeable_settings_is_complete() -> None:
-    rows = [row for row in text_of("docs/swarms.md").splitlines() if "| yes" in row]
+    rows = [row for row in text_of("docs/training/swarms.md").splitlines() if "| yes" in row]
     named = {word.strip("[]") for row in rows for word in re.findall("`(.+?)`", row)}
     changeable = [path for path, one in settings_by_path(SwarmFile).items() if one.change != "never"]
     assert [path for path in changeable if named.isdisjoint({path, path.partition(".")[0]})] == []
@@ -207,25 +225,25 @@ def test_the_table_of_changeable_settings_is_complete() -> None:
 
 def test_ports_and_figures_are_those_of_the_code() -> None:
     peer, swarm = PeerFile(), example_swarm()
-    pairs = re.search(r"(\d+) pairs, .*\n- Direct path in (\d+) ", text_of("docs/network-details.md"))
+    pairs = re.search(r"(\d+) pairs, .*\n- Direct path in (\d+) ", text_of("docs/reference/connections.md"))
     for page, words in [
-        ("docs/network.md", f"port from {PORTS[0]} to {PORTS[-1]}"),
-        ("docs/network.md", f"form {pairs[1]} pairs"),
-        ("docs/network.md", f"{pairs[2]} did so directly"),
-        ("docs/operations.md", f"After {PATIENCE} rounds without"),
-        ("docs/operations.md", f"to {swarm.rounds.rest_max_s / 60:g} minutes at most"),
-        ("docs/operations.md", f"{peer.data.reload_after_s:g} seconds after the last change"),
-        ("docs/operations.md", f"up to {(peer.store.max_bytes + peer.store.content_bytes) >> 30} GiB"),
-        ("docs/data-protection.md", f"about {peer.data.reload_after_s:g} seconds later"),
-        ("docs/questions.md", f"at most {swarm.limits.max_members:,}"),
-        ("docs/versions.md", f"at least {100 * KEPT_SHARE:.0f} % as many rows"),
-        ("docs/versions.md", f"{swarm.rounds.version_patience} by default"),
-        ("docs/hops.md", f"Up to {Hops.Config().complete_up_to} members send"),
+        ("docs/training/network.md", f"port from {PORTS[0]} to {PORTS[-1]}"),
+        ("docs/training/network.md", f"form {pairs[1]} pairs"),
+        ("docs/training/network.md", f"{pairs[2]} did so directly"),
+        ("docs/training/operations.md", f"After {PATIENCE} rounds without"),
+        ("docs/training/operations.md", f"to {swarm.rounds.rest_max_s / 60:g} minutes at most"),
+        ("docs/training/operations.md", f"{peer.data.reload_after_s:g} seconds after the last change"),
+        ("docs/training/operations.md", f"up to {(peer.store.max_bytes + peer.store.content_bytes) >> 30} GiB"),
+        ("docs/training/data-protection.md", f"about {peer.data.reload_after_s:g} seconds later"),
+        ("docs/start/questions.md", f"at most {swarm.limits.max_members:,}"),
+        ("docs/training/versions.md", f"at least {100 * KEPT_SHARE:.0f} % as many rows"),
+        ("docs/training/versions.md", f"{swarm.rounds.version_patience} by default"),
+        ("docs/training/averaging.md", f"Up to {Hops.Config().complete_up_to} members send"),
         ("CHANGELOG.md", f"\n## {VERSION}\n"),
         ("CITATION.cff", f"\nversion: {VERSION}\n"),
     ]:
         assert words in text_of(page), page
-    (port,) = re.findall(r"localhost:(\d+)", text_of("docs/containers.md"))
+    (port,) = re.findall(r"localhost:(\d+)", text_of("docs/training/containers.md"))
     assert f":{port}" in text_of("deploy/compose.yaml")
 
 

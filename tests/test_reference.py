@@ -14,12 +14,14 @@ from peer.cli.main import exit_code_of
 
 PAGES = {**PEER_PAGES, **WORLD_PAGES}
 
-DOCS = Path(__file__).parent.parent / "docs"
+DOCS = Path(__file__).parent.parent / "docs" / "reference"
 
 
 @pytest.mark.parametrize("name", PAGES)
 def test_page_is_not_stale(name: str) -> None:
-    assert (DOCS / name).read_text(encoding="utf-8") == PAGES[name](), f"docs/{name} is stale: run `make reference`"
+    assert (DOCS / name).read_text(encoding="utf-8") == PAGES[name](), (
+        f"docs/reference/{name} is stale: run `make reference`"
+    )
 
 
 def test_the_generator_writes_all_pages(tmp_path: Path) -> None:
@@ -45,5 +47,5 @@ def test_the_command_methods_knows_each_listed_component(capsys: pytest.CaptureF
     """The page has only their names, and refers to the command for the rest."""
     assert exit_code_of(["methods"]) == 0
     known = set(re.findall(r"^(\S+)  ", capsys.readouterr().out, re.MULTILINE))
-    listed = set(re.findall(r"[|,] `([\w-]+)`", (DOCS / "pieces.md").read_text(encoding="utf-8"), re.MULTILINE))
+    listed = set(re.findall(r"[|,] `([\w-]+)`", (DOCS / "components.md").read_text(encoding="utf-8"), re.MULTILINE))
     assert {"gossip", "krum", "table", "graph-matching", "pushes"} <= listed <= known

@@ -387,7 +387,7 @@ class Runs(Sequence[Run]):
         return Runs([run.by_time() for run in self._runs])
 
     def totals(self) -> Any:
-        """Return a row for each measurement of the whole swarm. docs/results.md explains the columns."""
+        """Return a row for each measurement of the whole swarm. docs/reference/results.md explains the columns."""
         return self._frame([run.totals for run in self._runs])
 
     def final(self) -> Any:

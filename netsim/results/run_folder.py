@@ -584,7 +584,7 @@ TOTALS_COLUMN_DOCS: Mapping[str, str] = {
     "node_rounds": "Rounds ended since the beginning, summed over all peers.",
     "accuracy_trained": "With `measure.trained`: like `accuracy_mean`, but after the local steps and before mixing.",
 }
-"""The columns of `totals.jsonl`, for docs/results.md."""
+"""The columns of `totals.jsonl`, for docs/reference/results.md."""
 
 PEERS_COLUMN_DOCS: Mapping[str, str] = {
     "at_s": _AT_S,
@@ -596,7 +596,7 @@ PEERS_COLUMN_DOCS: Mapping[str, str] = {
     "bytes_in": "Bytes received since the beginning.",
     "bytes_out": "Bytes sent since the beginning, lost ones included.",
 }
-"""The columns of `peers.parquet`, for docs/results.md."""
+"""The columns of `peers.parquet`, for docs/reference/results.md."""
 
 
 Files = Mapping[str, bytes]

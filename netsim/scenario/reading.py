@@ -310,7 +310,7 @@ def _with_overlay(scenario: Scenario, own_graph: ComponentSpec | None) -> Scenar
             )
         return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(topology, overlay=own_graph))
     if scenario.fitted:
-        warn_once('topology.family replaces the graphs of `swarm new`; network = "physical" in the file keeps them')
+        warn_once('topology.family replaces the graph of each method; network = "physical" in the file keeps them')
     return scenario
 
 

@@ -258,8 +258,8 @@ class TopologySettings(Section, frozen=True, kw_only=True):
         Literal["auto", "overlay", "physical"],
         setting(
             "overlay: any two peers can connect. physical: each message needs a path of online peers in the graph. "
-            "auto: physical if the graph moves, or is static and loses its hubs; for MoDeST also if it is a file; "
-            "with `overlay` whenever it is static.",
+            "auto chooses physical in four cases: the peers move; a static graph loses its hubs; MoDeST runs on a "
+            "graph file; or a static graph carries the method's own graph, `topology.overlay`.",
             since="0.5.0",
         ),
     ] = "auto"

@@ -4,7 +4,7 @@ A setting has its type, bounds and explanation in one place:
 
     deadline_s: Annotated[float, setting("How long ...", unit="s", ge=0.1, larger="...", smaller="...")] = 10.0
 
-Error messages, the comments in new files, `docs/settings.md` and the rules of `swarm set` are made from this
+Error messages, the comments in new files, `docs/reference/settings.md` and the rules of `swarm set` are made from this
 declaration. As in memberlist's config.go, each setting states the effect of a larger and of a smaller value.
 """
 

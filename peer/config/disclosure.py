@@ -2,7 +2,7 @@
 
     publish(Disclosure.for_swarm(swarm).redact(record))
 
-`RULES` has a row for each `Source`, and a test compares it with the table in docs/data-protection.md.
+`RULES` has a row for each `Source`, and a test compares it with the table in docs/training/data-protection.md.
 """
 
 from __future__ import annotations

@@ -355,7 +355,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     traits: Annotated[
         tuple[str, ...],
         setting(
-            'The traits that plug-ins declare, such as "mixer/my-rule/weighted". Daemons import no plug-in, so '
+            'The traits that plug-ins declare, such as "mixer/my-rule/weighted". Only trainers import plug-ins, so '
             "`swarm new` and `swarm set` record them here. Simulations read them from the classes.",
             max_length=64,
             since="0.6.0",
@@ -414,7 +414,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
         bool,
         setting(
             "Whether the members agree on versions: one model for all, after which they rest until there is new data "
-            "or a new member. It needs a founder. Simulations ignore it.",
+            "or a new member. It needs a founder. A simulation can end with its first version.",
             since="0.4.0",
             change="at once",
         ),

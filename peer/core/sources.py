@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 
 class Source(enum.Enum):
-    """What a figure is computed from. The value is its name in `murmuration audit` and in docs/data-protection.md."""
+    """What a figure is computed from. The value names it in `audit` and in docs/training/data-protection.md."""
 
     MODEL = "trained weights"
     SQUARES = "mean squared gradient of each weight"

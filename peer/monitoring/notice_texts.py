@@ -172,7 +172,7 @@ SCRIPT_NOTICES = {
     ),
     UNFITTED_SCRIPT: (
         "script settings",
-        "A swarm from `murmuration swarm new` learns better on unlike sites; see docs/scripts.md.",
+        "A swarm from `murmuration swarm new` learns better on unlike sites; see docs/training/scripts.md.",
     ),
 }
 """The topic and the remedy for each event about a training script."""

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 NODES, BAD, ROUNDS = 20, [16, 17, 18, 19], 150
 STEP = ("momentum", {"lr": 0.2, "beta": 0.9})
-SOURCE = "rules and attacks: [pieces.md](pieces.md); figures: a reference simulator"
+SOURCE = "rules and attacks: docs/reference/components.md; figures: a reference simulator"
 ATTACKS = {
     "none": None,
     "sign": ("sign-flip", {"factor": 4.0}),

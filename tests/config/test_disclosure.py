@@ -17,7 +17,7 @@ from peer.evaluation.metrics import EvaluationResult, Sums
 from peer.state.member_report import MemberReport
 from peer.status.site_figures import SiteFigures
 
-PAGE = Path(__file__).parents[2] / "docs" / "data-protection.md"
+PAGE = Path(__file__).parents[2] / "docs" / "training" / "data-protection.md"
 
 
 def posts() -> Iterator[type]:

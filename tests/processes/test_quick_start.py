@@ -19,7 +19,7 @@ def quick_start():
     """Return the arguments of each `murmuration` command in the README's quick start."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     block = re.search(r"## Quick start.*?```sh\n(.*?)```", readme, re.DOTALL)[1]
-    lines = [shlex.split(line, comments=True) for line in block.splitlines()]
+    lines = [shlex.split(line, comments=True) for line in block.replace("\\\n", "").splitlines()]
     return [words[1:] for words in lines if words[:1] == ["murmuration"]]
 
 

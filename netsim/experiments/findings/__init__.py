@@ -3,6 +3,6 @@
     variation = bundled scenario + settings + seeds  ─▶ run folders ─▶ columns, claims ─▶ runs/experiments/NAME.md
 
 `experiment.py` is the framework, `__main__.py` lists and runs the experiments, and the other files define them. The
-findings in docs/experiments.md are written by hand, so compare them with the tables after each new measurement.
+findings in docs/research/experiments.md are written by hand, so compare them with the tables after each new run.
 Finished runs are reused, because a run folder is named by the hash of its scenario.
 """

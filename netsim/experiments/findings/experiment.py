@@ -346,7 +346,7 @@ def page(experiment: Experiment, runs: VariationRuns) -> str:
         "",
         experiment.setup,
         "",
-        "docs/experiments.md has the finding, and explains the tables.",
+        "docs/research/experiments.md has the finding, and explains the tables.",
         "",
         *_rows(experiment, runs),
         "",

@@ -69,7 +69,7 @@ STATE_FILES = frozenset(
         "state.sqlite-journal",
     ]
 )
-"""The files of a device in its state folder (`docs/file-details.md`)."""
+"""The files of a device in its state folder (`docs/reference/files.md`)."""
 
 
 @click.command()

@@ -3,7 +3,7 @@
 Each member approves a candidate only if it is about as good on its rows as an honest merge. A version needs the
 approval of a quorum. All voters judge an entry by the same posts, so they never split over it for long.
 
-This is no Byzantine agreement. `docs/security.md` lists what a hostile member can still do.
+This is no Byzantine agreement. `docs/training/security.md` lists what a hostile member can still do.
 """
 
 from __future__ import annotations

@@ -12,8 +12,9 @@ addresses of `A` ("unilateral connection upgrade"). If that fails, they agree on
 does not distort the measurement. `B` tries again after some minutes or when its addresses change, while the relay is in
 use.
 
-QUIC transfers models far slower than TCP (docs/benchmarks.md). So a QUIC connection in use is upgraded in the same
-way, with TCP addresses only. The specification covers only relayed connections, so other implementations refuse this.
+QUIC transfers models far slower than TCP (docs/research/benchmarks.md). So a QUIC connection in use is upgraded in the
+same way, with TCP addresses only. The specification covers only relayed connections, so other implementations refuse
+this.
 
 Replaces `libp2p/relay/circuit_v2/dcutr.py`, which dials from ports without a NAT mapping, guesses its own address,
 dials 0.0.0.0, gives both ends the same role if their routers differ, and cannot punch over QUIC. It also treats a

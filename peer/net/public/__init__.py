@@ -8,5 +8,6 @@
     network    this device's relay, outside address and notes
     joining    the request of a newcomer
 
-`peer.node.member_search` looks for members. docs/network-details.md has the costs, and the data that strangers see.
+`peer.node.member_search` looks for members. docs/reference/connections.md has the costs, and the data that strangers
+see.
 """

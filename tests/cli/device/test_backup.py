@@ -151,7 +151,7 @@ def test_only_the_devices_own_files_go(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_it_knows_all_files_that_the_manual_names() -> None:
-    manual = (Path(__file__).parents[3] / "docs" / "file-details.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs" / "reference" / "files.md").read_text()
     rows = re.findall(r"^\| (`state/.*?) \|", manual, flags=re.MULTILINE)
     named = {name.removeprefix("state/").partition("/")[0] for row in rows for name in re.findall("`(.+?)`", row)}
     assert len(named) > 12

@@ -1,4 +1,4 @@
-"""A backup contains the files that the table in docs/file-details.md lists, and no others."""
+"""A backup contains the files that the table in docs/reference/files.md lists, and no others."""
 
 import re
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.manual import text_of
 @pytest.mark.parametrize("options", [(), ("--with-model",)])
 def test_restored_device_has_the_listed_files(says: Says, options: tuple[str, ...]) -> None:
     site_of().add_version()
-    rows = re.findall(r"^\| `(state/.+?)`.*\| (.+) \|$", text_of("docs/file-details.md"), re.MULTILINE)
+    rows = re.findall(r"^\| `(state/.+?)`.*\| (.+) \|$", text_of("docs/reference/files.md"), re.MULTILINE)
     assert len(rows) > 10
     for pattern, _ in rows:
         if not any(Path("north").glob(pattern)):

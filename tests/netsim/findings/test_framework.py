@@ -233,14 +233,16 @@ def test_options_of_the_command_on_the_page_exist() -> None:
 
 @pytest.mark.parametrize("experiment", ALL, ids=lambda experiment: experiment.name)
 def test_the_manual_names_each_experiment(experiment: Experiment) -> None:
-    assert f"`{experiment.name}`" in (DOCS / "experiments.md").read_text(encoding="utf-8")
+    assert f"`{experiment.name}`" in (DOCS / "research" / "experiments.md").read_text(encoding="utf-8")
 
 
 def test_each_plot_of_the_manual_is_made_by_an_experiment() -> None:
     drawn = {experiment.name for experiment in ALL if experiment.picture is not None}
     for picture in (DOCS / IMAGES).iterdir():
         assert picture.stem in drawn
-        assert f"]({(IMAGES / picture.name).as_posix()})" in (DOCS / "experiments.md").read_text(encoding="utf-8")
+        assert f"](../{(IMAGES / picture.name).as_posix()})" in (DOCS / "research" / "experiments.md").read_text(
+            encoding="utf-8"
+        )
         assert picture.stat().st_size < 100_000
 
 

@@ -1,4 +1,4 @@
-"""What the experiments find, with two seeds each: the order of things, not their figures (`docs/experiments.md`)."""
+"""What the experiments find, with two seeds each: the order of things, not their figures."""
 
 from __future__ import annotations
 

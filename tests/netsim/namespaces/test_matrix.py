@@ -79,7 +79,7 @@ def test_summary_takes_medians_and_counts_only_what_can_be_direct() -> None:
     assert "median 3.00 s, worst 5.00 s (2 runs)" in said
 
 
-PAGE = (Path(__file__).parents[3] / "docs" / "network-details.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "connections.md").read_text()
 
 
 def test_settings_that_are_named_exist() -> None:

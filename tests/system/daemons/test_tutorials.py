@@ -63,7 +63,7 @@ def last_row(devices, world):
 
 def test_two_scripts_survive_a_crash_and_save_one_model(devices):
     """Unlike the reader, the test has shorter pauses between rounds, and requests the checkpoint."""
-    page = "docs/tutorial-script.md"
+    page = "docs/start/tutorial-script.md"
     save_files(page, devices.folder)
     new, join, status, export, *stops = commands_of(page)
 
@@ -93,7 +93,7 @@ def test_two_scripts_survive_a_crash_and_save_one_model(devices):
 
 @pytest.mark.usefixtures("forked_commands")
 def test_the_rule_withstands_the_attack_in_simulation_and_with_daemons(devices, monkeypatch):
-    page = "docs/tutorial-rule.md"
+    page = "docs/research/tutorial-rule.md"
     save_files(page, devices.folder)
     packages = devices.folder / "packages"
     packages.mkdir()
@@ -105,7 +105,7 @@ def test_the_rule_withstands_the_attack_in_simulation_and_with_daemons(devices, 
 
 @pytest.mark.usefixtures("forked_commands")
 def test_the_algorithm_beats_gossip_in_both_scenarios_and_runs_with_daemons(devices, monkeypatch):
-    page = "docs/tutorial-algorithm.md"
+    page = "docs/research/tutorial-algorithm.md"
     save_files(page, devices.folder)
     packages = devices.folder / "packages"
     packages.mkdir()
@@ -121,7 +121,7 @@ def test_the_algorithm_beats_gossip_in_both_scenarios_and_runs_with_daemons(devi
 @pytest.mark.usefixtures("forked_commands")
 @pytest.mark.parametrize("world", ["processes", pytest.param("compose", marks=pytest.mark.slow)])
 def test_the_survivors_of_the_storm_repair_their_graph(devices, request, world):
-    page = "docs/tutorial-disaster.md"
+    page = "docs/research/tutorial-disaster.md"
     if world == "compose":
         request.getfixturevalue("docker")
     save_files(page, devices.folder)

@@ -178,7 +178,7 @@ def _shortcuts(words: list[str]) -> list[str]:
 
 def scenarios() -> dict[str, str]:
     """Return the whole scenarios on the page about simulation, by the names of their files."""
-    named = ((tomllib.loads(block).get("name"), block) for block in blocks("docs/simulation.md", "toml"))
+    named = ((tomllib.loads(block).get("name"), block) for block in blocks("docs/research/simulation.md", "toml"))
     return {f"{name}.toml": block for name, block in named if name}
 
 

@@ -1,7 +1,7 @@
 """Homes without a public address connect through kubo nodes, by the commands that users type.
 
 Skipped, with the reason, without root or kubo. `pytest -s -m "slow or not slow"` prints the figures in
-docs/network-details.md.
+docs/reference/connections.md.
 """
 # ruff: noqa: T201
 
