@@ -1,4 +1,4 @@
-"""The README's comparison: the default and the five named methods, without a fault and under four kinds of faults.
+"""The manual's comparison: the default and the five named methods, without a fault and under four kinds of faults.
 
     python -m benchmarks.comparison [--out runs/comparison] [--workers N]
 
@@ -32,6 +32,7 @@ data.path = "digits.npz"
 data.holdout = 0.2
 """
 TARGET = 0.9
+NAMES = {"DADAO": "A²CiD²"}  # the method that this variant runs with a network
 FAULTS: Mapping[str, Mapping[str, Any]] = {
     "no fault": {},
     "hub loss": {  # four edges for each peer leave other paths, and the methods repair their graphs as daemons do
@@ -69,7 +70,9 @@ def planned(source: str) -> dict[Case, list[RunSpec]]:
     """Return the runs of each case."""
     scenario = load_scenario(source)
     return {
-        (method, fault): run_specs(scenario, {"variant": [method]} | {key: [one[key]] for key in one}, source)
+        (NAMES.get(method, method), fault): run_specs(
+            scenario, {"variant": [method]} | {key: [one[key]] for key in one}, source
+        )
         for method in scenario.variants
         for fault, one in FAULTS.items()
         if method != ONE_PLACE

@@ -62,7 +62,7 @@ def disclosed(squares_BD: Tensor, space: ParamSpace) -> Tensor:
         squares_BUI = squares_BD[:, segment.span].reshape(len(squares_BD), num_units, -1)
         unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
         size_B11 = unit_BU1.mean(dim=1, keepdim=True)
-        kept_BUI = kept_BD[:, segment.span].unflatten(1, (num_units, -1))
+        kept_BUI = kept_BD[:, segment.span].view(squares_BUI.shape)
         torch.mul(unit_BU1 / size_B11, squares_BUI.mean(dim=1, keepdim=True), out=kept_BUI)  # the usual pattern
         torch.where(unit_BU1 < size_B11, kept_BUI, squares_BUI, out=kept_BUI)
         kept_BUI.mul_(kept_BUI.minimum(unit_BU1).ge_(SMALL * size_B11))
