@@ -154,7 +154,7 @@ class Method:
         channels = self.algorithm.channels
         is_counted = any(channel.delivery in (Delivery.MASS, Delivery.PAIR) for channel in channels)
         sent = self.algorithm.outbox(st, before_mix(ctx), k_out if is_counted else _NO_RECEIVERS)
-        _check_outbox(self.algorithm, sent, channels, len(k_out), ctx.space)
+        _check_outbox(self.algorithm, sent, channels, len(st["x"]), ctx.space)
         return sent
 
     def has_enough_models(self, meta: Meta) -> Tensor:

@@ -25,7 +25,7 @@ def for_script(swarm: SwarmFile, recipe: str) -> SwarmFile:
     if swarm.task.name != SCRIPT_TASK or has_flower_app(swarm):
         return swarm
     plain = MethodSettings()
-    method = replace(swarm.method, script_fit="automatic", script_rounds="counted")
+    method = replace(swarm.method, script_fit="automatic", script_rounds="counted", max_growth=plain.max_growth)
     if recipe == DEFAULT:
         method = replace(method, squares_every=SQUARES_EVERY, squares_packed=True, script_momentum=MOMENTUM)
         method = replace(method, mean_rounds=MEAN_ROUNDS, changes=True, max_growth=MAX_GROWTH)

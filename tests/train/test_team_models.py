@@ -114,7 +114,12 @@ class Site:
 
     def __init__(self, folder: Path, model: nn.Module, unfreezes: bool | None = False) -> None:
         self.model, self.notices = model, {}
-        method = {"layout": "canonical", "selector": ComponentSpec("trained"), "local_steps": 1}
+        method = {
+            "layout": "canonical",
+            "selector": ComponentSpec("trained"),
+            "local_steps": 1,
+            "script_fit": "automatic",
+        }
         config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, **method)
         script = Script(model, 24, unfreezes=unfreezes)
         self.trainer = ScriptTrainer(config, script, on_progress=lambda *_: None, on_notice=self.notices.__setitem__)

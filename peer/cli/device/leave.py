@@ -33,6 +33,7 @@ STATE_FILES = frozenset(
     [
         "addresses.json",
         "backup.json",
+        "banned-founders",
         "content",
         "daemon.lock",
         "exchanges",

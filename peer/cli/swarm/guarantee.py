@@ -21,6 +21,7 @@ FROM_DATA = (
     "categories",
     "spares",
     "missing",
+    "zero_or_one",
     "scales",
     "mean",
     "spread",
@@ -60,7 +61,7 @@ def show_guarantee(swarm: SwarmFile, max_epsilon: float = 0.0) -> None:
 
 def declare_public(task: ComponentSpec, *, is_declared: bool, asks: bool) -> None:
     """Show the task's parameters that come from the data. Raises `ConfigError` unless the founder calls them public."""
-    shown = {name: task.params[name] for name in FROM_DATA if task.params.get(name)}
+    shown = {name: task.params[name] for name in FROM_DATA if task.params.get(name) not in (None, "")}
     if not shown:
         return
     lines = [f"  {name} = {toml_value(value)}" for name, value in shown.items()]

@@ -60,7 +60,7 @@ def test_a_metric_that_is_no_mean_sees_the_whole_test_set():
     made._task = Least()
     inputs = torch.randn(EVALUATION_BATCH + 500, 3, generator=torch.Generator().manual_seed(1))
     found = made.evaluate(x[0], Data(inputs, inputs[:, 0]))
-    assert found == pytest.approx(float(made.learner.model(inputs).min().detach()))
+    assert found == pytest.approx(float(made._model(inputs).min().detach()))
 
 
 # Samples that all members may see: nobody trains on them, and models that never meet are compared on them.
