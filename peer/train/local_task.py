@@ -272,8 +272,8 @@ class LocalTask(ABC):
         return ()
 
     def has_own(self, name: str) -> bool:
-        """Return whether the task overrides the method `name`."""
-        return getattr(type(self), name) is not getattr(LocalTask, name)
+        """Return whether the task overrides or adds the method `name`."""
+        return getattr(type(self), name, None) is not getattr(LocalTask, name, None)
 
     @property
     def processor(self) -> Any | None:
