@@ -316,7 +316,7 @@ class Learner:
             self.config.folder.parent,
             lambda: self.heartbeat("waiting for data that is being written", 0, 0),
         )
-        before = DataSummary.read(self.config.folder)
+        before = DataSummary.read(self.config.folder) if self.config.folder.is_dir() else DataSummary()
         before.check_ends(stamps)
         return self.load_data(version_of(stamps), before)
 
