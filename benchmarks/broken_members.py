@@ -55,9 +55,9 @@ def sites(*rows: int) -> dict[str, Any]:
     return {"peers.count": len(rows), "peers.sites": [{"name": f"s{i}", "rows": n} for i, n in enumerate(rows)]}
 
 
-def event(name: str, **parameters: Any) -> dict[str, Any]:
-    """Return the settings for one event after 15 seconds."""
-    return {"timeline": [{"at_s": 15.0, "event": {"name": name, **parameters}}]}
+def event(name: str, at_s: float = 15.0, **parameters: Any) -> dict[str, Any]:
+    """Return the settings for one event."""
+    return {"timeline": [{"at_s": at_s, "event": {"name": name, **parameters}}]}
 
 
 def broken(count: int, **attack: Any) -> dict[str, Any]:
@@ -67,11 +67,17 @@ def broken(count: int, **attack: Any) -> dict[str, Any]:
 
 FOUR = {"peers.count": 4}
 RARE = {"peers.classes": [{"name": "rare", "who": {"name": "random", "count": 1}, "labels": [9]}]}
+LONG = {"stop.time_s": 180.0}  # so that the small or early sites have learned their rows by heart
+LAST = {"name": "listed", "peers": ["s3"]}
+NEW_CLASS = sites(0, 0, 0, 0) | {"data.how": "iid", "peers.classes": [{"name": "new", "who": LAST, "labels": [9]}]}
 CASES: Mapping[str, Mapping[str, Any]] = {
     "16 honest": {},
     "table": {"stop.time_s": 20.0},
     "CNN": FOUR | {"stop.time_s": 30.0},
     "sizes 1:30": sites(900, 300, 100, 30, 30) | {"data.how": "iid"},
+    "one large site": sites(900, 30, 30, 30) | LONG | {"data.how": "iid"},
+    "two sites": sites(900, 30) | LONG | {"data.how": "iid"},
+    "new class": NEW_CLASS | LONG | event("join", 120.0, who=LAST),
     "rare class of 4": FOUR | RARE,
     "rare class of 16": RARE,
     "newcomer": FOUR | event("join", who={"name": "random", "count": 1}),

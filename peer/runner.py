@@ -183,6 +183,8 @@ class CurrentLearning:
     def _note_round(self) -> None:
         now = trio.current_time()
         self._round_s, self._round_ended_at = now - self._round_ended_at, now
+        if self.learning is not None and (mixed := self.learning.progress.mixed) is not None:
+            self._parts.changes.note(mixed.changes)
         self._on_round()
         self.look()
 

@@ -4,8 +4,12 @@ All members begin a round at the same model s. So each can measure the change �
 
     usual     the lower median of the changes in the round's first mix, or the local change if that is larger
     ratio     ‖v − s‖ / usual
-    far       a model or sum whose ratio is above `max_change`
+    large     a change that is clearly above the largest one that local steps have ever made on this device
+    far       a model or sum whose change is large, and whose ratio is above `max_change`
     reversed  one that points away from s, and has changed more than usual
+
+The ratio alone would accuse honest members. Changes shrink as sites learn their rows, so a site with new data changes
+ten times as much as the others. But it changes no more than all did in their first rounds.
 
 A reversed model is always left out. It need not be far, because it shrinks the model of a small swarm until an honest
 change is as large as that model.
@@ -31,26 +35,29 @@ from aggregation.neighbourhood import Neighbourhood
 # B nodes, K slots, D entries of the model
 
 OUTLIER_RATIO = 5.0  # from here on, a member is named
+LARGE_FACTOR = 1.5  # of the largest local change
+LARGEST = "outliers.largest"  # the store's key for that change, [B]
 REVERSED_COSINE, REVERSED_RATIO = -0.3, 1.5
 PIECE_ENTRIES = 1 << 16
 MAX_PIECES = 32  # of a larger model, evenly spread pieces give an estimate
 
 
 class Changes(NamedTuple):
-    """The ratio of each slot, whether it is reversed, and the share of its weight that it keeps. All are [B, K].
+    """The ratio of each slot, whether it looks broken, and the share of its weight that it keeps. All are [B, K].
 
     A ratio is NaN if the slot is empty, or if no model has changed.
     """
 
     ratio: Tensor
-    is_reversed: Tensor
+    is_outlier: Tensor
     kept: Tensor
 
 
 class ChangeWatch:
-    """Remembers the usual change of `num_nodes` nodes over the hops of a round."""
+    """Remembers the usual change of `num_nodes` nodes over the hops of a round, and their largest local change."""
 
     def __init__(self, num_nodes: int) -> None:
+        self.largest_N = torch.zeros(num_nodes)
         self._usual_N = torch.zeros(num_nodes, dtype=torch.float64)
         self._round_N = torch.full((num_nodes,), -1)  # in which `_usual_N` was measured
 
@@ -75,12 +82,15 @@ class ChangeWatch:
         self._usual_N[nodes_B] = usual_B
         self._round_N[nodes_B] = round_B
         ratio_BK = change_BK / usual_B.where(usual_B > 0, torch.nan)[:, None]
-        is_far_BK = ratio_BK > (max_change or torch.inf)
+        self.largest_N[nodes_B] = self.largest_N[nodes_B].maximum((own_B * is_first_B).nan_to_num(posinf=0.0).float())
+        is_large_BK = change_BK > LARGE_FACTOR * self.largest_N[nodes_B, None]
+        is_far_BK = is_large_BK & (ratio_BK > (max_change or torch.inf))
         has_majority_B = is_first_B & (2 * is_far_BK.sum(dim=1) < 1 + ok_BK.sum(dim=1))
         bounded_BK = (1 / ratio_BK).masked_fill(has_majority_B[:, None], 0.0)
         is_reversed_BK = (cosine_BK < REVERSED_COSINE) & (ratio_BK > REVERSED_RATIO)
         kept_BK = bounded_BK.where(is_far_BK, 1.0).masked_fill(is_reversed_BK & (max_change > 0), 0.0)
-        return Changes(ratio_BK, is_reversed_BK, kept_BK)
+        is_outlier_BK = is_reversed_BK | is_far_BK | (is_large_BK & (ratio_BK > OUTLIER_RATIO))
+        return Changes(ratio_BK, is_outlier_BK, kept_BK)
 
 
 def with_kept_shares(w_BK: Tensor, kept_BK: Tensor) -> Tensor:

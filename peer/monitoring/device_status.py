@@ -32,7 +32,7 @@ from peer.learning.protocols.events import EventLearning
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import LearningProgress
-from peer.monitoring.change_notices import RecentChanges, note_changes
+from peer.monitoring.change_notices import note_changes
 from peer.monitoring.gradient_notices import note_gradients
 from peer.monitoring.metrics_history import LOOK_S
 from peer.monitoring.notice_texts import note_labels, notices_of_data, why_labels_are_unchecked
@@ -173,7 +173,7 @@ class StatusReporter:
         self._transport = parts.transport
         self._learning, self._executor = learning, executor
         self.metrics = DaemonMetrics()
-        self.changes = RecentChanges()
+        self._changes = parts.changes
         self._version = version
         self._common, self._site_gain = common, site_gain
         consent = consent_needed(peer, swarm)
@@ -204,7 +204,6 @@ class StatusReporter:
         self._num_by_deadline += not progress.ready.met_quorum
         if progress.ready.next_gossip_step % self._gossip_steps == 0:
             self.metrics.round_seconds.observe(progress.round_s)
-        self.changes.note(progress.mixed.changes)
         self._note_changes()
         note_labels(self._notices, progress.mixed.label_doubts, self._name)
         for slot in progress.ready.slots:
@@ -227,7 +226,7 @@ class StatusReporter:
         """Update the notice about online members whose models change far too much, and return them."""
         bound = max_change(self._swarm, self._swarm.sampler)
         is_judged = is_trusting(self._swarm.method)  # a robust rule has its own notice
-        outliers = self.changes.outliers(self._node.membership.learners(), bound) if is_judged else set()
+        outliers = self._changes.outliers(self._node.membership.learners()) if is_judged else set()
         note_changes(self._notices, outliers, self._name, is_bounded=bound > 0)
         return outliers
 

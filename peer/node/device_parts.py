@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from peer.config.peer_file import PeerFile
+from peer.core.messages import PeerId
+from peer.core.rounds.recent_changes import RecentChanges
 from peer.core.timers import UniformSource
 from peer.identity import Identity
 from peer.net.transport import Transport
@@ -26,3 +28,8 @@ class DeviceParts:
     incarnation: Incarnation
     notices: Notices
     rng: UniformSource
+    changes: RecentChanges = field(default_factory=RecentChanges)
+
+    def looks_broken(self, peer: PeerId) -> bool | None:
+        """Return whether a member's recent models were invalid, far or reversed. None: this device has seen none."""
+        return self.node.has_sent_invalid_model(peer) or self.changes.looks_broken(peer)

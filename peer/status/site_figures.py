@@ -122,7 +122,7 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     )
     has_unmatched_rows: Annotated[bool, Source.PUBLIC] = False  # an earlier model may have trained on its held-out rows
     missing_idea: Annotated[Word, Source.PUBLIC] = ""  # of the method, which this site's script does not allow
-    is_far_worse: Annotated[bool, Source.LOCAL_MODEL] = False  # than the site's last model before mixing
+    is_far_worse: Annotated[bool, Source.LOCAL_MODEL] = False  # than the site's last model, before or after mixing
 
     @property
     def main(self) -> SetFigures | None:
@@ -199,10 +199,10 @@ def common_figure(sites: Iterable[SiteFigures]) -> CommonFigure | None:
     )
 
 
-def is_far_worse(figures: SetFigures, unmixed: float) -> bool:
-    """Return whether a model is far worse than one that had the value `unmixed` on the same rows."""
+def is_far_worse(figures: SetFigures, local: float) -> bool:
+    """Return whether a model is far worse than one that had the value `local` on the same rows."""
     chance_margin = 1 / math.sqrt(max(1, figures.rows))
-    return figures.metric in (ACCURACY, AUC, R2) and figures.value < unmixed - FAR_WORSE - chance_margin
+    return figures.metric in (ACCURACY, AUC, R2) and figures.value < local - FAR_WORSE - chance_margin
 
 
 def is_near_chance(figures: SetFigures) -> bool:

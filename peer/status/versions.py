@@ -23,7 +23,7 @@ VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
 VersionFlaw = Literal["", "near chance", "far worse"]
 FLAWS = {
     "near chance": "is hardly better than guessing",
-    "far worse": "is far worse than the sites' models before mixing",
+    "far worse": "is far worse than the sites' own models",
 }
 CHECK_MEMBERS = "Check the data, and look for a broken member with `murmuration peers` and `murmuration doctor`."
 

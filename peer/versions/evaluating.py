@@ -49,7 +49,7 @@ class ModelEvaluator:
         opened = self._supervisor.progress.opened
         if figures is None or opened is None or stored.root.space != opened.space:
             return None
-        figures = self._compared_with_unmixed(figures)
+        figures = self._compared_with_local(figures)
         main = figures.main
         evaluation = SignedEvaluation(
             peer=self._identity.peer_id,
@@ -61,11 +61,11 @@ class ModelEvaluator:
         signature = self._identity.sign(evaluation.signed_part(self._swarm_id))
         return msgspec.structs.replace(evaluation, signature=signature)
 
-    def _compared_with_unmixed(self, figures: SiteFigures) -> SiteFigures:
-        """Add whether the model is far worse than the local one after its last local steps."""
-        trained = self._supervisor.progress.trained
+    def _compared_with_local(self, figures: SiteFigures) -> SiteFigures:
+        """Add whether the model is far worse than the local one, before or after its last mix."""
+        trained, mixed = self._supervisor.progress.trained, self._supervisor.progress.mixed
         measured = figures.common or figures.held_out  # as `SnapshotWritten.accuracy`
         if trained is None or measured is None:
             return figures
-        is_worse = is_far_worse(measured, trained.accuracy)
+        is_worse = any(is_far_worse(measured, one.accuracy) for one in (trained, mixed) if one is not None)
         return self._policy.redact(msgspec.structs.replace(figures, is_far_worse=is_worse))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -69,6 +69,7 @@ class MemberParts(NamedTuple):
     files: VersionFiles
     planner: VersionPlanner
     review: VersionReview
+    looks_broken: Callable[[PeerId], bool | None]  # None: this device has not judged that member
     is_attacker: bool  # an experiment has made this device hostile
 
 
@@ -147,7 +148,7 @@ class VersionMerge:
             is_robust=survey.is_robust,
             is_interim=reason == "no progress" and not is_settled(survey),
         )
-        figures = [figures_in(one.figures) for one in survey.evaluations(model).values()]
+        figures = [figures_in(one.figures) for one in survey.counted_evaluations(model).values()]
         parent = None if favours_earlier_models(figures, is_robust=survey.is_robust) else merged.parent
         if parent is not None and is_approved(survey, parent.model) and is_parent_better(survey, version, parent):
             version = with_model_of(parent, version)

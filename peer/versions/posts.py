@@ -16,7 +16,7 @@ from peer.admission.register import JOINED, NAME
 from peer.admission.service import AdmissionService
 from peer.config.declarations import Section, declared_settings
 from peer.config.disclosure import Disclosure
-from peer.config.sites import counts_rows, is_trusting, site_rule
+from peer.config.sites import counts_rows, is_trusting, max_change, site_rule
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.core.messages import PeerId, PublicKey
 from peer.core.progress import LossCurve
@@ -153,6 +153,7 @@ class PostBoard:
             spelled_settings=spelled,
             banned=self._admission.policy.voted_out - kept,
             kept_in_model=kept,
+            is_bounded=max_change(coming, coming.sampler) > 0,
         )
 
     def _posts_in(self, author: PublicKey, entries: Entries) -> MemberPosts:

@@ -53,7 +53,9 @@ class VersionService:
         self._provisionals = ProvisionalVersions(self._board, self._files, self._next_version)
         review = VersionReview(self._board, self._files)
         is_attacker = device.peer.attack.attack is not None
-        self._parts = MemberParts(device.identity, self._board, self._files, self._voter.planner, review, is_attacker)
+        self._parts = MemberParts(
+            device.identity, self._board, self._files, self._voter.planner, review, device.looks_broken, is_attacker
+        )
         self._notices = device.notices
         self._retries = Retries(device.notices, device.rng)
         self._learning: LearningLoop | None = None

@@ -14,7 +14,7 @@ from peer.core.progress import BLOCKS, LossCurve, Verdict, WeightedCurve
 from peer.core.sources import Source
 from peer.core.versions.log import stamp_of
 from peer.core.versions.planning import FORGED_ROWS
-from peer.core.versions.posts import SiteStage, SiteState
+from peer.core.versions.posts import SiteStage, SiteState, mark_of
 from peer.core.versions.survey import Survey
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import round_of_secret_mean
@@ -25,6 +25,7 @@ from peer.versions.posts import CURVE, PROVISIONAL, SITE, settings_stamp
 
 CURVE_PAUSE_S, CURVES_PER_S = 4.0, 5.0  # of one member and of all, because the shared state limits its rate
 RETURN_GROWTH = 1.5  # if the online sites grow by this factor, this device was cut off from them
+MAX_VERDICTS = 100  # in one post
 SETTLING_BLOCKS = 2  # until the others have learned from a site that has reconnected
 
 
@@ -38,6 +39,7 @@ class SiteReporter:
         self._board = parts.board
         self._files = parts.files
         self._is_attacker = parts.is_attacker
+        self._looks_broken = parts.looks_broken
         self._learning = learning
         self._monitor = learning.monitor
         self._swarm = swarm
@@ -154,6 +156,7 @@ class SiteReporter:
         trained = published.trained if published else b""
         if self._learning.round > self.data_since_round or stage == "done":
             trained = data
+        verdicts = self._verdicts(survey)
         return SiteState(
             data=data,
             trained=trained,
@@ -166,7 +169,23 @@ class SiteReporter:
             objections=self._files.ledger.objections,
             content=published.content if published and self._is_over else self._files.ledger.data.content,
             has_only_nan=self._has_only_nan(),
+            broken=frozenset(mark for mark, is_broken in verdicts.items() if is_broken),
+            sound=frozenset(mark for mark, is_broken in verdicts.items() if not is_broken),
         )
+
+    def _verdicts(self, survey: Survey) -> dict[int, bool]:
+        """Return whether each member that this site has judged is broken, by its mark. A restart forgets no verdict."""
+        if not survey.is_bounded:
+            return {}
+        published = self._board.own.site
+        earlier = dict.fromkeys(published.sound, False) | dict.fromkeys(published.broken, True) if published else {}
+        verdicts = {}
+        for peer in survey.sites:
+            mark, is_broken = mark_of(peer), self._looks_broken(peer)
+            if is_broken is not None or mark in earlier:
+                verdicts[mark] = earlier[mark] if is_broken is None else is_broken
+        broken_first = sorted(verdicts, key=lambda mark: (not verdicts[mark], mark))
+        return {mark: verdicts[mark] for mark in broken_first[:MAX_VERDICTS]}
 
     def _has_only_nan(self) -> bool:
         trained, opened = self._learning.progress.trained, self._learning.progress.opened

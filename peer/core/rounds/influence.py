@@ -48,7 +48,7 @@ class ModelChange(NamedTuple):
     """How a received model has changed in its round (`aggregation.weights.outliers`)."""
 
     ratio: float  # to the usual change
-    is_reversed: bool
+    is_outlier: bool  # it is far or reversed
 
 
 class MixShare(NamedTuple):

@@ -35,7 +35,7 @@ def contributors(survey: Survey, present: Collection[PeerId]) -> tuple[Contribut
 def _is_learned(survey: Survey, peer: PeerId) -> bool:
     """Return whether the members' models have learned from a site."""
     log = survey.log
-    if survey.sites[peer].has_only_nan:
+    if survey.sites[peer].has_only_nan or peer in survey.broken:
         return False
     has_same_rounds = survey.has_last_round and survey.covers_settings and not log.ends_training
     if has_same_rounds and log.current is not None and log.provisional_id is None:
@@ -76,7 +76,7 @@ def is_parent_better(survey: Survey, candidate: Version, parent: Version) -> boo
     If the candidate has learned from further sites, the parent must win clearly, because few rows favour it by chance.
     """
     losses = _paired_losses(survey, candidate.model, parent.model)
-    signed = survey.evaluations(candidate.model)
+    signed = survey.counted_evaluations(candidate.model)
     helps = any(is_clearly_worse(old, new, signed[peer].rows) for peer, (new, old) in losses.items())
     harms = any(is_clearly_worse(new, old, signed[peer].rows) for peer, (new, old) in losses.items())
     if not losses or (helps and not harms and not survey.is_robust):
@@ -100,8 +100,8 @@ def with_model_of(parent: Version, candidate: Version) -> Version:
 
 def _paired_losses(survey: Survey, first: bytes, second: bytes) -> dict[PeerId, tuple[float, float]]:
     """Return the losses of two models at each site that has measured both."""
-    of_first = survey.evaluations(first)
-    of_second = survey.evaluations(second)
+    of_first = survey.counted_evaluations(first)
+    of_second = survey.counted_evaluations(second)
     pairs = {
         peer: (one.finite_loss, of_second[peer].finite_loss) for peer, one in of_first.items() if peer in of_second
     }
@@ -126,7 +126,7 @@ def version_entry(survey: Survey, version: Version) -> LogEntry:
     data = {peer: site.trained for peer, site in survey.sites.items()}
     if version.reason != "finish":  # online members have had their chance
         data |= {peer: site.data for peer, site in survey.training.items()}
-    published = survey.evaluations(version.model)
+    published = survey.counted_evaluations(version.model)
     evaluations = tuple(published[one.peer] for one in version.contributors if one.peer in published)
     coverage = Coverage(survey.settings, {} if version.is_interim else data)
     return LogEntry(survey.log.head, survey.log.voters, version, coverage=coverage, evaluations=evaluations)

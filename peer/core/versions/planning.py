@@ -74,12 +74,7 @@ class VersionPlanner:
             return "last round"
         if survey.has_finish_order:
             return "finish"
-        flat = survey.members_at("flat")
-        weights = survey.weights([peer for peer, site in sites.items() if site.stage != "unmeasured"])
-        has_begun = survey.is_quorum(survey.offers)  # later changes are news for the next version
-        if flat and (has_begun or sum(weights[peer] for peer in flat) >= FLAT_SHARE):
-            return "no progress"
-        return None
+        return "no progress" if _is_flat(survey) else None
 
     def _waited_s(self, step: str) -> float:
         return self._now - self._quorum_since.get(step, math.inf)
@@ -128,10 +123,21 @@ class VersionPlanner:
         return tuple(sorted(remaining[:MAX_VOTERS] or survey.voters))
 
 
+def _is_flat(survey: Survey) -> bool:
+    """Return whether enough sites find that the loss has stopped falling."""
+    flat = [peer for peer in survey.members_at("flat") if peer not in survey.broken]
+    if flat and survey.is_quorum(survey.offers):  # the agreement has begun; later changes are news for the next version
+        return True
+    weights = survey.weights([peer for peer, site in survey.participants.items() if site.stage != "unmeasured"])
+    if survey.is_bounded and len(flat) < min(2, len(weights.keys() - survey.broken)):
+        return False  # one site may be broken, claim any size, and not be judged yet
+    return sum(weights[peer] for peer in flat) >= FLAT_SHARE
+
+
 def late_evaluations(survey: Survey, version: Version | None) -> tuple[SignedEvaluation, ...]:
     """Return the evaluations of a version by its contributors that the log lacks."""
     if version is None:
         return ()
-    published = survey.evaluations(version.model)
+    published = survey.counted_evaluations(version.model)
     known = survey.log.evaluations(version)
     return tuple(published[one.peer] for one in version.contributors if one.peer in published and one.peer not in known)

@@ -6,6 +6,7 @@ provisional version.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -49,6 +50,7 @@ class Survey:
     spelled_settings: bytes | None = None  # the stamp that version 0.4.0 gave the same settings on this device
     banned: frozenset[PeerId] = frozenset()  # by a founder or a majority, and their data must leave the model
     kept_in_model: frozenset[PeerId] = frozenset()  # banned too, but they count as members that have left
+    is_bounded: bool = False  # members judge each other's changes (`method.max_change`)
 
     # Members ----------------------------------------------------------------------------------------------------------
 
@@ -84,8 +86,23 @@ class Survey:
 
     def weights(self, members: Collection[PeerId]) -> dict[PeerId, float]:
         """Return the weights that these sites have in a mix of their models. The sum is 1."""
-        by_rows = self.rule.mean_weights(self.sites[peer].rows for peer in members) if self.rule else ()
-        return dict(zip(members, by_rows or [1 / len(members) for _ in members], strict=True))
+        counted = [peer for peer in members if peer not in self.broken] or list(members)
+        by_rows = self.rule.mean_weights(self.sites[peer].rows for peer in counted) if self.rule else ()
+        weights = dict(zip(counted, by_rows or [1 / len(counted) for _ in counted], strict=True))
+        return {peer: weights.get(peer, 0.0) for peer in members}
+
+    @cached_property
+    def broken(self) -> frozenset[PeerId]:
+        """The sites that most of their judges find broken. They neither lead, nor count in a version.
+
+        If that would be most sites, the judges cannot be trusted, and none is.
+        """
+        accused = Counter(mark for site in self.sites.values() for mark in site.broken)
+        if not (self.is_bounded and accused):
+            return frozenset()
+        accused.subtract(mark for site in self.sites.values() for mark in site.sound)
+        found = frozenset(peer for peer in self.sites if accused[mark_of(peer)] > 0)
+        return found if 2 * len(found) <= len(self.sites) else frozenset()
 
     # Voters -----------------------------------------------------------------------------------------------------------
 
@@ -135,13 +152,14 @@ class Survey:
         return self.poll.leader if self.has_majority else next(iter(self._trusted(self.offers)), None)
 
     def _trusted(self, members: Iterable[PeerId]) -> list[PeerId]:
-        """Return the members by rank, without those whose candidates a quorum has rejected."""
+        """Return the members by rank, without broken ones, and those whose candidates a quorum has rejected."""
         distrusted = {peer: one.distrusted for peer, one in self.approvals.items() if one.distrusted}
 
         def critics(member: PeerId) -> list[PeerId]:
             return [peer for peer, marks in distrusted.items() if mark_of(member) in marks]
 
-        return sorted(member for member in members if not (distrusted and self.is_quorum(critics(member))))
+        trusted = sorted(member for member in members if not (distrusted and self.is_quorum(critics(member))))
+        return [member for member in trusted if member not in self.broken] or trusted
 
     @property
     def is_behind(self) -> bool:
@@ -256,6 +274,10 @@ class Survey:
     def evaluations(self, model: bytes) -> dict[PeerId, SignedEvaluation]:
         """Return the evaluations of a model that are in the members' documents."""
         return {peer: one for peer in self.sites for one in self.posts[peer].evaluations if one.model == model}
+
+    def counted_evaluations(self, model: bytes) -> dict[PeerId, SignedEvaluation]:
+        """Return the evaluations of a model by the sites that are not broken."""
+        return {peer: one for peer, one in self.evaluations(model).items() if peer not in self.broken}
 
     def evaluators(self, models: Iterable[bytes]) -> set[PeerId]:
         """Return the members that have evaluated all these models."""

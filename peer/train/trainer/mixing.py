@@ -14,7 +14,7 @@ from aggregation.best_model import ITERATE
 from aggregation.contribution import slot_reputations
 from aggregation.neighbourhood import Ctx, Inbox, Meta
 from aggregation.seeding import derived_seed, peer_number
-from aggregation.weights.outliers import ChangeWatch
+from aggregation.weights.outliers import LARGEST, ChangeWatch
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import ModelChange, ModelWeight
 from peer.identity import peer_id_of
@@ -99,8 +99,9 @@ class Mixing:
             return inbox
         around = inbox.neighbourhood("x", store["x"])
         node, step = torch.tensor([0]), torch.tensor([mix.gossip_step])
+        self._watch.largest_N = store.state(LARGEST, self._watch.largest_N)  # so it is in the checkpoints
         found = self._watch.judge(node, step, around, store[ITERATE], learner.judged.trained, learner.config.max_change)
-        changes = map(ModelChange, found.ratio[0].clamp_max(MAX_RATIO).tolist(), found.is_reversed[0].tolist())
+        changes = map(ModelChange, found.ratio[0].clamp_max(MAX_RATIO).tolist(), found.is_outlier[0].tolist())
         for author, slot, change in zip(authors, mix.slots, changes, strict=True):
             if not (slot.is_sum or slot.age_rounds or math.isnan(change.ratio)):
                 self.changes[author] = change

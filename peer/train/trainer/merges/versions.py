@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from aggregation.store import Store
+from aggregation.weights.outliers import LARGEST
 from peer.errors import TrainerError
 from peer.train.client.requests import Handlers, Mixed, OutgoingFile, SnapshotVerdict
 from peer.train.client.version_requests import AdmitModel, MergeModels, RestoreModel, WriteModel
@@ -61,7 +62,8 @@ class VersionFiles(Part):
         round = max(round, math.ceil((state.gossip_step + state.trained) / config.gossip_steps))
         gossip_step = max(state.gossip_step, min(round, config.total_rounds or round) * config.gossip_steps)
         saver.writer.wait()
-        state.store = Store(x=merged_model([path], learner.space.width).unsqueeze(0))
+        lasting = {name: tensor for name, tensor in state.store.items() if name == LARGEST}
+        state.store = Store(x=merged_model([path], learner.space.width).unsqueeze(0), **lasting)
         self._trainer.restart(gossip_step)
         saver.save()
         accuracy = learner.accuracy()

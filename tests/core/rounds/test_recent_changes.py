@@ -3,9 +3,9 @@
 import pytest
 
 from peer.core.rounds.influence import ModelChange
-from peer.monitoring.change_notices import RecentChanges
+from peer.core.rounds.recent_changes import RecentChanges
 
-USUAL, FAR, REVERSED = ModelChange(1.0, False), ModelChange(40.0, False), ModelChange(2.0, True)
+USUAL, FAR, REVERSED = ModelChange(1.0, False), ModelChange(40.0, True), ModelChange(2.0, True)
 
 
 @pytest.mark.parametrize(
@@ -16,5 +16,5 @@ def test_only_a_lasting_outlier_is_named(changes, is_named):
     recent = RecentChanges()
     for change in changes:
         recent.note({"west": change, "east": USUAL})
-    assert recent.outliers(["east", "west"], 0.0) == ({"west"} if is_named else set())
-    assert not recent.outliers(["east"], 0.0), "it is offline or banned"
+    assert recent.outliers(["east", "west"]) == ({"west"} if is_named else set())
+    assert not recent.outliers(["east"]), "it is offline or banned"
