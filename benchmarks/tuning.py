@@ -3,13 +3,14 @@
     python -m benchmarks.tuning --fashion FOLDER --texts FOLDER [--cases all lora ...] [--seeds 1] [--ways new ...]
 
 Each site has its own third of the classes. The models come from Hugging Face. `--texts` has `test.csv` and further
-files, with the columns `text` and `category`. All ways get `ROUNDS` rounds of `STEPS` steps, so equal gradients.
+files, with the columns `text` and `category`. All ways get `--rounds` rounds of `STEPS` steps, so equal gradients.
 
     all, head         ResNet-18 on Fashion-MNIST in 32 × 32 pixels: all weights, or the last layer
     lora, sentence    MiniLM on the texts: adapters, or one layer on sentence embeddings
 
     new        trainers in one process, with the settings of `swarm new`
     plain      the same without momentum and squares, and with whole models
+    shared     the same with momentum and squares
     one-place  one trainer has all data, and batches of three times the size
     daemons    three real daemons with the settings of `swarm new`. One is killed and started again. The figure is
                that of their version
@@ -53,6 +54,7 @@ PLAIN: Settings = {"method.round_momentum": 0.0, "method.squares_every": 0, "met
 WAYS: dict[str, Settings] = {
     "new": {},
     "plain": PLAIN,
+    "shared": {"method.round_momentum": 0.7, "method.squares_every": 4, "method.squares_packed": True},
     "one-place": PLAIN | {"method.batch_size": SITES * BATCH},
 }
 
@@ -80,12 +82,12 @@ def write_texts(texts: Path, folder: Path, seed: int) -> None:
     pd.read_csv(texts / "test.csv").to_csv(folder / "test.csv", index=False)
 
 
-def found(folder: Path, case: str, suffix: str) -> None:
+def found(folder: Path, case: str, suffix: str, rounds: int) -> None:
     """Create the swarm in `folder`/founder."""
     task = ["images", "--param", f"model={RESNET}", "--param", "size=32"]
     if suffix:
         task = ["text", "--param", f"model={MINILM}"]
-    chosen = {"method.local_steps": STEPS, "method.batch_size": BATCH, "rounds.total": ROUNDS}
+    chosen = {"method.local_steps": STEPS, "method.batch_size": BATCH, "rounds.total": rounds}
     options = ["--task", *task, "--param", f"train={case}", "--admission", "open", "--start-members", str(SITES)]
     options += [word for path, value in chosen.items() for word in ("--set", f"{path}={value}")]
     new_swarm(folder / "founder", folder / f"all{suffix}", [*options, "--listen", "/ip4/127.0.0.1/tcp/0"])
@@ -108,7 +110,7 @@ def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> float:
     rule = site_rule(swarm, swarm.sampler)
     assert rule is not None
     sites = [rule.weighting(count, rule.sizes(rows), is_complete=True) for count in rows]
-    for round in range(ROUNDS):
+    for round in range(swarm.rounds.total):
         written = [trainer.train(round, site) for trainer, site in zip(trainers, sites, strict=True)]
         slots = [slot_of(one, place, rows[place], round) for place, one in enumerate(written)]
         for place, (trainer, site) in enumerate(zip(trainers, sites, strict=True)):
@@ -160,7 +162,8 @@ def main() -> None:
     parser.add_argument("--texts", type=Path, required=True, help="folder with labelled texts")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--seeds", type=int, nargs="+", default=(1, 2, 3))
-    parser.add_argument("--ways", nargs="+", choices=(*WAYS, "daemons"), default=(*WAYS, "daemons"))
+    parser.add_argument("--ways", nargs="+", choices=(*WAYS, "daemons"), default=("plain", "shared", "one-place"))
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
     given = parser.parse_args()
     for case in given.cases:
         suffix = "" if case in ("all", "head") else ".csv"
@@ -171,7 +174,7 @@ def main() -> None:
                     write_texts(given.texts, folder, seed)
                 else:
                     write_images(given.fashion, folder, seed)
-                found(folder, case, suffix)
+                found(folder, case, suffix, given.rounds)
                 for way in given.ways:
                     accuracy = (
                         with_daemons(folder, suffix) if way == "daemons" else in_one_process(folder, way, suffix, seed)

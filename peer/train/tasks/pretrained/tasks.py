@@ -208,6 +208,9 @@ class ImageTask(PretrainedTask):
         contrast: Literal["fixed", "stretched"] = "fixed"
         """stretched: an image with more than 8 bits is scaled from its own range, and a transparent one gets a
         background. fixed: 16 bits are scaled from 0 to 65,535, and transparency is ignored."""
+        batch_norm: Literal["trained", "frozen"] = "trained"
+        """For train = "all". frozen: batch normalisation keeps its pretrained values. trained: it uses the statistics
+        of each batch, so sites with other classes learn features that do not fit together."""
 
     kind = "AutoModelForImageClassification"
     step = ComponentSpec("adam", {"lr": 0.001})
@@ -226,6 +229,19 @@ class ImageTask(PretrainedTask):
 
         classes = ask_image_classes(ask, [each for each in (path, test) if each])
         return {"classes": classes, "contrast": "stretched", **ask_model(ask, MODEL)}
+
+    @classmethod
+    def completed(cls, params: Mapping[str, Any], path: str) -> Mapping[str, Any]:  # noqa: ARG003  the interface
+        """Freeze batch normalisation in a new swarm that trains the whole model, unless the founder has chosen."""
+        return {**params, "batch_norm": params.get("batch_norm", "frozen")} if params.get("train") == "all" else params
+
+    def load(self) -> nn.Module:
+        from peer.train.oracles import batch_norm
+
+        model = super().load()
+        if (self.config.train, self.config.batch_norm) == ("all", "frozen"):
+            batch_norm.freeze(model)
+        return model
 
     @cached_property
     def processor(self) -> Any:
