@@ -43,6 +43,7 @@ from peer.core.messages import Manifest
 from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
 from peer.train.client.requests import Slot, SnapshotWritten
+from peer.train.client.version_requests import WriteModel
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 
@@ -115,7 +116,8 @@ def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> float:
         slots = [slot_of(one, place, rows[place], round) for place, one in enumerate(written)]
         for place, (trainer, site) in enumerate(zip(trainers, sites, strict=True)):
             trainer.mix(round, round + 1, len(slots) - 1, slots[:place] + slots[place + 1 :], site)
-    return evaluated(founder, folder / f"test{suffix}", "--snapshot", str(trainers[0].snapshot().path))
+    model = trainers[0].do(WriteModel(None))
+    return evaluated(founder, folder / f"test{suffix}", "--snapshot", str(model.path))
 
 
 def slot_of(written: SnapshotWritten, place: int, rows: int, round: int) -> Slot:

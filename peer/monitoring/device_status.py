@@ -217,6 +217,7 @@ class StatusReporter:
                 sites, state = self._learning.sites, self._node.state
                 outliers = self._note_changes()
                 recent = {peer: one for peer, one in self._recent().items() if peer not in outliers}
+                recent = self._invalid_senders() | recent
                 note_weights(self._notices, self._swarm, recent, self._rounds_without_mix, self._name)
                 is_founder = state is not None and public_key_of(self._peer_id) in state.retention.founders
                 note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
@@ -274,6 +275,11 @@ class StatusReporter:
             if one.cause in ABSENT and self._node.has_sent_invalid_model(peer):  # its link was closed on purpose
                 recent[peer] = one._replace(cause=WeightLossCause.INVALID)
         return recent
+
+    def _invalid_senders(self) -> dict[PeerId, RecentWeights]:
+        """Return the online members whose models were invalid. They may have had no turn in any mix."""
+        invalid = filter(self._node.has_sent_invalid_model, self._node.membership.learners())
+        return dict.fromkeys(invalid, RecentWeights(0.0, 0.0, WeightLossCause.INVALID, is_left_out=True))
 
     @property
     def _rounds_without_mix(self) -> int:

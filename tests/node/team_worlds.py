@@ -29,6 +29,7 @@ from peer.config.peer_file import AttackerSettings
 from peer.errors import MurmurationError
 from peer.learning.gain import SiteGain
 from peer.train.data.saved_split import SavedSplit
+from peer.train.trainer.local_steps import OwnSteps
 from tests.node import quality_worlds, worlds
 from tests.node.quality_worlds import CLASSES, Setting, Site, World, check_figure
 from topology.registry import ComponentSpec
@@ -234,28 +235,58 @@ async def lose_link(world):
     assert len(version.present) == len(world.members), "an online member is no contributor"
 
 
-async def broken_member(world):
-    """A newcomer sends its model with flipped signs. The next version is not spoiled."""
-    founder, broken = world.members[0], world.newcomer()
+ATTACKS = {
+    "invalid": ComponentSpec("sign-flip", {"factor": 1.0, "of": "own"}),  # its variances are negative
+    "reversed": None,
+    "reversed and forging": ComponentSpec("bit-flip", {"share": 0.0}),  # it forges only its size, losses and figures
+}
+
+
+def reversing_steps(device):
+    """Return a patch under which the local steps of a device end with flipped signs of all weights."""
+    run = OwnSteps.run
+
+    def reversing(steps, gossip_step, store):
+        result = run(steps, gossip_step, store)
+        if worlds.running.get() is device:
+            for span in steps.learner.space.trained:
+                store["x"][:, span].neg_()
+        return result
+
+    return patch.object(OwnSteps, "run", reversing)
+
+
+async def broken_member(world, fault=None):
+    """A newcomer sends broken models. The next version is not spoiled. Only the default method judges valid ones."""
+    founder, broken, honest = world.members[0], world.newcomer(), world.members
+    is_bounded = world.setting.method == "hops"
+    fault = fault or (world.rng.choice(list(ATTACKS)) if is_bounded else "invalid")
     good = founder.saved().default
-    before = world.accuracy(founder.saved().path(good), world.members)
-    honest = world.members
-    broken.attack = AttackerSettings(attack=ComponentSpec("sign-flip", {"factor": 1.0, "of": "own"}))
-    world.start(broken)
+    before = world.accuracy(founder.saved().path(good), honest)
+    broken.attack = AttackerSettings(attack=ATTACKS[fault])
 
     def has_new_version():
         return founder.saved().current.number > good.number
 
-    await world.until(lambda: has_new_version() or (founder.learning and founder.learning.round > good.round + 15))
-    if not has_new_version():
-        await order(founder, lambda daemon: daemon.versions.finish())
-    await world.until(has_new_version)
-    version = founder.saved().current
-    if world.setting.method == "hops":  # under MoDeST, it is listed in a version that keeps the earlier model
-        assert broken.identity.peer_id not in version.present, "its variances are negative"
-    assert world.accuracy(founder.saved().path(version), honest) > before - 2 * FLOOR
-    await order(founder, lambda daemon: daemon.admission.ban(broken.identity.peer_id, "", with_invited=False))
-    await world.stop(broken)
+    def is_named():
+        return any(broken.name in notice.says for one in honest if one.daemon for notice in one.daemon.notices.all())
+
+    with contextlib.nullcontext() if fault == "invalid" else reversing_steps(broken):
+        world.start(broken)
+        if is_bounded:
+            await world.until(is_named)
+        await world.until(lambda: has_new_version() or (founder.learning and founder.learning.round > good.round + 15))
+        if not has_new_version():
+            await order(founder, lambda daemon: daemon.versions.finish())
+        await world.until(has_new_version)
+        version = founder.saved().current
+        if is_bounded:
+            assert broken.identity.peer_id not in version.learned_from
+            assert not founder.saved().flaw(version)
+            assert founder.saved().row(version).value > before - 2 * FLOOR, "the stated figure is forged"
+        assert world.accuracy(founder.saved().path(version), honest) > before - (1 if is_bounded else 2) * FLOOR
+        await order(founder, lambda daemon: daemon.admission.ban(broken.identity.peer_id, "", with_invited=False))
+        await world.stop(broken)
     await trio.sleep(30.0)
 
 

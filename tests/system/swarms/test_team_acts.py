@@ -3,6 +3,7 @@
 import gc
 import math
 import re
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -43,9 +44,11 @@ def test_version_is_right_after_an_act(act, newcomers):
 
 
 @pytest.mark.slow
-def test_a_broken_member_spoils_no_version():
+@pytest.mark.parametrize("fault", team_worlds.ATTACKS)
+def test_a_broken_member_is_named_and_spoils_no_version(fault):
+    act = partial(team_worlds.broken_member, fault=fault)
     setting = Setting(1, "hops", [SMALL, SMALL, Site(CLASSES, 500), SMALL], 3, newcomers=1)
-    assert played(setting, lambda world: acted(world, [team_worlds.broken_member], finish_in=10)) > 0.8
+    assert played(setting, lambda world: acted(world, [act], finish_in=10)) > 0.8
 
 
 def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_can_link(monkeypatch):
