@@ -42,6 +42,13 @@ def test_a_sum_is_bounded_by_the_usual_change_of_the_first_hop():
     assert judged(watch, moved(5), moved(20), round=1) == ([4], [1])
 
 
+def test_a_site_with_new_data_may_change_as_much_as_all_did_at_first():
+    watch = ChangeWatch(1)
+    judged(watch, moved(4), moved(4), moved(4))
+    late = moved(0.25), moved(0.25), moved(0.25), moved(5), moved(8)
+    assert judged(watch, *late, round=50) == ([1, 1, 20, 32], [1, 1, 1, 0])
+
+
 def test_a_reversed_model_is_left_out_although_it_is_near():
     ratios, kept = judged(ChangeWatch(1), moved(8), -moved(8))
     assert ratios[0] < 3

@@ -51,13 +51,6 @@ def normalises_batches(model: nn.Module) -> bool:
     return any(isinstance(layer, _BatchNorm) for layer in model.modules())
 
 
-def freeze(model: nn.Module) -> None:
-    """Let all batch normalisation in `model` keep its weights and its running statistics."""
-    for layer in model.modules():
-        if isinstance(layer, _BatchNorm):
-            layer.requires_grad_(requires_grad=False)
-
-
 def _before(layer: nn.Module, inputs: tuple[Any, ...]) -> None:
     values = inputs[0]
     if layer.training and values.ndim > 1 and values.numel() == values.shape[1]:

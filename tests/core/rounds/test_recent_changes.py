@@ -18,3 +18,11 @@ def test_only_a_lasting_outlier_is_named(changes, is_named):
         recent.note({"west": change, "east": USUAL})
     assert recent.outliers(["east", "west"]) == ({"west"} if is_named else set())
     assert not recent.outliers(["east"]), "it is offline or banned"
+
+
+@pytest.mark.parametrize(("changes", "verdict"), [([], None), ([FAR], True), ([USUAL, USUAL, REVERSED], False)])
+def test_the_verdict_for_a_version_needs_only_one_mix(changes, verdict):
+    recent = RecentChanges()
+    for change in changes:
+        recent.note({"west": change})
+    assert recent.looks_broken("west") is verdict

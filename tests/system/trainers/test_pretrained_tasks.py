@@ -300,6 +300,17 @@ def test_counters_of_a_frozen_model_stand_still(images: Path, tmp_path: Path) ->
     assert {segment.name.split(".")[0] for segment in trainer.learner.space.segments} == {"classifier"}
 
 
+@pytest.mark.parametrize(("given", "is_frozen"), [({}, True), ({"batch_norm": "trained"}, False)])
+def test_a_new_swarm_tunes_a_whole_model_with_the_pretrained_batch_statistics(given, is_frozen, images, tmp_path):
+    params = tasks.piece("images").completed({"classes": DIGITS, "model": str(images), "train": "all", **given}, "")
+    trainer = Trainer(site(ComponentSpec("images", params), write_digits(tmp_path / "own", range(20)), tmp_path / "s"))
+    before = {name: tensor.clone() for name, tensor in trainer.learner.model.state_dict().items()}
+    trainer.train(0)
+    changed = " ".join(name for name, one in trainer.learner.model.state_dict().items() if not one.equal(before[name]))
+    assert "convolution" in changed
+    assert ("normalization" not in changed) == is_frozen
+
+
 def test_a_model_without_layers_for_adapters_is_refused_in_one_line(images: Path) -> None:
     with pytest.raises(TrainerError, match=r'resnet .*LoRA.*set train = "head" or "all"'):
         task("images", images, classes=DIGITS, train="lora").model()

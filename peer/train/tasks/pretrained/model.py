@@ -58,6 +58,10 @@ def load_pretrained(kind: str, config: Any, classes: Sequence[str] = ()) -> nn.M
         model.loss_type = "ForCausalLM"  # the default, but some models warn if it is not set
     if config.train == "head":
         model.base_model.requires_grad_(requires_grad=False)
+    if config.train == "all" and getattr(config, "batch_norm", "") == "frozen":
+        for layer in model.modules():
+            if isinstance(layer, nn.modules.batchnorm._BatchNorm):  # without trained weights, its statistics stay too
+                layer.requires_grad_(requires_grad=False)
     return _with_adapters(model, kind, config.rank, config.revision) if config.train == "lora" else model
 
 

@@ -235,14 +235,6 @@ class ImageTask(PretrainedTask):
         """Freeze batch normalisation in a new swarm that trains the whole model, unless the founder has chosen."""
         return {**params, "batch_norm": params.get("batch_norm", "frozen")} if params.get("train") == "all" else params
 
-    def load(self) -> nn.Module:
-        from peer.train.oracles import batch_norm
-
-        model = super().load()
-        if (self.config.train, self.config.batch_norm) == ("all", "frozen"):
-            batch_norm.freeze(model)
-        return model
-
     @cached_property
     def processor(self) -> Any:
         from peer.train.tasks.pretrained.model import load_processor
