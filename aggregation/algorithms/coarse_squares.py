@@ -9,10 +9,11 @@ Each tensor is treated separately. Its *size* is the mean of its squares.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.param_space import ParamSpace
-from aggregation.vector_pool import in_pieces
+from aggregation.vector_pool import PIECE_ENTRIES, in_pieces
 
 # B nodes, M members of a mix with the local one first, D entries of the model, E entries of a tensor, U its units,
 # I inputs of a unit
@@ -35,7 +36,7 @@ def rounded(squares: Tensor, octaves: int) -> Tensor:
     step = power - one
     bits = squares.clamp(2.0**-MAX_EXPONENT, 2.0**MAX_EXPONENT).float().view(torch.int32)
     bits.add_(step - middle).bitwise_and_(-step).add_(one)
-    return bits.view(torch.float32) * squares.sign().relu_()
+    return bits.view(torch.float32).mul_(squares.sign().relu_())
 
 
 def _bits_of(value: float) -> int:
@@ -62,21 +63,26 @@ def disclosed(squares_BD: Tensor, space: ParamSpace) -> Tensor:
         squares_BUI = squares_BD[:, segment.span].reshape(len(squares_BD), num_units, -1)
         unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
         size_B11 = unit_BU1.mean(dim=1, keepdim=True)
+        pattern_B1I = squares_BUI.mean(dim=1, keepdim=True)  # of all units
         kept_BUI = kept_BD[:, segment.span].view(squares_BUI.shape)
-        torch.mul(unit_BU1 / size_B11, squares_BUI.mean(dim=1, keepdim=True), out=kept_BUI)  # the usual pattern
-        torch.where(unit_BU1 < size_B11, kept_BUI, squares_BUI, out=kept_BUI)
-        kept_BUI.mul_(kept_BUI.minimum(unit_BU1).ge_(SMALL * size_B11))
-    return kept_BD.div_(ROUNDING_GAIN)
+        num_at_once = max(1, PIECE_ENTRIES // squares_BUI.shape[2])  # so that the passes stay in the cache
+        for units in (slice(first, first + num_at_once) for first in range(0, num_units, num_at_once)):
+            some_BUI, unit_of_some_BU1 = kept_BUI[:, units], unit_BU1[:, units]
+            torch.mul(unit_of_some_BU1 / size_B11, pattern_B1I, out=some_BUI)
+            torch.where(unit_of_some_BU1 < size_B11, some_BUI, squares_BUI[:, units], out=some_BUI)
+            some_BUI.mul_(some_BUI.minimum(unit_of_some_BU1).ge_(SMALL * size_B11)).div_(ROUNDING_GAIN)
+    return kept_BD
 
 
-def bounded_mean(squares_BME: Tensor, w_BM: Tensor) -> Tensor:
-    """Return the weighted mean [B, E] of one tensor's squares. Its size is at most `MAX_RATIO` times the median.
+def bounded_mean(members: Sequence[Tensor], w_BM: Tensor) -> Tensor:
+    """Return the weighted mean [B, E] of the members' squares of one tensor.
 
-    Larger squares are scaled down. A member beyond `FAULTY_RATIO`, in either direction, also loses weight.
+    Its size is at most `MAX_RATIO` times the median, because larger squares are scaled down.
+    A member beyond `FAULTY_RATIO`, in either direction, also loses weight.
     The local size decides between two medians, so the bound also holds for two members, or for two sums in a hop.
     It also replaces a median that is far above it, because members of version 0.5.0 repeat a faulty site's squares.
     """
-    size_BM = squares_BME.mean(dim=2).nan_to_num().to(w_BM)
+    size_BM = torch.stack([squares_BE.mean(dim=1) for squares_BE in members], dim=1).nan_to_num().to(w_BM)
     size_BM = size_BM.where((size_BM > 0) & (w_BM > 0), torch.nan)
     low_B1 = size_BM.nanmedian(dim=1, keepdim=True).values
     high_B1 = -(-size_BM).nanmedian(dim=1, keepdim=True).values
@@ -86,9 +92,10 @@ def bounded_mean(squares_BME: Tensor, w_BM: Tensor) -> Tensor:
     scale_BM = (MAX_RATIO / ratio_BM).clamp_max(1.0)
     trusted_BM = w_BM * (FAULTY_RATIO / ratio_BM.maximum(1 / ratio_BM)).clamp_max(1.0)
     factor_BM = (scale_BM * trusted_BM / trusted_BM.nansum(dim=1, keepdim=True)).nan_to_num()
-    mean_BE = torch.zeros_like(squares_BME[:, 0])
-    for squares_BE, factor_B in zip(squares_BME.unbind(1), factor_BM.to(mean_BE).unbind(1), strict=True):
-        mean_BE += factor_B[:, None] * squares_BE  # in a fixed order, so that empty slots change no bit
+    mean_BE = torch.zeros_like(members[0])
+    for squares_BE, factor_B in zip(members, factor_BM.to(mean_BE).unbind(1), strict=True):
+        for piece in in_pieces(slice(0, mean_BE.shape[1])):  # in a fixed order, so that empty slots change no bit
+            mean_BE[:, piece] += factor_B[:, None] * squares_BE[:, piece]
     return mean_BE
 
 

@@ -95,7 +95,9 @@ class SharedSquares(Gossip):
             received = inbox.channels["s"].columns(span)
             for part in (segment.span for segment in bundle.segments):
                 last_BE = shared_BC[:, part]
-                mean_BE = bounded_mean(_stacked(own_BC[:, part], received.columns(part), has_squares_BK, last_BE), w_BM)
+                mean_BE = bounded_mean(
+                    [own_BC[:, part], *_slots(received.columns(part), has_squares_BK, last_BE)], w_BM
+                )
                 last_BE.copy_(_chosen(has_any_B, mean_BE, last_BE))
             release_files()
         st[SUMMED_FOR] = (st[STEPS] + 1).where(has_any_B.cpu(), st.state(SUMMED_FOR, st[STEPS].cpu()))
@@ -150,16 +152,14 @@ def has_sum(st: Store) -> Tensor:
     return st.state(SUMMED_FOR, steps_B) == steps_B + 1
 
 
-def _stacked(own_BE: Tensor, received: Values, has_squares_BK: Tensor, last_BE: Tensor) -> Tensor:
-    """Return the squares of one tensor, [B, M, E]. The last shared ones replace those that a message lacks."""
-    b, k, width = received.shape
-    squares_BME = own_BE.new_empty(b, 1 + k, width)
-    squares_BME[:, 0] = own_BE
-    for slot in range(k):
-        for piece in in_pieces(slice(0, width)):
-            sent_BC = received.slot(slot, piece, own_BE.device).clamp_min(0.0)
-            squares_BME[:, 1 + slot, piece] = _chosen(has_squares_BK[:, slot], sent_BC, last_BE[:, piece])
-    return squares_BME
+def _slots(received: Values, has_squares_BK: Tensor, last_BE: Tensor) -> Iterator[Tensor]:
+    """Yield each slot's squares of one tensor, [B, E]. The last shared ones replace those that a message lacks."""
+    for slot in range(received.shape[1]):
+        squares_BE = torch.empty_like(last_BE)
+        for piece in in_pieces(slice(0, last_BE.shape[1])):
+            sent_BC = received.slot(slot, piece, last_BE.device).clamp_min(0.0)
+            squares_BE[:, piece] = _chosen(has_squares_BK[:, slot], sent_BC, last_BE[:, piece])
+        yield squares_BE
 
 
 def _chosen(is_chosen: Tensor, vectors: Tensor, others: Tensor) -> Tensor:

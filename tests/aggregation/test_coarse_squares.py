@@ -74,12 +74,12 @@ def test_one_member_or_sum_moves_the_mean_only_within_the_bound(count, weight, w
     squares = torch.ones(1, count, 4)
     squares[0, -1] = wrong
     weights = torch.tensor([[(1 - weight) / (count - 1)] * (count - 1) + [weight]], dtype=torch.float64)
-    assert 0.99 < bounded_mean(squares, weights).mean() <= MAX_RATIO
+    assert 0.99 < bounded_mean(squares.unbind(1), weights).mean() <= MAX_RATIO
 
 
 def test_the_bound_holds_if_a_member_of_0_5_0_repeats_the_wrong_squares():
     squares, weights = torch.tensor([[[1.0], [5e7], [1e9]]]), torch.tensor([[0.5, 0.45, 0.05]], dtype=torch.float64)
-    assert float(bounded_mean(squares, weights)) == pytest.approx(1.0, abs=0.01)
+    assert float(bounded_mean(squares.unbind(1), weights)) == pytest.approx(1.0, abs=0.01)
 
 
 @pytest.mark.parametrize("slope", [4.0, 16.0, 1e6])

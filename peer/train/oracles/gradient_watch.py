@@ -10,10 +10,11 @@ from aggregation.algorithms import Algorithm
 from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SHARED, SQUARES, STEPS, SharedSquares
 from aggregation.steps.optimizers import Adam
 from aggregation.store import Store
-from aggregation.vector_pool import in_pieces
+from aggregation.vector_pool import LARGE_BYTES, in_pieces
 from peer.train.client.requests import GradientHealth
 
 REMEMBERED_ROUNDS = 10  # after steps that gave NaN, because not every round meets the faulty record
+LARGE_EVERY = 10  # rounds between two measurements of a large model, because each is a pass over its squares
 OUTDATED = 100.0  # Adam's mean of squares, relative to the squares of new data
 
 
@@ -24,6 +25,7 @@ class GradientWatch:
         self.health = GradientHealth()
         self._finite_rounds = REMEMBERED_ROUNDS
         self._has_new_data = False
+        self._num_rounds = 0
 
     def note_new_data(self) -> None:
         self._has_new_data = True
@@ -43,7 +45,9 @@ class GradientWatch:
             if self._has_new_data and _is_outdated(before, after, algorithm.beta2):
                 for name in after.keys() & {*Adam.moments, ADDED, MIXED_AT, SHARED}:
                     after[name].zero_()
-            scale = _rounded_root(_mean_square(algorithm, after))
+            is_due = self._has_new_data or self._num_rounds % LARGE_EVERY == 0 or after["x"].nbytes < LARGE_BYTES
+            scale = _rounded_root(_mean_square(algorithm, after)) if is_due else self.health.scale
+        self._num_rounds += 1
         self._has_new_data = False
         self.health = GradientHealth(scale, has_nan=self._finite_rounds < REMEMBERED_ROUNDS)
 
