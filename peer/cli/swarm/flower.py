@@ -15,7 +15,6 @@ from peer.cli.model.source import ModelSource, device_in, running_user_code
 from peer.cli.terminal import PEER_FILE
 from peer.config.components import SCRIPT_TASK, has_flower_app, shares_app_metrics
 from peer.config.peer_file import FlowerConfig, FlowerSettings
-from peer.config.sites import squares_every
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting
 from peer.errors import ConfigError
@@ -124,21 +123,6 @@ def _trained_start(old: ModelSource, initial: bytes) -> bytes:
     model.load(trained)
     click.echo(f"begins  with the model of {old.swarm.name!r}, round {stored.round}", err=True)
     return start_file(model.arrays())
-
-
-def show_script_disclosures(swarm: SwarmFile) -> None:
-    """Print what leaves a site with a script besides its model: Adam's squares, or the metrics of a ClientApp."""
-    if swarm.method.script_fit != "off" and squares_every(swarm):
-        click.echo(
-            "shares  If the script trains with Adam, members also get its coarse squared gradients.\n"
-            "        `murmuration audit` cannot search a script's messages for records.\n"
-            "        `swarm new --set method.squares_every=0` makes a swarm without them.",
-            err=True,
-        )
-    if shares_app_metrics(swarm):
-        click.echo("shares  All members get the metrics that this site's ClientApp reports in each round.", err=True)
-    elif has_flower_app(swarm):
-        click.echo("note    Each ServerApp sees only the metrics of its own site.", err=True)
 
 
 def check_app(given: FlowerSettings | None, present: FlowerSettings, swarm: SwarmFile) -> bytes:

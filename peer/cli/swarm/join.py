@@ -29,7 +29,8 @@ from peer.cli.swarm.columns import (
     columns_given,
     map_columns,
 )
-from peer.cli.swarm.flower import check_app, flower_options, given_app, save_app, show_script_disclosures
+from peer.cli.swarm.disclosures import show_disclosures
+from peer.cli.swarm.flower import check_app, flower_options, given_app, save_app
 from peer.cli.swarm.guarantee import checked_epsilon, settle_budget, show_guarantee
 from peer.cli.swarm.member import (
     addresses_to_listen_on,
@@ -195,7 +196,7 @@ def join(
                 raise ConfigError(f"this swarm trains without a script; leave out `-- {script[0]}` and the rest")
             _check_task(offered, present.train.model, runs=not no_run)
             own_start = check_app(app, present.flower, offered)
-            show_script_disclosures(offered)
+            show_disclosures(offered)
             check_site_privacy(present, offered)
             show_guarantee(offered, present.train.max_epsilon)
             own = _choose_data(offered, folder, data, present, columns, yes=yes)

@@ -27,7 +27,8 @@ from peer.cli.model.source import device_in
 from peer.cli.passphrases import passphrase_for
 from peer.cli.scripts import SetupWithScript, with_program_found
 from peer.cli.swarm.chosen_task import agree_to_copies, parameters, show_data
-from peer.cli.swarm.flower import choose_app, flower_options, given_app, inherited_app, show_script_disclosures
+from peer.cli.swarm.disclosures import show_disclosures
+from peer.cli.swarm.flower import choose_app, flower_options, given_app, inherited_app
 from peer.cli.swarm.founder import (
     DeviceOptions,
     choose_device,
@@ -332,7 +333,7 @@ def _ask_for_consent(call: Invocation, plan: SwarmPlan) -> None:
 def _show_notes(call: Invocation, request: SwarmRequest, plan: SwarmPlan) -> None:
     swarm = plan.swarm
     _show_privacy(swarm, peer_file_in(call.folder).train.max_epsilon)
-    show_script_disclosures(swarm)
+    show_disclosures(swarm)
     if (least := min_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
     for note in (*plan.notes, *limits_of(swarm)):

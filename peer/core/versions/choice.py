@@ -24,10 +24,10 @@ def contributors(survey: Survey, present: Collection[PeerId]) -> tuple[Contribut
     members = sorted([peer for peer in known if peer in survey.sites][:MAX_VOTERS])
     trained = [peer for peer in members if peer in present and survey.sites[peer].trained]
     shares = survey.weights([peer for peer in trained if _is_learned(survey, peer)] or trained)
+    most_rows = max((site.rows for peer, site in survey.sites.items() if peer not in survey.broken), default=0)
+    rows = {peer: min(survey.sites[peer].rows, most_rows) for peer in members}  # a broken site may claim any number
     return tuple(
-        Contributor(
-            peer, survey.posts[peer].name, survey.sites[peer].rows, min(1.0, shares.get(peer, 0.0)), peer in present
-        )
+        Contributor(peer, survey.posts[peer].name, rows[peer], min(1.0, shares.get(peer, 0.0)), peer in present)
         for peer in members
     )
 

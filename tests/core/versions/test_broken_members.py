@@ -45,6 +45,7 @@ def test_verdicts_count_only_in_a_swarm_with_the_bound():
 def test_a_broken_member_has_no_share_and_does_not_lead():
     survey = judged(AGAINST_A)
     assert [one.share for one in contributors(survey, "ABCD")] == pytest.approx([0, 1 / 3, 1 / 3, 1 / 3])
+    assert [one.rows for one in contributors(survey, "ABCD")] == [100] * 4
     assert survey.poll.leaders == ["B", "C", "D"]
 
 

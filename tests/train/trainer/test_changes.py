@@ -9,8 +9,10 @@ import torch
 from aggregation import param_space, vector_pool
 from aggregation.best_model import ITERATE
 from aggregation.sites import Weighting
+from aggregation.weights.outliers import LARGEST
 from peer.core.messages import Manifest
 from peer.train.client.requests import Slot
+from peer.train.client.version_requests import RestoreModel, WriteModel
 from peer.train.tensors import tensor_file
 from peer.train.trainer import checkpoint
 from peer.train.trainer.kinds import new_trainer
@@ -106,6 +108,13 @@ def test_a_restart_keeps_the_base_and_the_error(tmp_path):
     for trainer in trainers:
         trainer.close()
     assert_same(play(pair(tmp_path / "restarted"), range(2, 4)), play(pair(tmp_path / "steady"), range(4)))
+
+
+def test_the_largest_local_change_outlasts_a_version_and_a_restart(tmp_path):
+    one, _ = trainers = pair(tmp_path)
+    largest = float(play(trainers, range(2))[LARGEST])
+    one.do(RestoreModel(one.do(WriteModel(None)).path, 2))
+    assert float(trainer_in(tmp_path, "a").learner.state.store[LARGEST]) == largest > 0
 
 
 def test_copies_in_files_change_no_bit(tmp_path, monkeypatch):
