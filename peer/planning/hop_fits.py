@@ -17,7 +17,6 @@ from topology.registry import ComponentSpec
 SQUARES_EVERY = 4  # rounds; a shorter period costs more bytes than it saves rounds
 TABLE_MOMENTUM = 0.5
 TUNING_MOMENTUM = 0.7
-TUNED_PARTS = ("all",)  # of pretrained models, the only part that `benchmarks.tuning` has measured so far
 MAX_GROWTH = 2.0  # a factor of 6 would save more time, but cost the version over a point
 HALF_BYTES = 100_000  # from this size of a model, half precision saves noticeable time
 HALF_RATE, HALF_WEIGHT = 5e-4, 8.0  # below this rate, or above this weight, rounding could undo the steps of a round
@@ -30,7 +29,7 @@ HOP_S = 0.5  # that a further hop may take besides its transfer: round trips, an
 def for_task(swarm: SwarmFile) -> SwarmFile:
     """Return the settings with momentum and shared squares only for networks that Adam trains."""
     method, traits = swarm.method, task_traits(swarm.task.name)
-    is_tuned = _trained_part(swarm.task) in TUNED_PARTS
+    is_tuned = _gains_from_sharing(swarm.task)
     if swarm.task.name == SCRIPT_TASK:  # Flower expects the plain mean; other scripts get more in `script_fits.py`
         method = replace(method, round_momentum=0.0, mean_rounds=1)
     elif method.step.name != "adam" or not (traits.trains_from_scratch or is_tuned):
@@ -49,11 +48,9 @@ def for_task(swarm: SwarmFile) -> SwarmFile:
     return replace(swarm, method=method, rounds=replace(swarm.rounds, leaves=swarm.task.name != SCRIPT_TASK))
 
 
-def _trained_part(task: ComponentSpec) -> str:
-    """Return the part of a pretrained model that the task trains, or "" for other tasks."""
-    if task.name not in PRETRAINED_TASKS:
-        return ""
-    return str(task.params.get("train", "head" if task.name == "images" else "lora"))
+def _gains_from_sharing(task: ComponentSpec) -> bool:
+    """Return whether the task tunes a classifier (`benchmarks.tuning`), or all weights of a language model."""
+    return task.name in PRETRAINED_TASKS and (task.name != "language" or task.params.get("train") == "all")
 
 
 def with_fewer_bytes(swarm: SwarmFile, trial: Trial) -> SwarmFile:

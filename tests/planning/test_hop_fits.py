@@ -45,10 +45,17 @@ def test_an_edited_file_drops_what_no_longer_fits(change, expected):
     assert in_effect(changed(NEW, change)) == expected
 
 
-@pytest.mark.parametrize(("part", "expected"), [("all", (True, 0.7, 4)), ("head", (True, 0, 0))])
-def test_fine_tuning_has_momentum_and_squares_where_they_were_measured(part, expected):
-    task = ComponentSpec("images", {"classes": ["a", "b"], "train": part})
-    assert in_effect(draft_settings("hops", task)) == expected
+@pytest.mark.parametrize(
+    ("name", "params", "expected"),
+    [
+        ("images", {"classes": ["a", "b"]}, (True, 0.7, 4)),
+        ("text", {"classes": ["a", "b"], "train": "lora"}, (True, 0.7, 4)),
+        ("language", {"train": "all"}, (True, 0.7, 4)),
+        ("language", {}, (True, 0, 0)),
+    ],
+)
+def test_fine_tuning_has_momentum_and_squares_except_for_adapters_of_a_language_model(name, params, expected):
+    assert in_effect(draft_settings("hops", ComponentSpec(name, params))) == expected
 
 
 def test_a_larger_model_leaves_the_complete_graph_sooner():
