@@ -14,7 +14,8 @@ parameters (25 M, 100 MB) after each local step. The first round does not count.
     change_per_half    bytes of a change without its squares, of those of the whole model in half precision
     written_per_model  bytes written to files, in models (float32)
 
-With `--adam`, the step is that of `swarm new`, so every fourth round shares squares. The floor still has SGD.
+With `--adam`, the step is that of `swarm new`, so every fourth round shares squares. The plain local step is then
+that of torch's fused Adam, which is its fastest.
 With `--checkpoint-every-s 0`, each round has a checkpoint, as rounds of a minute or more have by default.
 Prints a table and one JSON line. `--side 5000` is a model of 100 M parameters, with 4 GB of memory and 8 GB of disk.
 """
@@ -58,7 +59,7 @@ from topology.registry import ComponentSpec
 
 # The floor is the least that a round can cost: the same bytes, moved by as little code as possible.
 #
-#     local step    forward, backward, one step of SGD in plain torch
+#     local step    forward, backward, one step of the optimizer in plain torch
 #     exchange      hash, write, read, encrypt and send the local model; receive, decrypt, hash and write the other
 #                   one; compute its norm and the mean of both
 #
@@ -79,14 +80,14 @@ class Cost(NamedTuple):
     cpu_s: float
 
 
-def measure_floor(side: int, folder: Path, devices: int) -> tuple[Cost, Cost]:
+def measure_floor(side: int, folder: Path, devices: int, *, has_adam: bool = False) -> tuple[Cost, Cost]:
     """Return what a local step and an exchange cost each of `devices` that do them at the same time."""
     spawn = get_context("spawn")
     with (
         spawn.Manager() as manager,
         ProcessPoolExecutor(devices, mp_context=spawn) as pool,
     ):
-        one = partial(_measure_one, side, manager.Barrier(devices))
+        one = partial(_measure_one, side, manager.Barrier(devices), has_adam=has_adam)
         steps, exchanges = zip(*pool.map(one, (folder / f"floor-{n}" for n in range(devices))), strict=True)
     return mean(steps), mean(exchanges)
 
@@ -96,11 +97,12 @@ def mean(costs: Sequence[Cost]) -> Cost:
     return Cost(*(sum(column) / len(costs) for column in zip(*costs, strict=True)))
 
 
-def _measure_one(side: int, barrier: Barrier, folder: Path) -> tuple[Cost, Cost]:
+def _measure_one(side: int, barrier: Barrier, folder: Path, *, has_adam: bool) -> tuple[Cost, Cost]:
     folder.mkdir(exist_ok=True)
     model = large_task.model(side)
     batch = torch.randn(32, side), torch.randn(32, side)
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-6)
+    new_optimizer = partial(torch.optim.Adam, fused=True) if has_adam else torch.optim.SGD
+    optimizer = new_optimizer(model.parameters(), lr=1e-6)
 
     def step() -> None:
         optimizer.zero_grad()
@@ -374,10 +376,10 @@ def main() -> None:
     os.environ["OMP_NUM_THREADS"] = "1"
     with tempfile.TemporaryDirectory(prefix="murmuration-bench-") as name:
         folder = Path(name)
-        before = measure_floor(arguments.side, folder, arguments.devices)
+        before = measure_floor(arguments.side, folder, arguments.devices, has_adam=arguments.adam)
         choices = Choices(arguments.codec, arguments.sampler, arguments.checkpoint_every_s, arguments.adam)
         found = measure(arguments.side, arguments.rounds, arguments.devices, folder, choices)
-        after = measure_floor(arguments.side, folder, arguments.devices)
+        after = measure_floor(arguments.side, folder, arguments.devices, has_adam=arguments.adam)
     step, exchange = (mean(pair) for pair in zip(before, after, strict=True))
     width = large_task.LAYERS * (arguments.side**2 + arguments.side)
     given = arguments.hivemind
