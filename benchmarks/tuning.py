@@ -14,6 +14,9 @@ files, with the columns `text` and `category`. All ways get `--rounds` rounds of
     one-place  one trainer has all data, and batches of three times the size
     daemons    three real daemons with the settings of `swarm new`. One is killed and started again. The figure is
                that of their version
+
+All sites are honest. `largest_ratio` is the largest change of a model beside the usual one, and `outliers` counts the
+models that `method.max_change` has taken for broken.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.sites import site_rule
 from peer.config.template import peer_toml
 from peer.core.messages import Manifest
+from peer.core.rounds.influence import ModelChange
 from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
 from peer.train.client.requests import Slot, SnapshotWritten
@@ -94,8 +98,8 @@ def found(folder: Path, case: str, suffix: str, rounds: int) -> None:
     new_swarm(folder / "founder", folder / f"all{suffix}", [*options, "--listen", "/ip4/127.0.0.1/tcp/0"])
 
 
-def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> float:
-    """Let a trainer for each site play all rounds without a network. Return the accuracy of the first one's model."""
+def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> Settings:
+    """Let a trainer for each site play all rounds without a network. Return the figures of their model."""
     founder = folder / "founder"
     swarm, peer = changed(read_swarm_file(founder / "swarm.toml"), WAYS[way]), read_peer_file(founder / "peer.toml")
     config = replace(train_config(peer, swarm, Identity.load(founder / "identity.key")), seed=seed)
@@ -111,13 +115,19 @@ def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> float:
     rule = site_rule(swarm, swarm.sampler)
     assert rule is not None
     sites = [rule.weighting(count, rule.sizes(rows), is_complete=True) for count in rows]
+    changes: list[ModelChange] = []
     for round in range(swarm.rounds.total):
         written = [trainer.train(round, site) for trainer, site in zip(trainers, sites, strict=True)]
         slots = [slot_of(one, place, rows[place], round) for place, one in enumerate(written)]
         for place, (trainer, site) in enumerate(zip(trainers, sites, strict=True)):
-            trainer.mix(round, round + 1, len(slots) - 1, slots[:place] + slots[place + 1 :], site)
+            mixed = trainer.mix(round, round + 1, len(slots) - 1, slots[:place] + slots[place + 1 :], site)
+            changes += mixed.changes.values()
     model = trainers[0].do(WriteModel(None))
-    return evaluated(founder, folder / f"test{suffix}", "--snapshot", str(model.path))
+    return {
+        "accuracy": evaluated(founder, folder / f"test{suffix}", "--snapshot", str(model.path)),
+        "largest_ratio": round(max((one.ratio for one in changes), default=0.0), 1),
+        "outliers": sum(one.is_outlier for one in changes),
+    }
 
 
 def slot_of(written: SnapshotWritten, place: int, rows: int, round: int) -> Slot:
@@ -131,7 +141,7 @@ def evaluated(device: Path, test: Path, *model: str) -> float:
     """Return the accuracy that `murmuration evaluate` prints."""
     command = [*MURMURATION, "evaluate", str(device), str(test), *model, "--json"]
     answer = subprocess.run(command, check=True, capture_output=True, text=True)
-    return float(json.loads(answer.stdout.splitlines()[0])["value"])
+    return round(float(json.loads(answer.stdout.splitlines()[0])["value"]), 4)
 
 
 def with_daemons(folder: Path, suffix: str) -> float:
@@ -178,12 +188,11 @@ def main() -> None:
                     write_images(given.fashion, folder, seed)
                 found(folder, case, suffix, given.rounds)
                 for way in given.ways:
-                    accuracy = (
-                        with_daemons(folder, suffix) if way == "daemons" else in_one_process(folder, way, suffix, seed)
-                    )
-                    print(
-                        json.dumps({"case": case, "seed": seed, "way": way, "accuracy": round(accuracy, 4)}), flush=True
-                    )
+                    if way == "daemons":
+                        figures = {"accuracy": with_daemons(folder, suffix)}
+                    else:
+                        figures = in_one_process(folder, way, suffix, seed)
+                    print(json.dumps({"case": case, "seed": seed, "way": way, **figures}), flush=True)
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ def for_task(swarm: SwarmFile) -> SwarmFile:
     else:
         method = replace(method, squares_every=SQUARES_EVERY, max_growth=MAX_GROWTH)
     method = replace(method, squares_packed=method.squares_every > 0)
-    is_measured = traits.trains_from_scratch and method.step.name == "adam"  # `benchmarks.broken_members`
+    is_measured = method.step.name == "adam" and (traits.trains_from_scratch or is_tuned)  # on honest swarms
     if is_measured and not why_no_change_bound(replace(swarm, method=method), swarm.sampler):
         method = replace(method, max_change=OUTLIER_RATIO)
     return replace(swarm, method=method, rounds=replace(swarm.rounds, leaves=swarm.task.name != SCRIPT_TASK))

@@ -315,3 +315,14 @@ def test_a_short_script_saves_each_round_and_a_long_one_once_a_minute(tmp_path, 
         saved.append(writer.saved.gossip_step)
     assert saved[:4] == first_saved
     assert len(set(saved[-12:])) <= 3
+
+
+@pytest.mark.parametrize("bound", [0.0, 5.0])
+def test_a_script_with_a_far_too_high_rate_is_an_outlier_and_the_bound_leaves_it_out(tmp_path, bound):
+    swarm = new_swarm(max_change=bound)
+    *honest, broken = sites = [site(tmp_path, swarm, rows, optimizer=torch.optim.Adam) for rows in (30, 100, 300, 101)]
+    broken.optimizer.param_groups[0]["lr"] = 0.5
+    play(sites, swarm, rounds=1)
+    for one in honest:
+        assert [change.is_outlier for change in one.mixed.changes.values()] == [False, False, True]
+        assert [weight.got > 0 for weight in one.mixed.weights.values()] == [True, True, not bound]
