@@ -116,11 +116,11 @@ def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> Settings:
     assert rule is not None
     sites = [rule.weighting(count, rule.sizes(rows), is_complete=True) for count in rows]
     changes: list[ModelChange] = []
-    for round in range(swarm.rounds.total):
-        written = [trainer.train(round, site) for trainer, site in zip(trainers, sites, strict=True)]
-        slots = [slot_of(one, place, rows[place], round) for place, one in enumerate(written)]
+    for step in range(swarm.rounds.total):
+        written = [trainer.train(step, site) for trainer, site in zip(trainers, sites, strict=True)]
+        slots = [slot_of(one, place, rows[place], step) for place, one in enumerate(written)]
         for place, (trainer, site) in enumerate(zip(trainers, sites, strict=True)):
-            mixed = trainer.mix(round, round + 1, len(slots) - 1, slots[:place] + slots[place + 1 :], site)
+            mixed = trainer.mix(step, step + 1, len(slots) - 1, slots[:place] + slots[place + 1 :], site)
             changes += mixed.changes.values()
     model = trainers[0].do(WriteModel(None))
     return {
