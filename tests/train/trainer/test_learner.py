@@ -239,6 +239,7 @@ def test_a_lost_count_goes_on_after_the_rounds_that_were_trained(tmp_path: Path)
     trainer = opened(tmp_path)
     for round in range(3):
         trainer.mix(round, round + 1, 1, [])
+    trainer.saver.writer.wait()  # for the last checkpoint
     (tmp_path / COUNT_FILE).unlink()
     assert opened(tmp_path).snapshot().privacy == trainer.snapshot().privacy
 
