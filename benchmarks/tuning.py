@@ -9,8 +9,8 @@ files, with the columns `text` and `category`. All ways get `--rounds` rounds of
     lora, sentence    MiniLM on the texts: adapters, or one layer on sentence embeddings
 
     new        trainers in one process, with the settings of `swarm new`
-    plain      the same without momentum and squares, and with whole models
-    shared     the same with momentum and squares
+    whole      the same with whole models instead of changes in four bits
+    plain      the same as `whole`, without momentum and squares
     one-place  one trainer has all data, and batches of three times the size
     daemons    three real daemons with the settings of `swarm new`. One is killed and started again. The figure is
                that of their version
@@ -58,8 +58,8 @@ CASES = ("all", "head", "lora", "sentence")
 PLAIN: Settings = {"method.round_momentum": 0.0, "method.squares_every": 0, "method.changes": False}
 WAYS: dict[str, Settings] = {
     "new": {},
+    "whole": {"method.changes": False},
     "plain": PLAIN,
-    "shared": {"method.round_momentum": 0.7, "method.squares_every": 4, "method.squares_packed": True},
     "one-place": PLAIN | {"method.batch_size": SITES * BATCH},
 }
 
@@ -174,7 +174,7 @@ def main() -> None:
     parser.add_argument("--texts", type=Path, required=True, help="folder with labelled texts")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--seeds", type=int, nargs="+", default=(1, 2, 3))
-    parser.add_argument("--ways", nargs="+", choices=(*WAYS, "daemons"), default=("plain", "shared", "one-place"))
+    parser.add_argument("--ways", nargs="+", choices=(*WAYS, "daemons"), default=("plain", "new", "one-place"))
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     given = parser.parse_args()
     for case in given.cases:
