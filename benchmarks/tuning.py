@@ -7,9 +7,11 @@ files, with the columns `text` and `category`. All ways get `--rounds` rounds of
 
     all, head         ResNet-18 on Fashion-MNIST in 32 × 32 pixels: all weights, or the last layer
     lora, sentence    MiniLM on the texts: adapters, or one layer on sentence embeddings
+    language          DistilGPT2 on the texts: all weights. The figure is exp(−loss), and no accuracy
 
     new        trainers in one process, with the settings of `swarm new`
-    whole      the same with whole models instead of changes in four bits
+    whole      the same, always with whole models
+    changes    the same, always with changes in four bits. The swarm must have the codec `half`
     plain      the same as `whole`, without momentum and squares
     one-place  one trainer has all data, and batches of three times the size
     daemons    three real daemons with the settings of `swarm new`. One is killed and started again. The figure is
@@ -54,11 +56,18 @@ from peer.train.trainer.rounds import Trainer
 SITES, ROUNDS, STEPS, BATCH = 3, 12, 10, 16
 IMAGES, TESTS = 150, 50  # of each class
 RESNET, MINILM = "microsoft/resnet-18", "sentence-transformers/all-MiniLM-L6-v2"
-CASES = ("all", "head", "lora", "sentence")
+CASES = {  # the task and its parameters
+    "all": ("images", f"model={RESNET}", "size=32", "train=all"),
+    "head": ("images", f"model={RESNET}", "size=32", "train=head"),
+    "lora": ("text", f"model={MINILM}", "train=lora"),
+    "sentence": ("text", f"model={MINILM}", "train=sentence"),
+    "language": ("language", "model=distilbert/distilgpt2", "text=text", "block=16", "train=all"),
+}
 PLAIN: Settings = {"method.round_momentum": 0.0, "method.squares_every": 0, "method.changes": False}
 WAYS: dict[str, Settings] = {
     "new": {},
     "whole": {"method.changes": False},
+    "changes": {"method.changes": True},
     "plain": PLAIN,
     "one-place": PLAIN | {"method.batch_size": SITES * BATCH},
 }
@@ -89,11 +98,10 @@ def write_texts(texts: Path, folder: Path, seed: int) -> None:
 
 def found(folder: Path, case: str, suffix: str, rounds: int) -> None:
     """Create the swarm in `folder`/founder."""
-    task = ["images", "--param", f"model={RESNET}", "--param", "size=32"]
-    if suffix:
-        task = ["text", "--param", f"model={MINILM}"]
+    task, *params = CASES[case]
     chosen = {"method.local_steps": STEPS, "method.batch_size": BATCH, "rounds.total": rounds}
-    options = ["--task", *task, "--param", f"train={case}", "--admission", "open", "--start-members", str(SITES)]
+    options = ["--task", task, "--admission", "open", "--start-members", str(SITES)]
+    options += [word for param in params for word in ("--param", param)]
     options += [word for path, value in chosen.items() for word in ("--set", f"{path}={value}")]
     new_swarm(folder / "founder", folder / f"all{suffix}", [*options, "--listen", "/ip4/127.0.0.1/tcp/0"])
 
@@ -172,13 +180,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--fashion", type=Path, required=True, help="folder with the files of Fashion-MNIST")
     parser.add_argument("--texts", type=Path, required=True, help="folder with labelled texts")
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--seeds", type=int, nargs="+", default=(1, 2, 3))
     parser.add_argument("--ways", nargs="+", choices=(*WAYS, "daemons"), default=("plain", "new", "one-place"))
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     given = parser.parse_args()
     for case in given.cases:
-        suffix = "" if case in ("all", "head") else ".csv"
+        suffix = "" if CASES[case][0] == "images" else ".csv"
         for seed in given.seeds:
             with tempfile.TemporaryDirectory(prefix="tuning-") as name:
                 folder = Path(name)

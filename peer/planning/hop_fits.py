@@ -50,7 +50,12 @@ def for_task(swarm: SwarmFile) -> SwarmFile:
 
 def _gains_from_sharing(task: ComponentSpec) -> bool:
     """Return whether the task tunes a classifier (`benchmarks.tuning`), or all weights of a language model."""
-    return task.name in PRETRAINED_TASKS and (task.name != "language" or task.params.get("train") == "all")
+    return task.name in PRETRAINED_TASKS and not (task.name == "language" and _trains_adapters(task))
+
+
+def _trains_adapters(task: ComponentSpec) -> bool:
+    default = "head" if task.name == "images" else "lora"
+    return task.name in PRETRAINED_TASKS and task.params.get("train", default) == "lora"
 
 
 def with_fewer_bytes(swarm: SwarmFile, trial: Trial) -> SwarmFile:
@@ -58,6 +63,8 @@ def with_fewer_bytes(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     method = swarm.method
     changing = replace(swarm, method=replace(method, codec=HALF, changes=True))
     if method.codec not in (None, HALF) or not sends_changes(changing, swarm.topology, swarm.sampler):
+        return _in_half_precision(swarm, trial)
+    if _trains_adapters(swarm.task) and trial.trained < LARGE_MODEL:  # changes cost accuracy in `benchmarks.tuning`
         return _in_half_precision(swarm, trial)
     is_network = squares_every(changing) and not task_traits(swarm.task.name).has_columns
     is_worth_it = is_network and trial.model_bytes >= HALF_BYTES and trial.largest_weight <= HALF_WEIGHT

@@ -93,6 +93,22 @@ def test_models_are_rounded_only_if_they_are_large_and_their_steps_survive_it(ch
     ]
 
 
+@pytest.mark.parametrize(
+    ("name", "params", "found", "sends_changes"),
+    [
+        ("text", {}, {}, False),
+        ("images", {"train": "lora"}, {}, False),
+        ("text", {"train": "lora"}, LARGE, True),
+        ("text", {"train": "all"}, {}, True),
+        ("images", {}, {}, True),
+    ],
+)
+def test_small_adapters_are_sent_whole(name, params, found, sends_changes):
+    swarm = draft_settings("hops", ComponentSpec(name, {"classes": ["a", "b"], **params}))
+    method = with_fewer_bytes(swarm, replace(TRIAL, **found)).method
+    assert (method.codec, method.changes) == (ComponentSpec("half"), sends_changes)
+
+
 def test_a_large_model_has_the_method_of_a_small_one_in_groups_of_two():
     small, large = (fit_settings(NEW, replace(TRIAL, **found)) for found in ({}, LARGE))
     assert in_effect(large) == in_effect(small) == (True, 0.8, 4)
