@@ -91,7 +91,8 @@ def join(
 
     `samples` is the number of local training samples. `evaluate(model)` returns a score. It is called in evaluation
     mode, without gradients. `murmuration status` shows the score under the function's name. A higher score is better,
-    so pass `higher_is_better=False` for a loss. All devices get the same first weights in place of their random ones.
+    unless that name is one of a loss, such as `val_loss`. `higher_is_better` overrules both. All devices get the same
+    first weights in place of their random ones.
 
     Call `step(loss)` after each optimizer step. A round is an epoch over `samples`, or an equal part of a long one.
     `batch_size` is the number of samples in a step, with all accumulated batches and all processes. By default it is

@@ -30,7 +30,7 @@ class ScriptLoop(GradientOracle):
         self.num_samples, self.batch_size = script.samples, batch_size
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
         self._evaluate, self._metric = script.evaluate, script.metric
-        self.direction = ScoreDirection(script.metric, script.higher_is_better)
+        self.direction = ScoreDirection(script.function or script.metric, script.higher_is_better)
         self.is_trained = False  # the evaluated models have had local steps
         self._on_notice = on_notice
         self._doubt = ""

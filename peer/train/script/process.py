@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from peer.train.models.layout import unwrapped
+from peer.train.script.batches import SampleCounter
 from peer.train.script.optimizers import ScriptOptimizers
-from peer.train.script.round_length import SampleCounter
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
 

@@ -15,6 +15,7 @@ from aggregation.param_space import is_frozen
 from peer.train.models.layout import unfreezable_parameters, unwrapped
 from peer.train.models.master_weights import MasterWeights
 from peer.train.oracles.base import ignore
+from peer.train.script.batches import SampleCounter
 from peer.train.script.optimizers import ScriptOptimizers
 from peer.train.script.process import (
     LoopState,
@@ -26,7 +27,6 @@ from peer.train.script.process import (
     swapped,
     unwrap_model,
 )
-from peer.train.script.round_length import SampleCounter
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
 

@@ -7,74 +7,17 @@ of epochs, or an equal part of one. So an epoch always ends with a mix, and the 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from typing import Any
 
-import torch
 from msgspec.structs import replace
-from torch import Tensor, nn
-from torch.utils.hooks import RemovableHandle
 
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import MethodSettings
 from peer.train.client.settings import ASSUMED_BATCHES, SCRIPT_FITTED
+from peer.train.script.batches import SampleCounter, running_epochs
 from peer.train.script.script import Script
 from peer.train.trainer.learner import Learner
 
 NOTICEABLE = 2  # the factor between the real and the assumed batches from which a notice names it
-
-
-class SampleCounter:
-    """Counts the samples of single steps: the first dimension of each input of `model` that leads to a gradient.
-
-    Its hook stays on the model only for these steps. `num_processes` have batches of the same size.
-    """
-
-    def __init__(self, model: nn.Module, num_processes: int = 1) -> None:
-        self._model = model
-        self._num_processes = num_processes
-        self._hook: RemovableHandle | None = None
-        self._count = _Count()
-
-    def start(self) -> None:
-        if self._hook is None:
-            self._count = _Count()
-            self._hook = self._model.register_forward_hook(self._count, with_kwargs=True)
-
-    def stop(self) -> int:
-        """Return the samples since `start`, or 0 if none were seen."""
-        hook, self._hook = self._hook, None
-        if hook is None:
-            return 0
-        hook.remove()
-        return self._count.samples * self._num_processes
-
-
-class _Count:
-    """The forward hook of `SampleCounter`. A copy of the model gets a separate one."""
-
-    def __init__(self) -> None:
-        self.samples = 0
-
-    def __call__(self, _model: nn.Module, arguments: Any, named: Any, outputs: Any) -> None:
-        if torch.compiler.is_compiling():
-            return
-        first = next((one for one in _tensors_in((arguments, named)) if one.ndim), None)
-        trained = [one for one in _tensors_in(outputs) if one.requires_grad]
-        if first is not None and trained:
-            size = first.size(0)
-            torch.autograd.graph.register_multi_grad_hook(trained, lambda _: self._add(size), mode="any")
-
-    def _add(self, size: int) -> None:
-        self.samples += size
-
-
-def _tensors_in(value: object) -> Iterator[Tensor]:
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors_in(item)
 
 
 class RoundLength:
@@ -96,10 +39,15 @@ class RoundLength:
         if not self._total and self._batch_size is None and self._script.client is None:
             self._counter.start()
 
+    def end(self) -> None:
+        """Note that the script takes no more steps."""
+        self._counter.stop()
+
     def count(self, *, passes: int = 1) -> None:
         """Count a step, which has computed `passes` gradients of each batch."""
         self._total += 1
-        seen = self._counter.stop() // passes
+        counted = self._counter.stop()
+        seen = counted.samples // passes
         if self._script.client is not None:
             return
         if self._total == 1:
@@ -107,7 +55,7 @@ class RoundLength:
             self._batch_size = self._batch_size or seen or by_epoch or None
             self._report()
         if self._is_counted and self._epoch_steps is None:
-            self._look_for_last_batch(seen)
+            self._look_for_last_batch(seen, max(1, counted.batches // passes))
 
     @property
     def steps(self) -> int:
@@ -176,13 +124,26 @@ class RoundLength:
         is_fixed = config.local_steps or config.site_weights == "equal" or script.client is not None
         return not (is_fixed or self.some_have_ended or traits_of(config.protocol).is_asynchronous)
 
-    def _look_for_last_batch(self, seen: int) -> None:
-        """Find out whether an epoch ends with a smaller batch, or leaves those samples out."""
+    def _look_for_last_batch(self, seen: int, num_batches: int) -> None:
+        """Find out whether an epoch ends with a smaller batch, or leaves those samples out.
+
+        This step has `seen` samples in `num_batches`. A DataLoader shows the answer at once.
+        Another loop shows it only in the step after the last whole batch.
+        """
         full, rest = divmod(self._script.samples, self._step_size)
-        if rest and self._total == full:
-            self._counter.start()
-        elif rest and full and self._total == full + 1 and seen >= self._step_size:
+        if not (rest and full):
+            return
+        if self._total == 1 and full * num_batches in running_epochs():
             self._epoch_steps = full
+        elif self._total == full:
+            self._counter.start()
+        elif self._total == full + 1 and seen >= self._step_size:
+            self._epoch_steps = full
+            detail = (
+                f"an epoch has {full} steps, so the first mix came one step late; pass samples={full * self._step_size}"
+                " to murmuration.join if the first epoch must end with a mix"
+            )
+            self._learner.on_notice(SCRIPT_FITTED, detail)
 
     def _report(self) -> None:
         learner, real = self._learner, self._batch_size

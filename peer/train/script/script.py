@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from peer.evaluation.metrics import ACCURACY, EvaluationResult
+from peer.evaluation.metrics import EvaluationResult
 from peer.train.client.app_requests import AppState
 from peer.train.script.files import ArrayTypes, PeftAdapter
 
@@ -33,7 +33,7 @@ class Script(NamedTuple):
     model: nn.Module
     samples: int
     evaluate: Evaluate | None = None
-    metric: str = ACCURACY
+    metric: str = "metric"
     has_parts: bool = False  # its optimizer is saved, too
     by_epochs: bool | None = None  # its loop ends after a number of epochs, not of steps; None: unknown
     unfreezes: bool | None = None
@@ -44,3 +44,4 @@ class Script(NamedTuple):
     higher_is_better: bool | None = None  # of the score; None: not stated
     is_resumed: bool = False  # its library has loaded a checkpoint
     adapter: PeftAdapter | None = None
+    function: str = ""  # the name of `evaluate`, if `metric` does not show it

@@ -49,6 +49,7 @@ from peer.train.script.adapters import adapter_of
 from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
 from peer.train.script.process import LoopState, RankCommand, ScriptProcess, Stateful, is_distributed
 from peer.train.script.ranks import FollowerRank, LeaderRank
+from peer.train.script.scores import function_name
 from peer.train.script.script import Evaluate, FlowerClient, Script
 from peer.train.script.trainer import ScriptTrainer
 from peer.train.trainer.checkpoint import heartbeats
@@ -470,6 +471,7 @@ def join_swarm(
         higher_is_better=higher_is_better,
         is_resumed=is_resumed,
         adapter=adapter_of(model),
+        function=function_name(evaluate),
     )
     return LeaderSession(script, site, connection)
 

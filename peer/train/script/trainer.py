@@ -191,6 +191,7 @@ class ScriptTrainer:
 
     def end_loop(self) -> None:
         self._steps.has_loop_ended = True
+        self._steps.length.end()
 
     def note_exit(self, *, can_evaluate: bool) -> None:
         """Note that the script has run its last lines. Errors of its `evaluate` no longer count."""

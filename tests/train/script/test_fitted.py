@@ -63,7 +63,7 @@ def events(one):
         (1000, 256, {}, [4, 4, 4]),
         (1000, 256, {"accumulates": 4}, [4, 4, 4]),
         (1024, 256, {}, [4, 4, 4]),
-        (1000, 256, {"drops_last": True}, [4, 2, 3]),  # the fourth step shows that an epoch has three
+        (1000, 256, {"drops_last": True}, [4, 2, 3]),  # without a DataLoader, only the fourth step shows the epoch
         (450, 1, {}, [150] * 9),
     ],
 )
@@ -248,7 +248,8 @@ def error_of(model):
     ("sign", "script", "better"),
     [
         (1, {}, "unknown"),
-        (1, {"metric": "val_loss"}, "unknown"),
+        (1, {"metric": "val_loss"}, "lower"),
+        (-1, {"metric": "val_loss"}, "higher"),  # it returns -loss
         (1, {"higher_is_better": False}, "lower"),
         (-1, {}, "higher"),
         (-1, {"metric": "negative_loss"}, "higher"),
