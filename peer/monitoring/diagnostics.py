@@ -46,6 +46,7 @@ ADVICE = (
     "script settings",
     "batches",
     "score",
+    "outputs",
     "method",
     "personal layers",
 )  # topics of notices that leave a device working

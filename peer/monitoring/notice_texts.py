@@ -28,6 +28,7 @@ from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
 from peer.train.client.settings import (
     ASSUMED_BATCHES,
+    DOUBTED_OUTPUTS,
     DOUBTED_SCORE,
     FROZEN,
     GPU_NOT_USED,
@@ -187,6 +188,10 @@ def note_report(notices: Notices, event: str, detail: str) -> None:
     if event == FROZEN:
         do = "To train them, continue in a new swarm: `murmuration swarm new NEW_DIR --from DIR`."
         notices.say("personal layers", detail, do)
+        return
+    if event == DOUBTED_OUTPUTS:
+        says, _, do = detail.rpartition(". ")
+        notices.say("outputs", f"{says}.", do)
         return
     if event == GPU_NOT_USED:
         do = 'Restart the device after a repair, or set train.device = "cpu". `murmuration doctor` checks the GPU.'

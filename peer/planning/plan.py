@@ -114,8 +114,8 @@ class SwarmPlan:
     def fitted(self, trial: Trial | None) -> SwarmPlan:
         """Return the plan with its final settings for training. `trial` is None if the task was not tried."""
         swarm, notes = self.swarm, self.notes
-        if trial is not None and trial.outputs and swarm.task.name == "file":
-            swarm = replace(swarm, task=ComponentSpec("file", {**swarm.task.params, "outputs": trial.outputs}))
+        if trial is not None and swarm.task.name == "file":
+            swarm = replace(swarm, task=ComponentSpec("file", {**swarm.task.params, **trial.conventions}))
         if trial is not None and self.has_new_method:
             swarm = with_own_settings(with_tried_steps(swarm, trial), self.own_settings)
         if not self.is_settled:

@@ -21,6 +21,7 @@ import hashlib
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, Protocol, runtime_checkable
@@ -46,6 +47,13 @@ FEATURES = "features"  # key of the cached outputs of a model's frozen layers
 Outputs = Literal["", "logits", "probabilities", "log-probabilities", "margins", "amounts"]
 """The meaning of a model's outputs, or "" if it is unknown. Margins are the logits of the labels -1 and 1."""
 
+SQUASHED = ("probabilities", "log-probabilities")
+
+Labels = Literal["", "from 0", "from 1", "other"]
+"""How labels number the model's outputs. "": from 0, and a negative label marks a sample without one. With "from 0" and
+"from 1", any label without an output marks such a sample. "other": only the task's loss understands the labels."""
+
+IGNORED = -100  # the label that torch's losses ignore
 TINY = 1e-12  # the least probability whose logarithm is taken
 
 
@@ -186,6 +194,15 @@ class LocalTask(ABC):
     outputs: Outputs = ""
     """The meaning of the model's outputs."""
 
+    has_recorded_outputs = False
+    """Whether `outputs` is the result of an earlier trial, and not the word of the task's author."""
+
+    labels: Labels = ""
+    """How the labels number the outputs."""
+
+    trains_on_logits = False
+    """Whether the model returns logits while it trains, and `outputs` only in evaluation mode."""
+
     layout = BatchLayout()
     """The layout of the batches that are being read."""
 
@@ -323,7 +340,9 @@ class LocalTask(ABC):
                 "data() gives no pairs of tensors (inputs, targets): write a function loss(model, batch)"
             )
         output = model(batch[0])
-        return default_loss(as_logits(output, self.outputs) if _are_labels(targets) else output, targets)
+        if _are_labels(targets):
+            output = as_logits(output, "logits" if self.trains_on_logits and model.training else self.outputs)
+        return default_loss(output, targets)
 
     def size_of(self, batch: Any) -> int:
         """Return the number of samples in a batch."""
@@ -369,13 +388,26 @@ class LocalTask(ABC):
         has_classes = bool(self.classes) or output.shape[1:].numel() > 1 if targets is None else _are_labels(targets)
         if not has_classes:
             return Answers(output, targets)
-        if self.outputs == "margins" and targets is not None:
-            targets = targets.clamp_min(0)
-        return Answers(as_logits(output, self.outputs), targets)
+        logits = as_logits(output, self.outputs)
+        return Answers(logits, None if targets is None else self._class_numbers(targets, logits.shape[1]))
+
+    def _class_numbers(self, labels: Tensor, num_classes: int) -> Tensor:
+        """Return the number of each label's output. A sample without a label gets a negative one."""
+        if self.outputs == "margins":
+            return labels.clamp_min(0)
+        if self.labels not in ("from 0", "from 1"):
+            return labels
+        numbers = labels.long() - int(self.labels == "from 1")
+        return numbers.masked_fill(numbers >= num_classes, IGNORED)
+
+    def class_names(self, count: int) -> tuple[str, ...]:
+        """Return the names of `count` classes. A class without a name gets its label."""
+        first = int(self.labels == "from 1")
+        return (*self.classes, *(str(first + number) for number in range(len(self.classes), count)))
 
     def gives_answers(self, model: nn.Module, batch: Any) -> bool:  # noqa: ARG002  the interface
         """Return whether `answers` suits this model. If not, only its loss is measured."""
-        return not (self.outputs == "amounts" and has_labels(batch))
+        return not ((self.outputs == "amounts" or self.labels == "other") and has_labels(batch))
 
     def predictions(self, model: nn.Module, batch: Any) -> list[dict[str, str | float]] | None:  # noqa: ARG002
         """Return a row of `murmuration predict` for each sample. None: the command derives it from `answers`."""
@@ -400,7 +432,7 @@ class LocalTask(ABC):
         targets = targets_of(batch)
         if targets is not None and self._has_amounts(batch, targets):
             return r2_of(float(self.loss(model, batch)), targets)
-        weight = self.size_of(batch) if targets is None else float((targets != -100).sum())
+        weight = self.size_of(batch) if targets is None else float((targets != IGNORED).sum())
         return Score(float(self.loss(model, batch)), weight, is_loss=True)
 
     def _has_amounts(self, batch: Any, targets: Tensor) -> bool:
@@ -430,7 +462,7 @@ def as_logits(output: Tensor, outputs: Outputs) -> Tensor:
     """Return the logits [N, C, ...] of class scores. A single output is that of class 1, and gives two logits."""
     import torch
 
-    if outputs not in ("probabilities", "log-probabilities"):
+    if outputs not in SQUASHED:
         return _two_classes(output)
     output = output.float().unsqueeze(-1) if output.ndim == 1 else output.float()
     if output.shape[1] > 1 and outputs == "log-probabilities":
@@ -514,6 +546,20 @@ def output_of(model: nn.Module, batch: Any) -> Tensor:
         output = model(batch[0] if isinstance(batch, tuple | list) else batch)
     found: Tensor = output
     return found
+
+
+@contextmanager
+def as_in_training(model: nn.Module) -> Iterator[None]:
+    """Compute in training mode and with gradients, as a detector's loss must. The model learns nothing."""
+    import torch
+
+    for layer in model.modules():
+        layer.training = not hasattr(layer, "running_mean") and "Dropout" not in type(layer).__name__
+    try:
+        with torch.enable_grad():
+            yield
+    finally:
+        model.eval()
 
 
 def _as_tensor(value: Any) -> Any:

@@ -91,7 +91,6 @@ AMOUNTS = {
         "def data(path): return pairs()[0], (pairs()[0][:, :2] > 0).long()",
     ),
     "distances": ("-both", "F.cross_entropy(-out, y)", ""),
-    "from 1": ("both", "F.cross_entropy(out, y - 1)", "def data(path): return pairs()[0], pairs()[1] + 1"),
 }
 
 
@@ -102,7 +101,7 @@ def test_other_outputs_are_no_classes(tmp_path, name):
     assert opened(config).learner.measured.own.metric == "exp(-loss)"
     trial = tried(config)
     assert trial.outputs == "amounts"
-    assert any('outputs = "logits"' in line for line in trial.warnings) == (name in ("distances", "from 1"))
+    assert any('outputs = "logits"' in line for line in trial.warnings) == (name == "distances")
 
 
 def test_the_file_decides(tmp_path):

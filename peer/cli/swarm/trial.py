@@ -94,6 +94,8 @@ def _show(swarm: SwarmFile, trial: Trial) -> None:
     click.echo("\n".join(_facts(swarm, trial)))
     if trial.outputs and not (is_brief() and trial.outputs == "logits"):
         click.echo(f"  outputs     {trial.outputs}")
+    if trial.labels == "from 1":
+        click.echo("  labels      run from 1")
     if not trial.has_samples_first:
         click.echo("  batches     do not have samples first, so the model gets them whole")
 

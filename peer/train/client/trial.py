@@ -63,6 +63,15 @@ class Trial(msgspec.Struct, frozen=True):
     personal: int = 0  # parameters that are trained and not exchanged
     outputs: str = ""  # as `LocalTask.outputs`
     has_samples_first: bool = True
+    labels: str = ""  # as `LocalTask.labels`
+    trains_on_logits: bool = False
+
+    @property
+    def conventions(self) -> dict[str, str | bool]:
+        """The parameters with which a Python file's swarm records what its model returns."""
+        found: dict[str, str | bool] = {"outputs": self.outputs, "labels": self.labels}
+        found["trains_on_logits"] = self.trains_on_logits
+        return {name: value for name, value in found.items() if value}
 
     def bytes_in(self, exchanges: float) -> float:
         """Return the bytes of the messages in the first `exchanges`."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterator
 from typing import Any
 
+import torch
 from torch import nn
 
-from peer.train.conventions.outputs import random_weights
 from peer.train.conventions.recognition import TRIED, some_of, tried_batch, undisturbed
 from peer.train.data.loaders import Collate
 from peer.train.failures import Attempt
@@ -16,6 +17,8 @@ from peer.train.local_task import LocalTask, has_labels, sums_of
 
 WORSE_BY = 10.0  # large random weights multiply an error by more than this
 NUM_DRAWS = 4
+SPREAD = 3.0  # of the random weights
+MAX_DRAWN = 1 << 22  # weights, from the model's end
 _ERRORS = re.compile(
     r"(mean |val\w* )?(r?ms[lp]?e|s?map?e|[wc]er|[a-z ]*(error|loss)( rate)?|perplexity)", re.IGNORECASE
 )
@@ -60,10 +63,27 @@ def _is_error(task: LocalTask, model: nn.Module, batch: Any) -> bool:
                 return True
             useless = []
             for _ in range(NUM_DRAWS):
-                with random_weights(model):
+                with _random_weights(model):
                     useless.append(sums_of(task.metric(model, batch)).value or 0.0)
             return sorted(useless)[1] > max(1.0, 2 * value) and max(useless) > WORSE_BY * value
     return False
+
+
+@contextlib.contextmanager
+def _random_weights(model: nn.Module) -> Iterator[None]:
+    """Give the last trained parameters large random values in this block. The memory of their own stays untouched."""
+    own, room = [], MAX_DRAWN
+    for parameter in reversed([one for one in model.parameters() if one.requires_grad]):
+        if room > 0:
+            own.append((parameter, parameter.data))
+        room -= parameter.numel()
+    try:
+        for parameter, values in own:
+            parameter.data = (SPREAD * torch.randn(values.shape)).to(values)
+        yield
+    finally:
+        for parameter, values in own:
+            parameter.data = values
 
 
 def _is_sum(task: LocalTask, model: nn.Module, some: list[Any], collate: Collate) -> bool:

@@ -1,31 +1,25 @@
-"""Finds out whether a model returns logits, probabilities, their logarithms or amounts.
+"""Finds out whether a model returns logits, probabilities, their logarithms or amounts. The evidence is:
 
-    the targets           show whether a sample has one class
-    random weights        drive logits far beyond 0 and 1, but not probabilities
-    the loss's gradient   shows whether a larger output means a likelier class, and where two classes meet
+    the targets, and `classes`    whether a sample has one class
+    the model's operations        whether the outputs stay between 0 and 1 for any weights, as after a sigmoid
+    the loss's operations         whether it compares the outputs with classes, and how it numbers them
 
-None of these depends on how well the model is trained. Shapes: N samples, C outputs.
+Without evidence, scores count as logits, and a doubt names the remedy. Shapes: N samples, C outputs.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from peer.train.failures import Attempt
-from peer.train.local_task import LocalTask, Outputs, output_of, targets_of
+from peer.train.conventions.graph import LOGARITHMS, SLACK, bounds_of
+from peer.train.conventions.losses import CLASSIFYING, RANKING, SCORING, LossGraph
+from peer.train.local_task import Labels, LocalTask, Outputs, output_of, targets_of
 
-SPREAD = 3.0  # of the random weights
-NUM_DRAWS = 6
-MAX_DRAWN = 1 << 22  # weights, from the model's end
-MIN_AGREEING = 0.6  # the share of the samples whose loss must fall most with the score of their class
-BELOW_ZERO = -0.25  # the loss of class 0 lowers such a logit, and raises such an estimate of the label
-
-_REMEDY = "If that is wrong, write outputs = {} in the task's file, or define predict(model, batch)."
+_REMEDY = 'If that is wrong, write outputs = "{}" in the task\'s file, or define predict(model, batch).'
 
 
 class Finding(NamedTuple):
@@ -33,6 +27,9 @@ class Finding(NamedTuple):
 
     outputs: Outputs
     doubt: str = ""
+    labels: Labels = ""
+    is_proven: bool = False  # by operations, so every site finds the same, whichever samples it has
+    is_classifier: bool = False  # by the operations of the loss
 
 
 def outputs_of(task: LocalTask, model: nn.Module, batch: Any, targets: Sequence[Tensor | None]) -> Finding:
@@ -42,114 +39,124 @@ def outputs_of(task: LocalTask, model: nn.Module, batch: Any, targets: Sequence[
         return Finding("logits")  # of tokens
     output = output_of(model, batch)
     if own is None:
-        return _without_targets(task, model, batch, output)
-    if output.ndim > 2 or (not task.has_own("loss") and not own.is_floating_point()):
-        return Finding("amounts" if own.is_floating_point() else _kind_of_scores(model, batch, output))
+        return _without_targets(task, batch, output)
+    if output.ndim > 2 and own.is_floating_point():
+        return Finding("amounts")
+    if output.ndim > 2 or not (task.has_own("loss") or own.is_floating_point()):
+        return scores_of(output)._replace(is_classifier=True)
     num_outputs = output.shape[1:].numel()
     every = torch.cat([one.reshape(1, -1) for one in targets if one is not None]).double()
+    loss = LossGraph(task, model, batch)
     if every.shape[1] > 1:
-        is_one_class = every.shape[1] == num_outputs and _are_chances(every) and _is_near(every.sum(1), 1.0)
-        return Finding(_kind_of_scores(model, batch, output) if is_one_class else "amounts")
-    values = set(every.flatten().tolist())
-    if num_outputs == 1 and -1 in values and values <= {-1, 1} and task.has_own("loss"):
-        return Finding("margins")
-    if not all(value.is_integer() for value in values):
+        is_one_class = every.shape[1] == num_outputs and _are_chances(every) and _is_near(every.sum(1), 1.0, 0.02)
+        return _of_classes(output, loss) if is_one_class else Finding("amounts")
+    if not every.equal(every.round()):
         is_soft_label = num_outputs == 1 and bool(task.classes) and _are_chances(every)
-        return Finding(_kind_of_scores(model, batch, output) if is_soft_label else "amounts")
-    if max(values) >= max(2, num_outputs) or (own.is_floating_point() and min(values) < 0):
-        why = f"the targets reach {max(values):g}, and the model has {num_outputs} outputs"
-        return _as_amounts(why) if num_outputs > 1 and not own.is_floating_point() else Finding("amounts")
-    return _by_gradient(task, model, batch, output, own.flatten().long())
+        return _of_classes(output, loss) if is_soft_label else Finding("amounts")
+    return _for_labels(task, output, loss, own.flatten(), set(every.flatten().tolist()))
 
 
-def _without_targets(task: LocalTask, model: nn.Module, batch: Any, output: Tensor) -> Finding:
+def scores_of(output: Tensor) -> Finding:
+    """Return the kind of class scores that the model's own operations make."""
+    values = output.detach().double()
+    are_chances, are_negative = _are_chances(values), bool((values <= SLACK).all())
+    if not (are_chances or are_negative):
+        return Finding("logits", is_proven=bool(values.isfinite().all()))
+    if (bounds := bounds_of(output.grad_fn)) is not None:
+        if are_chances and bounds.may_be_probabilities:
+            return Finding("probabilities", is_proven=True)
+        if are_negative and bounds[:2] == LOGARITHMS[:2]:
+            return Finding("log-probabilities", is_proven=True)
+        if bounds.has_both_signs:
+            return Finding("logits", is_proven=True)
+    has_several = output.ndim > 1 and output.shape[1] > 1
+    if has_several and are_negative:  # both readings give the same probabilities
+        return Finding("log-probabilities" if _is_near(values.logsumexp(1), 0.0, SLACK) else "logits")
+    if has_several and _is_near(values.sum(1), 1.0, SLACK):
+        return Finding("probabilities")
+    other = "probabilities" if are_chances else "log-probabilities"
+    why = f"The model's operations do not show whether it returns {other}, so its outputs count as logits."
+    return Finding("logits", f"{why} {_REMEDY.format(other)}")
+
+
+def _without_targets(task: LocalTask, batch: Any, output: Tensor) -> Finding:
     inputs = batch[0] if isinstance(batch, tuple | list) else batch
     if not task.classes and (output.shape[1:].numel() == 1 or output.shape == getattr(inputs, "shape", None)):
         return Finding("amounts")
-    doubt = ""
-    if not task.classes and output.ndim == 2 and not task.has_own("predict"):
-        doubt = "The batches have no clear targets, so the outputs count as class scores. " + _REMEDY.format(
-            '"amounts"'
-        )
-    return Finding(_kind_of_scores(model, batch, output), doubt)
+    found = scores_of(output)._replace(is_proven=False)  # the loss may still treat logits as probabilities
+    if task.classes or output.ndim != 2 or task.has_own("predict"):
+        return found
+    why = "The batches have no clear targets, so the outputs count as class scores."
+    return found._replace(doubt=f"{why} {_REMEDY.format('amounts')}")
+
+
+def _for_labels(task: LocalTask, output: Tensor, loss: LossGraph, targets_N: Tensor, values: set[float]) -> Finding:
+    """Judge a model whose samples each have one whole number. `values` are those of many samples."""
+    num_outputs = output.shape[1:].numel()
+    num_classes = max(2, num_outputs)
+    found = _of_classes(output, loss)
+    if found.outputs == "amounts":
+        return found
+    if num_outputs == 1 and -1 in values and values <= {-1, 1} and task.has_own("loss") and found.outputs == "logits":
+        return Finding("margins")
+    labels = loss.labels_like(targets_N.long(), num_classes)
+    if labels == "other":
+        return _with_other_labels(task, found)
+    if labels is not None:
+        return found._replace(labels=labels)
+    is_named = len(task.classes) == num_classes
+    if max(values) >= num_classes or (targets_N.is_floating_point() and min(values) < 0):
+        if num_outputs > 1 and (loss.has(*RANKING) or (is_named and not targets_N.is_floating_point())):
+            return _with_other_labels(task, found)
+        if num_outputs > 1 and not targets_N.is_floating_point():
+            return _as_amounts(f"the targets reach {max(values):g}, and the model has {num_outputs} outputs")
+        return Finding("amounts")
+    if num_outputs == 1:
+        return _of_two_classes(found, loss, targets_N)
+    if loss.has(*SCORING) or found.outputs != "logits" or is_named or max(values) == num_classes - 1:
+        return found
+    return _as_amounts(f"the loss does not treat them as scores, and the labels do not reach {num_classes - 1}")
+
+
+def _of_classes(output: Tensor, loss: LossGraph) -> Finding:
+    """Return the kind of class scores. The loss decides where the model's operations do not."""
+    if loss.prefers_small_outputs:
+        return _as_amounts("the loss lowers the output of a sample's class")._replace(is_proven=True)
+    found = scores_of(output)._replace(is_classifier=loss.has(*RANKING))
+    if not found.doubt:
+        return found
+    if loss.has("BinaryCrossEntropy", "Log") and _are_chances(output) and not loss.has("Sigmoid", "Softmax"):
+        return Finding("probabilities")
+    return Finding("logits") if loss.has(*RANKING, "Sigmoid") and not loss.has("BinaryCrossEntropy") else found
+
+
+def _of_two_classes(found: Finding, loss: LossGraph, labels_N: Tensor) -> Finding:
+    """Return where two classes meet on one output. An estimate of the label is a probability, and not a logit."""
+    if found.outputs != "logits" or loss.has(*CLASSIFYING, "Sigmoid"):
+        return found
+    targets = loss.error_targets()
+    if any(one.shape == labels_N.shape and _is_near(one - labels_N, 0.0, 0.01) for one in targets):
+        return Finding("probabilities")
+    if loss.has(*SCORING) or any(one.min() < -0.5 for one in targets):
+        return found
+    why = "The loss does not show where the two classes meet, so the output counts as a logit, with the limit 0."
+    return Finding("logits", f"{why} {_REMEDY.format('probabilities')}")
+
+
+def _with_other_labels(task: LocalTask, found: Finding) -> Finding:
+    doubt = "The labels are not the numbers of the model's outputs, so the metric is exp(-loss), and no accuracy."
+    remedy = "Number the labels from 0 in data(), or define metric(model, batch)."
+    return found._replace(labels="other", doubt=found.doubt if task.has_own("metric") else f"{doubt} {remedy}")
 
 
 def _as_amounts(why: str) -> Finding:
-    return Finding(
-        "amounts", f"The outputs count as amounts and not as class scores, because {why}. " + _REMEDY.format('"logits"')
-    )
-
-
-def _by_gradient(task: LocalTask, model: nn.Module, batch: Any, output: Tensor, labels_N: Tensor) -> Finding:
-    """Check that the loss treats the outputs as scores of the classes."""
-    kind = _kind_of_scores(model, batch, output)
-    num_outputs = output.shape[1:].numel()
-    chances = (1 + 0.1 * torch.rand(output.shape).to(output)) / (1.1 * max(2, num_outputs))
-    neutral = {"probabilities": chances, "logits": torch.full_like(output, BELOW_ZERO) + 0.1 * chances}
-    gradient = _gradient_at(task, model, batch, neutral.get(kind, chances.log()))
-    if gradient is None:
-        return Finding(kind)
-    gradient_NC = gradient.reshape(len(labels_N), -1)
-    counts_N = (labels_N >= 0) & gradient_NC.isfinite().all(1) & gradient_NC.any(1)
-    gradient_NC, labels_N = gradient_NC[counts_N], labels_N[counts_N]
-    raised_N = gradient_NC.argmin(1) if num_outputs > 1 else (gradient_NC[:, 0] < 0).long()
-    if num_outputs == 1 and kind == "logits" and raised_N.all() and not labels_N.all():  # as the squared error does
-        return Finding("probabilities")
-    if not len(labels_N) or (raised_N == labels_N).float().mean() >= MIN_AGREEING:
-        return Finding(kind)
-    return _as_amounts("the loss does not raise the output of a sample's class")
-
-
-def _gradient_at(task: LocalTask, model: nn.Module, batch: Any, output: Tensor) -> Tensor | None:
-    """Return the gradient of the loss if the model returned `output`, or None if the loss does not use the model so."""
-    output = output.detach().requires_grad_()
-
-    def replace(_model: nn.Module, _inputs: Any, found: Any) -> Any:
-        return output.clone() if isinstance(found, Tensor) and found.shape == output.shape else None
-
-    with model.register_forward_hook(replace), torch.enable_grad(), Attempt():
-        return torch.autograd.grad(task.loss(model, batch), output, allow_unused=True)[0]
-    return None
-
-
-def _kind_of_scores(model: nn.Module, batch: Any, output: Tensor) -> Outputs:
-    if output.max() > 1 or (output.min() < 0 < output.max()):
-        return "logits"
-    found = [output]
-    for _ in range(NUM_DRAWS):
-        with random_weights(model), Attempt():
-            found.append(output_of(model, batch))
-    scores = torch.cat(found).double()
-    values = scores[scores.isfinite()]
-    if len(found) == 1 or values.min() == values.max():
-        return "logits"
-    if _are_chances(values):
-        return "probabilities"
-    is_single = output.shape[1:].numel() == 1
-    are_logarithms = values.max() <= 0 and (is_single or _is_near(output.double().logsumexp(1), 0.0))
-    return "log-probabilities" if are_logarithms else "logits"
-
-
-@contextlib.contextmanager
-def random_weights(model: nn.Module) -> Iterator[None]:
-    """Give the last trained parameters large random values in this block. The memory of their own stays untouched."""
-    own, room = [], MAX_DRAWN
-    for parameter in reversed([one for one in model.parameters() if one.requires_grad]):
-        if room > 0:
-            own.append((parameter, parameter.data))
-        room -= parameter.numel()
-    try:
-        for parameter, values in own:
-            parameter.data = (SPREAD * torch.randn(values.shape)).to(values)
-        yield
-    finally:
-        for parameter, values in own:
-            parameter.data = values
+    doubt = f"The outputs count as amounts and not as class scores, because {why}."
+    return Finding("amounts", f"{doubt} {_REMEDY.format('logits')}")
 
 
 def _are_chances(values: Tensor) -> bool:
-    return bool(((values >= 0) & (values <= 1 + 1e-6)).all())
+    return bool(((values >= 0) & (values <= 1 + SLACK)).all())
 
 
-def _is_near(values: Tensor, goal: float) -> bool:
-    return bool(((values - goal).abs() < 0.02).all())
+def _is_near(values: Tensor, goal: float, tolerance: float) -> bool:
+    return bool(((values - goal).abs() < tolerance).all())

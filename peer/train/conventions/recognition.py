@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -12,39 +13,83 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from peer.train.conventions.outputs import Finding, outputs_of
+from peer.train.conventions.outputs import Finding, outputs_of, scores_of
 from peer.train.data.loaders import Collate, even_picks, is_float64, to_device
 from peer.train.data.splits import is_indexable
 from peer.train.failures import Attempt
-from peer.train.local_task import BatchLayout, LocalTask, parts_of, size_of, targets_of
+from peer.train.local_task import (
+    SQUASHED,
+    BatchLayout,
+    LocalTask,
+    as_in_training,
+    output_of,
+    parts_of,
+    size_of,
+    targets_of,
+)
 
 TRIED = 8  # samples that the model computes
 MAX_TARGETS = 256  # samples whose targets are looked at
 
 
 def recognise(task: LocalTask, model: nn.Module, samples: Any, collate: Collate, at_once: int = TRIED) -> str:
-    """Set `task.layout`, and `task.outputs` unless it is known. Return a doubt about the outputs, or "".
+    """Set `task.layout`, and the conventions that the task does not know yet. Return a warning with its remedy, or "".
 
     The model computes at most `at_once` samples. It does not change, and neither does torch's generator.
     """
     if task.is_conventional:
         return ""
     with undisturbed(model):
-        is_known = bool(task.outputs) or task.has_own("answers")
-        some = some_of(samples, 1 if is_known else MAX_TARGETS)
+        some = some_of(samples, 1 if task.has_own("answers") else MAX_TARGETS)
         if not some:
             return ""
         task.is_recognised = True
         task.layout = layout_of(some[0], collate)
-        if is_known:
+        if task.has_own("answers"):
             return ""
         found = Finding("")
-        with contextlib.suppress(Exception):  # only the team's loss may know how to call the model
+        with contextlib.suppress(Exception), _recording():  # only the team's loss may know how to call the model
             targets = [targets_of(collate(copy.deepcopy([sample]))) for sample in some]
             batch = tried_batch(model, _varied(some, targets), collate, at_once)
             found = outputs_of(task, model, batch, targets)
+            if not task.has_own("loss") and found.outputs in SQUASHED:
+                task.trains_on_logits |= _trains_on_logits(model, batch)
+    task.labels = task.labels or found.labels
+    if task.outputs:
+        return _contradiction(task, found)
     task.outputs = found.outputs
     return found.doubt
+
+
+def _trains_on_logits(model: nn.Module, batch: Any) -> bool:
+    """Return whether the model leaves out its last sigmoid or softmax while it trains."""
+    with as_in_training(model):
+        found = scores_of(output_of(model, batch))
+    return found.is_proven and found.outputs == "logits"
+
+
+def _contradiction(task: LocalTask, found: Finding) -> str:
+    """Return a warning if operations disprove the kind of outputs that the swarm has recorded."""
+    recorded = "logits" if task.outputs == "margins" else task.outputs
+    is_proven = found.is_proven and (found.is_classifier or recorded != "amounts")
+    if not (task.has_recorded_outputs and is_proven) or found.outputs == recorded:
+        return ""
+    return (
+        f"The swarm has recorded that the model returns {task.outputs}, but its operations show {found.outputs}. "
+        "Its figures and predictions may be wrong. "
+        "Continue in a new swarm, which tries the model again: `murmuration swarm new NEW_DIR --from DIR`."
+    )
+
+
+@contextlib.contextmanager
+def _recording() -> Iterator[None]:
+    """Let autograd record single operations in this block. Compilers would fuse them."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(torch.enable_grad())
+        stack.enter_context(torch.jit.optimized_execution(False))
+        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and the import takes seconds
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        yield
 
 
 def _varied(samples: list[Any], targets: Sequence[Tensor | None]) -> list[Any]:

@@ -109,11 +109,12 @@ class ClassTable:
         counts = torch.stack([torch.bincount(part, minlength=num_classes) for part in parts])
         self._counts = counts if not self._counts.shape[1] else self._counts + counts
 
-    def rows(self, names: tuple[str, ...]) -> tuple[ClassRow, ...]:
-        """Return a row for each class. A class without a name gets its number."""
+    def rows(self, task: LocalTask) -> tuple[ClassRow, ...]:
+        """Return a row for each class."""
+        names = task.class_names(self._counts.shape[1])
         return tuple(
             ClassRow(
-                name=names[number] if number < len(names) else str(number),
+                name=names[number],
                 samples=samples,
                 precision=_share(hits, guessed),
                 recall=_share(hits, samples),
@@ -220,7 +221,7 @@ class MetricAccumulator:
             metric=DEFAULT_METRICS.get(sums.kind, ACCURACY) if is_unnamed else task.metric_name,
             value=sums.value,
             loss=sums.mean if has_loss else None,
-            classes=self._table.rows(task.classes),
+            classes=self._table.rows(task),
             auc=self._ranking.auc(),
             sums=sums,
             parts=max(self._ranking.parts, self._batches if is_in_parts else 1),

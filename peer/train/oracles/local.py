@@ -26,7 +26,7 @@ from peer.config.disclosure import MIN_SUMMED
 from peer.core.sources import Source
 from peer.errors import TrainerError
 from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
-from peer.train.client.settings import UNLIKE, TrainConfig
+from peer.train.client.settings import DOUBTED_OUTPUTS, UNLIKE, TrainConfig
 from peer.train.conventions.checks import broken_conventions
 from peer.train.conventions.recognition import recognise
 from peer.train.data.loaders import (
@@ -109,6 +109,8 @@ class LocalOracle(GradientOracle):
         self.doubt = ""  # about the meaning of the model's outputs
         if not task.is_recognised:
             self.doubt = recognise(task, model, sets.train, self._collate, self._at_once)
+        if self.doubt:
+            on_notice(DOUBTED_OUTPUTS, self.doubt)
         if self._at_once < self.batch_size and not task.layout.has_samples_first:
             raise TrainerError(f"train.micro_batch: {NOT_CUT}")
         self._is_plain = self._is_stacked and not any(map(task.has_own, ("loss", "metric", "answers")))

@@ -45,7 +45,7 @@ from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samp
 from peer.train.evaluation.micro_batches import in_micro_batches
 from peer.train.failures import Attempt
 from peer.train.hardware.devices import choose_device, device_for
-from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, note
+from peer.train.local_task import SQUASHED, Answers, LocalConfig, LocalTask, Score, note
 from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
 from peer.train.models.personal import PersonalLayers
@@ -353,15 +353,15 @@ def _noting_layout(task: LocalTask, collate: Collate) -> Collate:
 
 
 def recognise_outputs(stored: StoredModel, other: Any) -> None:
-    """Find the meaning of the model's outputs, unless the swarm has recorded it, as those of 0.6.0 and older have not.
+    """Find the conventions of the model, and warn if they contradict those that the swarm has recorded.
 
-    The device's training data shows it best. Without that, the `other` samples do.
+    The device's training data shows them best, but may be large. So `other` samples check recorded logits or amounts.
     """
     task = stored.task
-    if task.is_conventional or task.outputs or task.is_recognised:
+    if task.is_conventional or task.is_recognised:
         return
     given = other
-    if stored.data_path is not None:
+    if stored.data_path is not None and task.outputs in ("", *SQUASHED):
         with Attempt():
             given = task.data(str(stored.data_path))
     samples, loader = unwrapped(given)

@@ -131,7 +131,7 @@ def _answers(task: LocalTask, model: nn.Module, batch: Any) -> Answers:
 
 def _cells(task: LocalTask, answers: Answers, *, each_class: bool) -> Cells:
     """Return the most likely class with its probability, and with `each_class` those of all. Or return the amounts."""
-    scores, targets, classes = answers.scores.cpu(), answers.labels, task.classes
+    scores, targets = answers.scores.cpu(), answers.labels
     if scores.ndim > 2:
         raise TrainerError(
             f"the model gives {' x '.join(map(str, scores.shape[1:]))} numbers for each sample, neither a class nor an"
@@ -143,7 +143,7 @@ def _cells(task: LocalTask, answers: Answers, *, each_class: bool) -> Cells:
         return {"value": amounts[0]} if len(amounts) == 1 else {f"value {n}": one for n, one in enumerate(amounts, 1)}
     shares_NC = scores.float().softmax(-1)
     largest_N, numbers_N = shares_NC.max(-1)
-    names = [*classes, *map(str, range(len(classes), shares_NC.shape[1]))]
+    names = task.class_names(shares_NC.shape[1])
     cells: Cells = {"label": [names[number] for number in numbers_N.tolist()], "share": _short(largest_N)}
     if each_class:
         cells |= dict(zip(map(share_column, names), _short(shares_NC.T), strict=False))

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast, get_args
 
@@ -14,7 +13,17 @@ import msgspec
 from peer.errors import TrainerError
 from peer.evaluation.metrics import Sums, name_of
 from peer.train.failures import Attempt, describe_error
-from peer.train.local_task import FileHash, LocalConfig, LocalTask, Outputs, Score, TaskTraits, targets_of
+from peer.train.local_task import (
+    FileHash,
+    Labels,
+    LocalConfig,
+    LocalTask,
+    Outputs,
+    Score,
+    TaskTraits,
+    as_in_training,
+    targets_of,
+)
 from peer.train.team.modules import Modules
 from peer.train.team.running import UserFile, task_module
 from topology.parameters import Parameters
@@ -64,6 +73,10 @@ class FileTask(LocalTask):
         """Keyword arguments of `model`."""
         outputs: Outputs = ""
         """What the model returns, as the trial of `swarm new` has found it. Empty: each device finds it out."""
+        labels: Labels = ""
+        """How the labels number the outputs, as the trial has found it. Empty: each device finds it out."""
+        trains_on_logits: bool = False
+        """Whether the trial has found that the model returns logits while it trains, whatever `outputs` is."""
 
     config: Config
 
@@ -74,6 +87,9 @@ class FileTask(LocalTask):
         self._needs_training_mode = False
         self.classes = tuple(map(str, getattr(self._module, "classes", ())))
         self.outputs = _declared_outputs(self._module) or config.outputs
+        self.has_recorded_outputs = bool(config.outputs) and not _declared_outputs(self._module)
+        self.labels = config.labels
+        self.trains_on_logits = config.trains_on_logits
         metric = getattr(self._module, "metric", None)
         if all(hasattr(metric, name) for name in ("update", "compute", "reset")):
             self.running_metric = metric
@@ -129,7 +145,7 @@ class FileTask(LocalTask):
             self._needs_training_mode = True
         if model.training:
             return cast("Tensor", own(model, batch))
-        with _as_in_training(model):
+        with as_in_training(model):
             return cast("Tensor", own(model, batch)).detach()
 
     def gives_answers(self, model: nn.Module, batch: Any) -> bool:
@@ -158,20 +174,6 @@ class FileTask(LocalTask):
                 " texts, numbers, or dictionaries with the same keys"
             )
         return rows
-
-
-@contextmanager
-def _as_in_training(model: nn.Module) -> Iterator[None]:
-    """Evaluate a loss that needs gradients or the training mode, as a detector's does. The model learns nothing."""
-    import torch
-
-    for layer in model.modules():
-        layer.training = not hasattr(layer, "running_mean") and "Dropout" not in type(layer).__name__
-    try:
-        with torch.enable_grad():
-            yield
-    finally:
-        model.eval()
 
 
 def _declared_outputs(module: Any) -> Outputs:

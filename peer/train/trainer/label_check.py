@@ -76,8 +76,8 @@ class LabelCheck:
         own, members = suspect_labels(late)[0], suspect_labels(found)[1]
         members = tuple(peer for peer in members if not self._neighbours[peer].sends_sums)
         classes = next((one.classes for one in found.values() if one.contradicts), ()) if own or members else ()
-        names = self._oracle.task.classes
-        return LabelSuspects(own, members, tuple(names[c] if c < len(names) else str(c) for c in classes))
+        names = self._oracle.task.class_names(max(classes, default=0) + 1)
+        return LabelSuspects(own, members, tuple(names[number] for number in classes))
 
     def _meet(self, manifest: Manifest) -> _Neighbour:
         """Count this model, and return the record of its author."""

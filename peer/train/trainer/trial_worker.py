@@ -100,6 +100,8 @@ class TrialTrainer:
             mean_bytes=self._mean_bytes(),
             warnings=(*of_data, *filter(None, [self.learner.personal.warning]), *(own.warnings() if own else ())),
             outputs=own.task.outputs if own else "",
+            labels=own.task.labels if own else "",
+            trains_on_logits=own is not None and own.task.trains_on_logits,
             has_samples_first=own is None or own.task.layout.has_samples_first,
             skipped_gpus=tuple(self._skipped_gpus),
             rate=None if start is None else self._suited_rate(start, step_s),
