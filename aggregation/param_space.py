@@ -26,9 +26,12 @@ from aggregation.vector_pool import empty_vector
 
 BUNDLE_ENTRIES = 1 << 20
 
-Kind = Literal["weight", "bias", "norm", "buffer", "head", "lora_a", "lora_b", "manifold", "scores", "embedding"]
+Kind = Literal[
+    "weight", "bias", "norm", "buffer", "head", "lora_a", "lora_b", "manifold", "scores", "embedding", "huge"
+]
 """`weight`: kernels, two or more axes. `bias`: any other vector or scalar. `norm`: scale and shift of normalisation.
-`buffer`: running statistics, which no gradient moves. The others are given by a selector or by the layer's type."""
+`buffer`: running statistics, which no gradient moves. `huge`: a parameter with values that half precision cannot hold.
+The others are given by a selector or by the layer's type."""
 
 Selector = Callable[[str, Tensor, Kind], Kind | None]
 """(name, tensor, guessed kind) -> the kind under which the tensor is exchanged, or None to keep it local."""
@@ -61,6 +64,8 @@ class Segment:
     """Whether the parameter needs no gradient. Peers need not agree on this, so it is not part of the hash."""
     alias: str = ""
     """The name that peers agree on, if the local `name` may differ because the model has wrappers."""
+    is_exact: bool = field(default=False, compare=False)
+    """Whether half precision leaves this parameter in float32. That follows from the swarm's settings and the hash."""
 
     @property
     def shared_name(self) -> str:
@@ -269,6 +274,11 @@ class ParamSpace:
     def buffers(self) -> tuple[slice, ...]:
         """The spans of running statistics and other buffers."""
         return self.spans("buffer")
+
+    @cached_property
+    def in_half(self) -> ParamSpace:
+        """The layout for half precision. Exact parameters count as buffers there, because those are sent in float32."""
+        return ParamSpace([replace(one, kind="buffer") if one.is_exact else one for one in self.segments])
 
     @cached_property
     def bundles(self) -> tuple[tuple[slice, ParamSpace], ...]:

@@ -68,6 +68,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True)
+def _no_waiting_counter() -> Iterator[None]:
+    """A script that a test leaves in its first step keeps a global hook of torch, which later tests must not get."""
+    yield
+    if layers := sys.modules.get("torch.nn.modules.module"):
+        layers._global_forward_pre_hooks.clear()
+
+
 @pytest.fixture
 def forked_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     """Daemons and other command lines that the test starts are forked, which spares each the imports."""

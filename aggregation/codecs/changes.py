@@ -6,7 +6,8 @@ Under hops, all members begin a round with the same model b, its *base*. A membe
 
 Q is `BlockQuant` with 4 bits and blocks of 64. The error e is sent in the next round, so none accumulates. A receiver
 with the same base needs only the *change* Q(...) to compute v. Any other receiver gets v itself, in half precision. So
-the result never depends on who gets which. Running statistics are sent exactly.
+the result never depends on who gets which. Running statistics and exact tensors (`exact_tensors.py`) are sent whole,
+in float32.
 
 Each member mixes its own v too, and `ExactMean` has the same bits in any order. So all members end the round with the
 same model, also if they began with different ones. The sum s of a later hop is sent as v = half(b + Q(s − b)), and its
@@ -31,7 +32,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.store import Store
 from aggregation.vector_pool import in_pieces, release_files
 
-# B nodes, D entries of the model, P parameters, M blocks, C entries of a piece
+# B nodes, D entries of the model, P rounded parameters, M blocks, C entries of a piece
 
 BLOCK, LEVELS = 64, 7  # as in kernels.c
 MAX_HALF = 65_504.0
@@ -78,7 +79,7 @@ class _Run(NamedTuple):
 
 def change_fields(space: ParamSpace) -> tuple[Field, Field]:
     """Return the layout of a `Change`."""
-    count = sum(num_blocks(span.stop - span.start, BLOCK) for span in space.parameters)
+    count = sum(num_blocks(span.stop - span.start, BLOCK) for span in space.in_half.parameters)
     return Field("scale", "float32", (count,)), Field("levels", "uint8", (count * BLOCK // 2,))
 
 
@@ -91,7 +92,7 @@ def base_of(st: Store) -> Tensor | None:
 def base_name(base_D: Tensor, space: ParamSpace) -> bytes:
     """Return 32 bytes that differ between two bases, unless they were made to collide."""
     digest = hashlib.sha256()
-    for piece in in_pieces(*space.parameters):
+    for piece in in_pieces(*space.in_half.parameters):
         bits_1Mn = cut_blocks(base_D[None, piece].view(torch.int32), NAME_ENTRIES)
         digest.update(bits_1Mn.sum(dim=2, dtype=torch.int32).numpy().data)
     return digest.digest()
@@ -156,7 +157,7 @@ def take_rounded(st: Store, mixes_B: Tensor, has_other_base_B: Tensor, space: Pa
 def changed_parameters(base_D: Tensor, change: Change, space: ParamSpace, columns: slice, out_C: Tensor) -> None:
     """Write the parameters of v within `columns` to `out_C`. The scales must be finite."""
     block = 0
-    for span in space.parameters:
+    for span in space.in_half.parameters:
         begin, end = max(span.start, columns.start), min(span.stop, columns.stop)
         if begin < end:
             num_before, offset = divmod(begin - span.start, BLOCK)
@@ -177,7 +178,7 @@ def _stage_and_base(st: Store, row: int) -> tuple[int, Tensor | None]:
 
 def _runs(space: ParamSpace) -> Iterator[_Run]:
     place = block = 0
-    for span in space.parameters:
+    for span in space.in_half.parameters:
         for start in range(span.start, span.stop, PIECE_ENTRIES):
             run = _Run(slice(start, min(start + PIECE_ENTRIES, span.stop)), place, block)
             yield run

@@ -28,6 +28,7 @@ from collections.abc import Iterator
 
 from aggregation.codecs.base import Codec, Field, Packet
 from aggregation.codecs.composite import with_exact_buffers
+from aggregation.codecs.quantizers import Half
 from aggregation.errors import NeedsError
 from aggregation.lazy_torch import Tensor
 from aggregation.neighbourhood import Ctx
@@ -45,7 +46,7 @@ class ModelCodec:
     def __init__(self, codec: Codec, space: ParamSpace) -> None:
         if not codec.carries:
             raise NeedsError(needs_memory_message(type(codec).__name__))
-        self._codec = with_exact_buffers(codec, space)
+        self._codec = with_exact_buffers(codec, space.in_half if isinstance(codec, Half) else space)
         self.width = space.width
         self.sends_part = codec.carries == "part"
         self.by_piece = codec.by_piece

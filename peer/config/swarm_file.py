@@ -73,7 +73,10 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = None
     selector: Annotated[
         ComponentSpec,
-        setting("The tensors that are trained and exchanged. The others keep their initial values."),
+        setting(
+            "The tensors that are exchanged. The others keep their initial values, unless a script trains them, or the "
+            "selector regex excludes them with trains_excluded = true, which `swarm new` writes."
+        ),
     ] = ComponentSpec("all")
     layout: Annotated[
         Literal["written", "canonical"],
@@ -293,6 +296,14 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.7.0",
         ),
     ] = False
+    exact_tensors: Annotated[
+        bool,
+        setting(
+            "Whether codec half and changes leave small tensors in float32: biases, normalisations and constants. In a "
+            "script, this also applies to each tensor with a first value above 2,048.",
+            since="0.8.0",
+        ),
+    ] = False
     mean_rounds: Annotated[
         int,
         setting(
@@ -319,8 +330,9 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     script_rounds: Annotated[
         Literal["assumed", "counted"],
         setting(
-            "The steps of a script's epoch. counted: they follow its real batches. assumed: they follow batch_size. "
-            "They are also assumed if batch_size, local_steps or rounds.total is set.",
+            "The steps of a script's epoch. counted: they follow its real batches; `swarm new` writes this. assumed: "
+            "they follow batch_size. They are also assumed if batch_size, local_steps or rounds.total differs from its "
+            "default. So a loop over `swarm.round` takes another number of steps with each value.",
             since="0.7.0",
             change="with a new trainer",
         ),

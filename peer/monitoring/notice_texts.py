@@ -28,6 +28,7 @@ from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
 from peer.train.client.settings import (
     ASSUMED_BATCHES,
+    CUT_VALUES,
     DOUBTED_OUTPUTS,
     DOUBTED_SCORE,
     FROZEN,
@@ -188,6 +189,13 @@ def note_report(notices: Notices, event: str, detail: str) -> None:
     if event == FROZEN:
         do = "To train them, continue in a new swarm: `murmuration swarm new NEW_DIR --from DIR`."
         notices.say("personal layers", detail, do)
+        return
+    if event == CUT_VALUES:
+        do = (
+            "Start again with `murmuration swarm new`, which sends small tensors exactly. For values that grow "
+            "during training, add `--set method.codec=identity`."
+        )
+        notices.say("half precision", detail, do)
         return
     if event == DOUBTED_OUTPUTS:
         says, _, do = detail.rpartition(". ")

@@ -21,7 +21,15 @@ from peer.config.sites import hops_of
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
-from peer.planning.hop_fits import CHANGE_SHARE, LARGE_MODEL, for_model_size, for_task, with_fewer_bytes, without_hops
+from peer.planning.hop_fits import (
+    CHANGE_SHARE,
+    LARGE_MODEL,
+    for_model_size,
+    for_task,
+    with_fewer_bytes,
+    with_small_tensors_exact,
+    without_hops,
+)
 from peer.planning.method_fits import ROUND_S, SHORT_ROUND_S, with_fitted_method
 from peer.planning.recipe_fits import fit
 from peer.planning.script_fits import for_script
@@ -56,9 +64,9 @@ def draft_settings(recipe: str, task: ComponentSpec) -> SwarmFile:
 def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
     """Return the final settings of a new swarm. `trial` is None if the task was not tried, as with a script."""
     if trial is None:
-        return with_every_site(draft, None)
+        return with_small_tensors_exact(with_every_site(draft, None))
     swarm = with_fewer_bytes(with_every_site(settings_after(draft, trial), trial.model_bytes), trial)
-    return for_model_size(swarm, trial.model_bytes)
+    return with_small_tensors_exact(for_model_size(swarm, trial.model_bytes))
 
 
 def with_method(name: str, task: ComponentSpec) -> SwarmFile:
@@ -167,7 +175,7 @@ def _for_large_models(swarm: SwarmFile, trial: Trial) -> SwarmFile:
         swarm = without_hops(swarm)
     if swarm.recipe in ("", PLAIN) and _exchange(swarm) == _exchange(SwarmFile(name=swarm.name, task=swarm.task)):
         swarm = replace(swarm, sampler=ONE_NEIGHBOUR)
-    if swarm.method.codec is not None:
+    if swarm.method.codec is not None or trial.has_huge_tensors:
         return swarm
     halved = replace(swarm, method=replace(swarm.method, codec=ComponentSpec("half")))
     try:

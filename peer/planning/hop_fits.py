@@ -60,6 +60,8 @@ def _trains_adapters(task: ComponentSpec) -> bool:
 
 def with_fewer_bytes(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     """Return the settings with changes in four bits, or else with half precision, where that loses nothing."""
+    if trial.has_huge_tensors:
+        return swarm
     method = swarm.method
     changing = replace(swarm, method=replace(method, codec=HALF, changes=True))
     if method.codec not in (None, HALF) or not sends_changes(changing, swarm.topology, swarm.sampler):
@@ -79,6 +81,13 @@ def _in_half_precision(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     if method.codec is None and is_network and has_long_steps and trial.model_bytes >= HALF_BYTES:
         return replace(swarm, method=replace(method, codec=HALF))
     return swarm
+
+
+def with_small_tensors_exact(swarm: SwarmFile) -> SwarmFile:
+    """Return the settings with `exact_tensors` if the swarm sends half precision, or if its script may do so."""
+    method = swarm.method
+    may_be_half = method.codec == HALF or (method.codec is None and method.script_fit != "off")
+    return replace(swarm, method=replace(method, exact_tensors=True)) if may_be_half else swarm
 
 
 def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.attacks.base import Attack
+from aggregation.codecs.exact_tensors import with_exact_tensors
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed
 from aggregation.selectors import registry as selectors
@@ -377,8 +378,9 @@ class _CohortBuilder:
     def _model_of(self, task: Task | LocalTask) -> tuple[nn.Module, ParamSpace]:
         with self._seeded("model"):
             model = _new_model(task)
-        selector = self.scenario.method.selector
-        return model, selectors.build(selector.name, selector.params).space(model)
+        method = self.scenario.method
+        space = selectors.build(method.selector.name, method.selector.params).space(model)
+        return model, with_exact_tensors(space) if method.exact_tensors else space
 
     def _shares(
         self, free: Indices, labels: Labels | None, groups: Labels | None, assigned: list[Indices] | None

@@ -558,7 +558,7 @@ class PlannedRounds(DeferredModels):
         assert self._codec is not None
         packet = self._codec.encode(sub, x_BD, ctx)
         for row, round in enumerate(ctx.t.tolist()) if self.bases is not None else ():
-            if not self._is_final(round):
+            if not self._is_final(round) and "values" in packet.fields:  # all tensors may be exact
                 packet.fields["values"][row] = changes.rounded_model(sub, row, self._cohort.space).values
         return self._codec.decode(packet)
 

@@ -92,6 +92,9 @@ FROZEN: Final = "personal_layers_frozen"
 GPU_NOT_USED: Final = "gpu_not_used"
 """Event for a GPU on which the trainer cannot compute. It becomes a notice."""
 
+CUT_VALUES: Final = "values_cut"
+"""Event for values that half precision does not hold. It becomes a notice."""
+
 DOUBTED_OUTPUTS: Final = "outputs_doubted"
 """Event for a model whose outputs may be misread. Its detail ends with the remedy. It becomes a notice."""
 

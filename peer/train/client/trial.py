@@ -65,6 +65,7 @@ class Trial(msgspec.Struct, frozen=True):
     has_samples_first: bool = True
     labels: str = ""  # as `LocalTask.labels`
     trains_on_logits: bool = False
+    has_huge_tensors: bool = False  # that half precision would round, and cannot hold
 
     @property
     def conventions(self) -> dict[str, str | bool]:

@@ -13,8 +13,10 @@ from itertools import chain, islice
 
 from torch import Tensor, nn
 
+from aggregation.codecs.exact_tensors import is_huge, with_exact_tensors
 from aggregation.param_space import ParamSpace, Segment, is_frozen
 from aggregation.selectors import registry as selectors
+from peer.config.sites import HALF
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
 
@@ -72,6 +74,21 @@ def tied_names(model: nn.Module) -> tuple[tuple[str, str], ...]:
 
 def space_of(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter] = ()) -> ParamSpace:
     """Return the layout of the tensors that `model` exchanges. The frozen parameters `thawing` count as trained."""
+    space = _selected(model, method, thawing)
+    return with_exact_tensors(space) if method.exact_tensors else space
+
+
+def with_huge_tensors(model: nn.Module, method: MethodSettings, space: ParamSpace) -> ParamSpace:
+    """Return the layout in which half precision also spares the parameters whose first values it cannot hold."""
+    if not method.exact_tensors or method.codec != HALF:
+        return space
+    tensors = dict(model.named_parameters())
+    huge = {one.name for one in space.segments if one.name in tensors and is_huge(one, tensors[one.name])}
+    segments = [replace(one, kind="huge") if one.name in huge else one for one in space.segments]
+    return with_exact_tensors(ParamSpace(segments, space.base))
+
+
+def _selected(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter]) -> ParamSpace:
     selector = selectors.build(method.selector.name, method.selector.params)
     with _trainable(thawing):
         if method.layout != "canonical":
@@ -80,13 +97,13 @@ def space_of(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Para
     written = written_names(model)
     segments: list[Segment] = []
     for segment in space.segments:
-        if segment.kind != "buffer" or not _is_huge(model.get_buffer(written[segment.name])):
+        if segment.kind != "buffer" or not _is_mask(model.get_buffer(written[segment.name])):
             offset = segments[-1].span.stop if segments else 0
             segments.append(replace(segment, name=written[segment.name], alias=segment.name, offset=offset))
     return ParamSpace(segments, space.base)
 
 
-def _is_huge(buffer: Tensor) -> bool:
+def _is_mask(buffer: Tensor) -> bool:
     """Return whether a buffer is a mask with the lowest finite number, which would overflow in a weighted sum."""
     return not buffer.is_meta and bool((buffer.float().nan_to_num(posinf=0, neginf=0).abs() >= HUGE).any())
 

@@ -25,7 +25,7 @@ from peer.train.client.requests import (
 )
 from peer.train.client.settings import MISSING_IDEA, TrainConfig
 from peer.train.client.version_requests import SetResult
-from peer.train.models.layout import space_of, unfreezable_parameters
+from peer.train.models.layout import space_of, unfreezable_parameters, with_huge_tensors
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
@@ -167,7 +167,7 @@ class ScriptSteps(LocalSteps):
             return None
         learner = self._learner
         model = learner.model
-        space = space_of(model, learner.config)
+        space = with_huge_tensors(model, learner.config, space_of(model, learner.config))
         saving = CheckpointWriter(learner.config, space.space_hash, on_progress=ignore, on_notice=learner.on_notice)
         snapshot = saving.newest()
         if snapshot is None:

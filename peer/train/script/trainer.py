@@ -40,7 +40,7 @@ from peer.train.client.requests import (
 )
 from peer.train.client.script_settings import for_flower_client, with_codec_for
 from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
-from peer.train.models.layout import space_of, tied_names, unfreezable_parameters
+from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, with_huge_tensors
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
 from peer.train.script.files import ScriptLayout
@@ -83,6 +83,7 @@ class ScriptTrainer:
         load_extensions(config, on_notice)
         space = _space_of(script, config)
         config = _fitted(config, script, space.width)
+        space = with_huge_tensors(script.model, config, space)
         setup, self._loop = _script_setup(config, script, space, on_notice)
         process = process or ScriptProcess(script.model, LoopState())
         kind = trainer_kind(config)

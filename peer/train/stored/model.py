@@ -22,6 +22,7 @@ from torch.utils.data import TensorDataset
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.shared_squares import SharedSquares
 from aggregation.codecs import registry as codecs
+from aggregation.codecs.exact_tensors import with_exact_tensors
 from aggregation.codecs.models import ModelCodec
 from aggregation.method import Composition
 from aggregation.param_space import ParamSpace
@@ -144,8 +145,9 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     if swarm.task.name == SCRIPT_TASK:
         weights = ScriptWeights(peer.store.folder / "snapshots")
         model = weights.model()
-        round = _WeightLoader(peer, swarm, weights, model, weights.space).load(given)
-        return StoredModel(weights, model, weights.space, round, version=given.version if given else None)
+        space = with_exact_tensors(weights.space) if swarm.method.exact_tensors else weights.space
+        round = _WeightLoader(peer, swarm, weights, model, space).load(given)
+        return StoredModel(weights, model, space, round, version=given.version if given else None)
     spec = with_absolute_paths(swarm.task, peer.swarm.file.parent, peer.train.model)
     task = as_local(tasks.build(spec.name, spec.params), spec.name)
     task.own_columns = peer.data.column_map

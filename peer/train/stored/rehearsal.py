@@ -138,8 +138,8 @@ class Rehearsal:
             sent = self._received(path, before_D)
             traces += self._traces(sent, earlier, before_D)
             if written.change is not None:  # it can be finer than the snapshot in half precision
-                change_D = cast(ChangeFormat, self._learner.format).change_alone(written.change.path)
-                traces += self._traces({"x": before_D + change_D}, {}, before_D)
+                changed_D = cast(ChangeFormat, self._learner.format).changed_finely(written.change.path, before_D)
+                traces += self._traces({"x": changed_D}, {}, before_D)
             earlier |= sent
             if (gossip_step + 1) % steps == 0:
                 yield self._learner.x.clone(), traces

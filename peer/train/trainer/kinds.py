@@ -19,6 +19,7 @@ from peer.train.trainer.merges.versions import VersionFiles
 from peer.train.trainer.part import LocalSteps, Part
 from peer.train.trainer.parts.changes import ChangeFormat, ChangeWriter, has_change_format
 from peer.train.trainer.parts.data import DataRequests
+from peer.train.trainer.parts.half_precision import HalfPrecisionWatch
 from peer.train.trainer.parts.overlap import OverlappingSteps
 from peer.train.trainer.parts.pairs import PairRequests, pair_format
 from peer.train.trainer.parts.pushes import PushRequests, push_format
@@ -38,7 +39,7 @@ class Kind(NamedTuple):
     parts: tuple[Callable[[Trainer], Part], ...]
 
 
-_COMMON = (DataRequests, VersionFiles, VersionFigures, MaskedFiles)
+_COMMON = (DataRequests, VersionFiles, VersionFigures, MaskedFiles, HalfPrecisionWatch)
 ROUNDS = Kind(round_format, _COMMON)
 STREAM = Kind(stream_format, (*_COMMON, StreamRequests))
 CHANGES = Kind(ChangeFormat, (*_COMMON, ChangeWriter))

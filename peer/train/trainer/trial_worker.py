@@ -12,6 +12,7 @@ import torch
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import PublicCopies
+from aggregation.codecs.exact_tensors import is_huge
 from aggregation.store import MessageLayout, Store
 from peer.store.privacy_ledger import PrivacyLedger
 from peer.train.client import protocol
@@ -103,6 +104,7 @@ class TrialTrainer:
             labels=own.task.labels if own else "",
             trains_on_logits=own is not None and own.task.trains_on_logits,
             has_samples_first=own is None or own.task.layout.has_samples_first,
+            has_huge_tensors=any(is_huge(one, self.learner.x[one.span]) for one in self.learner.space.segments),
             skipped_gpus=tuple(self._skipped_gpus),
             rate=None if start is None else self._suited_rate(start, step_s),
             largest_weight=max(

@@ -3,10 +3,10 @@
     snapshot    values float16 [P]                          buffers float32, s uint8 [D]
     change      base uint8 [32], scale float32, levels      buffers float32, s uint8 [D]
 
-A snapshot has the layout of the codec `half`. A file has `buffers` if the model has running statistics, and `s` if the
-round shares Adam's squares. Files are read in pieces, so a message needs no copy of the model.
+A snapshot has the layout of the codec `half`. A file has `buffers` if the model has running statistics or exact
+tensors, and `s` if the round shares Adam's squares. Files are read in pieces, so a message needs no copy of the model.
 
-Shapes: D entries of the model, P of them parameters, C entries of a piece, W entries of a message.
+Shapes: D entries of the model, P of them rounded, C entries of a piece, W entries of a message.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class _Messages:
             return self._codec.piece(Packet(self._space.width, fields), columns)
         values_1C = torch.empty(1, columns.stop - columns.start)
         changes.changed_parameters(self._base_D, file.change, self._space, columns, values_1C[0])
-        for begin, end, place in overlaps(self._space.buffers, columns):
+        for begin, end, place in overlaps(self._space.in_half.buffers, columns):
             values_1C[:, begin:end] = file.tensors["buffers"][:, place : place + end - begin]
         return values_1C
 
@@ -190,13 +190,13 @@ class ChangeFormat(SnapshotFormat):
             fields = self._codec.encode(st, x, ctx).fields
             return tensor_file({name: field[0] for name, field in fields.items()} | self._squares(st))
         others = self._squares(st)
-        if learner.space.buffers:
-            others["buffers"] = torch.cat([x[0, span] for span in learner.space.buffers])
+        if exact := learner.space.in_half.buffers:
+            others["buffers"] = torch.cat([x[0, span] for span in exact])
         rounded = changes.rounded_model(st, 0, learner.space)
         if rounded.change is not None:
             base = torch.tensor(list(self.base), dtype=torch.uint8)
             self.change = tensor_file({BASE.name: base, **rounded.change._asdict(), **others})
-        return tensor_file({"values": rounded.values, **others})
+        return tensor_file({"values": rounded.values, **others} if len(rounded.values) else others)
 
     def look(self, path: Path, space: ParamSpace) -> tuple[str, float]:
         """A change of another base is judged as if it had the local one."""
@@ -219,11 +219,14 @@ class ChangeFormat(SnapshotFormat):
         files = [self._admitted(path) for path in paths]
         return ReceivedMessages(self._messages(files), None, has_other_base=any(one.base is None for one in files))
 
-    def change_alone(self, path: Path) -> Tensor:
-        """Return the change [D] in a file, without its base. Its running statistics are whole."""
-        zeros_D = torch.zeros_like(self._learner.x)
+    def changed_finely(self, path: Path, base_D: Tensor) -> Tensor:
+        """Return `base_D` plus the change in a file, without rounding the sum to half precision."""
+        zeros_D = torch.zeros_like(base_D)
         messages = _Messages([self._admitted(path)], zeros_D, self._codec, self._learner)
-        return messages.slot(0, slice(0, len(zeros_D)), zeros_D.device)[0]
+        model_D = messages.slot(0, slice(0, len(zeros_D)), zeros_D.device)[0]
+        for span in self._learner.space.in_half.parameters:
+            model_D[span] += base_D[span]
+        return model_D
 
     def _squares(self, st: Store) -> dict[str, Tensor]:
         learner, algorithm = self._learner, self._learner.method.algorithm
