@@ -1,5 +1,7 @@
 """Only operations, targets and `classes` decide what a model's outputs mean."""
 
+import copy
+
 import msgspec
 import pytest
 import torch
@@ -220,6 +222,28 @@ def test_a_softmax_that_only_evaluation_has_leaves_the_training_as_it_is(tmp_pat
     assert torch.equal(trainers["switched"].learner.x, trainers["plain"].learner.x)
 
 
+def test_the_trial_leaves_buffers_as_they_are(tmp_path):
+    normed = "def model(): return nn.Sequential(nn.utils.spectral_norm(nn.Linear(4, 3)), nn.Softmax(1))"
+    task, model = built(tmp_path, source(3, "z") + normed)
+    before = copy.deepcopy(model.state_dict())
+    assert (doubt_about(task, model), task.outputs) == ("", "probabilities")
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+def test_the_check_of_a_recorded_kind_takes_no_samples_from_a_stream(tmp_path):
+    once = """
+class Once(IterableDataset):
+    rows = iter(torch.eye(3))
+    def __iter__(self): return self.rows
+def inputs(path): return Once()
+"""
+    assert predicted(with_record(team(tmp_path, GRADES.format("y", "batch[1]") + once), "logits"))["label"] == [*"012"]
+
+
+def with_record(config, outputs):
+    return msgspec.structs.replace(config, task=ComponentSpec("file", {**config.task.params, "outputs": outputs}))
+
+
 @pytest.mark.parametrize(
     ("text", "recorded", "is_wrong"),
     [
@@ -236,8 +260,7 @@ def test_a_softmax_that_only_evaluation_has_leaves_the_training_as_it_is(tmp_pat
     ],
 )
 def test_a_recorded_kind_stays_and_gets_a_notice_if_it_is_wrong(tmp_path, capsys, text, recorded, is_wrong):
-    config, notices = team(tmp_path, text), Notices()
-    config = msgspec.structs.replace(config, task=ComponentSpec("file", {**config.task.params, "outputs": recorded}))
+    config, notices = with_record(team(tmp_path, text), recorded), Notices()
 
     def on_notice(event, detail):
         if event == DOUBTED_OUTPUTS:

@@ -63,8 +63,11 @@ def recognise(task: LocalTask, model: nn.Module, samples: Any, collate: Collate,
 
 def _trains_on_logits(model: nn.Module, batch: Any) -> bool:
     """Return whether the model leaves out its last sigmoid or softmax while it trains."""
+    buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}  # training may update them
     with as_in_training(model):
         found = scores_of(output_of(model, batch))
+    for name, buffer in model.named_buffers():
+        buffer.detach().copy_(buffers[name])
     return found.is_proven and found.outputs == "logits"
 
 

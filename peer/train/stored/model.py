@@ -367,6 +367,8 @@ def recognise_outputs(stored: StoredModel, other: Any) -> None:
         with Attempt():
             given = task.data(str(stored.data_path))
     samples, loader = unwrapped(given)
+    if task.outputs and given is other and not is_indexable(samples):  # a stream may give its samples only once
+        return
     if doubt := recognise(task, stored.model, samples, task.collate if loader is None else loader.collate_fn):
         note(f"warning {doubt}")
 
