@@ -47,6 +47,7 @@ ADVICE = (
     "batches",
     "score",
     "outputs",
+    "half precision",
     "method",
     "personal layers",
 )  # topics of notices that leave a device working

@@ -62,7 +62,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     is_paused: bool = False  # by the user
     round: int = 0
     total_rounds: int = 0  # 0: unlimited
-    cares: tuple[Finding, ...] = ()  # current problems
+    cares: tuple[Finding, ...] = ()  # current problems and notices
     members: tuple[PeerRow, ...] = ()  # this device first
     num_members: int = 0  # all known members, also those that are not listed
     day: DailyTotals | None = None
@@ -96,6 +96,7 @@ def view_of(
     shown = _as_in_version(shown, status)
     is_paused = status.wait_reason == Wait.PAUSE
     title = "Paused" if is_paused else HEADLINES[status.state]
+    noticed = {notice.topic for notice in status.notices}
     shares, shares_basis = shares_of(status, members, graph)
     return View(
         swarm=status.swarm,
@@ -113,7 +114,7 @@ def view_of(
         is_paused=is_paused,
         round=status.round,
         total_rounds=status.total_rounds,
-        cares=tuple(finding for finding in findings if finding.level == "problem"),
+        cares=tuple(finding for finding in findings if finding.level == "problem" or finding.topic in noticed),
         members=tuple(shown),
         num_members=len(members),
         day=day,

@@ -87,6 +87,14 @@ def in_short(status: Status, swarm: View | None = None) -> list[str]:
     return [line.strip() for line in short_view(status, part, Path("my clinic"), 80).plain.splitlines()]
 
 
+def test_the_short_status_shows_a_notice_that_is_only_advice() -> None:
+    status = a_status(notices=(Notice(topic="score", says="It falls.", do="Say so."),))
+    notes = [Finding("score", "note", "It falls.", "Say so."), Finding("listening", "note", "Only TCP.")]
+    shown = " ".join(in_short(status, swarm_of(status, *notes)))
+    assert "It falls. Say so." in shown
+    assert "Only TCP" not in shown
+
+
 def test_the_short_status_has_names_and_ends_with_the_gain(
     device: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

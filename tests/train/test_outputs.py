@@ -114,6 +114,13 @@ PAIRS = {
     "ignored -100": ("logits", 3, "z", "ce(out, y)", UNLABELLED.format(-100)),
     "ignored 255": ("logits", 3, "z", "ce(out, y, ignore_index=255)", UNLABELLED.format(255)),
     "masked 255": ("logits", 3, "z", "ce(out[y < 255], y[y < 255])", UNLABELLED.format(255)),
+    "ignored by weight": (
+        "logits",
+        3,
+        "z",
+        "(ce(out, y.clamp_min(0), reduction='none') * (y >= 0)).mean()",
+        UNLABELLED.format(-1),
+    ),
     "labels from 1": ("logits", 3, "z", "ce(out, y - 1)", "y + 1"),
     "one against the rest": ("logits", 3, "z", "with_logits(out, F.one_hot(y, 3).float())"),
     "margins of classes": ("logits", 3, "z", "F.multi_margin_loss(out, y)"),

@@ -20,7 +20,7 @@ CLASSIFYING = ("NllLoss", "MultiMarginLoss", "BinaryCrossEntropy", "BinaryCrossE
 """Operations that compare scores with classes."""
 RANKING = (*CLASSIFYING, "LogSoftmax", "Softmax", "Logsumexp")
 """Operations for which a larger input means a likelier class."""
-SCORING = (*RANKING, "Sigmoid", "LogSigmoid", "Softplus", "SoftMarginLoss", "Relu", "Clamp", "ClampMin", "Log")
+SCORING = (*RANKING, "Sigmoid", "LogSigmoid", "Softplus", "SoftMarginLoss", "Relu", "Clamp", "ClampMin", "Log", "Log1p")
 """Operations of losses for classes, also of those that are written by hand."""
 ERRORS = ("MseLoss", "SmoothL1Loss", "HuberLoss", "Pow", "Abs", "Mul")
 
@@ -97,8 +97,11 @@ class LossGraph:
             return "from 0" if is_ignoring or labels_N.max() >= num_classes else ""
         if any(_within(labels_N - 1, num_classes).equal(one) for one in compared):
             return "from 1"
-        is_same_batch = any(len(one) == len(labels_N) for one in self.classes)
-        return "other" if is_same_batch else None
+        whole = [one for one in self.classes if len(one) == len(labels_N)]
+        known_N = labels_N >= 0  # a loss may give the others any class, and the weight 0
+        if len(labels_N[known_N].unique()) > 1 and any(one[known_N].equal(labels_N[known_N]) for one in whole):
+            return ""
+        return "other" if whole else None
 
 
 def _difference_in(node: Node) -> Tensor | None:

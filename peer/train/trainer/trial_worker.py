@@ -12,7 +12,7 @@ import torch
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import PublicCopies
-from aggregation.codecs.exact_tensors import is_huge
+from aggregation.codecs.exact_tensors import is_huge, is_small
 from aggregation.store import MessageLayout, Store
 from peer.store.privacy_ledger import PrivacyLedger
 from peer.train.client import protocol
@@ -85,6 +85,7 @@ class TrialTrainer:
         step_s = (self._step_times[-1] - self._step_times[-2]) * getattr(self.learner.method.step, "passes", 1)
         own = self.learner.oracle if isinstance(self.learner.oracle, LocalOracle) else None
         parameters = list(self.learner.model.parameters())
+        space = self.learner.space
         of_data = [f"{notice.says} {notice.do}" for notice in self.learner.data.status.notices]
         return Trial(
             samples=getattr(own, "num_units", opened.samples),  # without the noise of `privacy.epsilon`
@@ -104,7 +105,8 @@ class TrialTrainer:
             labels=own.task.labels if own else "",
             trains_on_logits=own is not None and own.task.trains_on_logits,
             has_samples_first=own is None or own.task.layout.has_samples_first,
-            has_huge_tensors=any(is_huge(one, self.learner.x[one.span]) for one in self.learner.space.segments),
+            exact_share=sum(one.size for one in space.segments if is_small(one) or one.kind == "buffer") / space.width,
+            has_huge_tensors=any(is_huge(one, self.learner.x[one.span]) for one in space.segments),
             skipped_gpus=tuple(self._skipped_gpus),
             rate=None if start is None else self._suited_rate(start, step_s),
             largest_weight=max(
