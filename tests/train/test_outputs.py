@@ -6,6 +6,7 @@ import msgspec
 import pytest
 import torch
 
+from peer.errors import TrainerError
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
 from peer.train.client.settings import DOUBTED_OUTPUTS
@@ -245,6 +246,17 @@ class Once(IterableDataset):
 def inputs(path): return Once()
 """
     assert predicted(with_record(team(tmp_path, GRADES.format("y", "batch[1]") + once), "logits"))["label"] == [*"012"]
+
+
+def test_a_site_names_other_labels_that_the_swarm_has_not_recorded(tmp_path):
+    task, model = built(tmp_path, source(3, "z", "ce(out, y // 10)", "10 * y"), outputs="logits")
+    assert mentions(doubt_about(task, model), "exp(-loss) … define metric")
+
+
+def test_an_unknown_label_in_an_evaluated_file_is_still_an_error(tmp_path):
+    stored = stored_of(with_record(team(tmp_path, GRADES.format("y + 5", "batch[1]") + "classes = 'abc'"), "logits"))
+    with pytest.raises(TrainerError, match="label 7"):
+        evaluate_set(stored, stored.task.data(""), "all", 8)
 
 
 def with_record(config, outputs):

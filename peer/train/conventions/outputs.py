@@ -107,7 +107,7 @@ def _for_labels(task: LocalTask, output: Tensor, loss: LossGraph, targets_N: Ten
     is_named = len(task.classes) == num_classes
     if max(values) >= num_classes or (targets_N.is_floating_point() and min(values) < 0):
         if num_outputs > 1 and (loss.has(*RANKING) or (is_named and not targets_N.is_floating_point())):
-            return _with_other_labels(task, found)
+            return _with_other_labels(task, found._replace(is_proven=found.is_proven and found.is_classifier))
         if num_outputs > 1 and not targets_N.is_floating_point():
             return _as_amounts(f"the targets reach {max(values):g}, and the model has {num_outputs} outputs")
         return Finding("amounts")
@@ -144,9 +144,14 @@ def _of_two_classes(found: Finding, loss: LossGraph, labels_N: Tensor) -> Findin
 
 
 def _with_other_labels(task: LocalTask, found: Finding) -> Finding:
-    doubt = "The labels are not the numbers of the model's outputs, so the metric is exp(-loss), and no accuracy."
-    remedy = "Number the labels from 0 in data(), or define metric(model, batch)."
-    return found._replace(labels="other", doubt=found.doubt if task.has_own("metric") else f"{doubt} {remedy}")
+    effects = {
+        "the metric is exp(-loss)": not task.has_own("metric"),
+        "`predict` prints those numbers": not (task.classes or task.has_own("predict")),
+    }
+    if harms := " and ".join(effect for effect, applies in effects.items() if applies):
+        doubt = f"The labels are not the numbers of the model's outputs, so {harms}."
+        found = found._replace(doubt=f"{doubt} Number the labels from 0 in data(), or define metric and classes.")
+    return found._replace(labels="other")
 
 
 def _as_amounts(why: str) -> Finding:

@@ -54,11 +54,14 @@ def recognise(task: LocalTask, model: nn.Module, samples: Any, collate: Collate,
             found = outputs_of(task, model, batch, targets)
             if not task.has_own("loss") and found.outputs in SQUASHED:
                 task.trains_on_logits |= _trains_on_logits(model, batch)
-    task.labels = task.labels or found.labels
-    if task.outputs:
-        return _contradiction(task, found)
-    task.outputs = found.outputs
-    return found.doubt
+    has_new_labels = not task.labels and (found.is_proven or not task.has_recorded_outputs)
+    if has_new_labels:
+        task.labels = found.labels
+    if not task.outputs:
+        task.outputs = found.outputs
+        return found.doubt
+    loses_accuracy = has_new_labels and found.labels == "other" and task.outputs != "amounts"
+    return _contradiction(task, found) or (found.doubt if loses_accuracy else "")
 
 
 def _trains_on_logits(model: nn.Module, batch: Any) -> bool:
