@@ -1,4 +1,4 @@
-"""Names the members whose models are broken: they change far more than the others (`aggregation.weights.outliers`)."""
+"""Names the members whose models change more than training can explain (`aggregation.weights.outliers`)."""
 
 from __future__ import annotations
 
@@ -24,6 +24,6 @@ def note_changes(
         effect = "They get little or no weight in training."
     notices.say(
         TOPIC,
-        f"The models of {names} change far more than the others, or point the opposite way. {effect}",
+        f"The models of {names} change more than training can explain, or point the opposite way. {effect}",
         "Ask the owner to check that device and its data. A founder can remove it with `murmuration swarm ban`.",
     )

@@ -109,7 +109,10 @@ def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
     if cause is WeightLossCause.UNLINKED:
         return "Run `murmuration doctor` on both devices. The other one may have rejected the models of this one."
     if cause is WeightLossCause.INVALID:
-        return "Ask the owner to check that device and its data. A founder can remove it with `murmuration swarm ban`."
+        return (
+            "Ask the owner to check that device and its data. If its large weights are right, a founder can raise "
+            "`limits.norm_cap_factor`. If it is broken, a founder can remove it with `murmuration swarm ban`."
+        )
     if cause is WeightLossCause.ENDED:
         return "Give all scripts the same number of epochs. If they count steps, pass `by_epochs=False` to `join`."
     if cause is WeightLossCause.TOO_FEW:

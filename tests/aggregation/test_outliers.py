@@ -1,9 +1,13 @@
 """A model is judged by its change."""
 
+import math
+
 import pytest
 import torch
+from torch import nn
 
 from aggregation.neighbourhood import Meta, Neighbourhood
+from aggregation.param_space import ParamSpace
 from aggregation.weights.outliers import ChangeWatch, with_kept_shares
 
 START = torch.tensor([10.0, 0.0])
@@ -13,50 +17,91 @@ def moved(by):
     return START + torch.tensor([0.0, by])
 
 
-def judged(watch, own, *others, round=0, bound=5.0):
+def watch_of(model=None, **options):
+    return ChangeWatch(1, ParamSpace.from_module(model or nn.Linear(1, 1)), **options)
+
+
+def judged(watch, own, *others, round=0, bound=5.0, reach=0.1, start=START):
     around = Neighbourhood.single(own, others, Meta.single(range(len(others))))
-    found = watch.judge(torch.tensor([0]), torch.tensor([round]), around, START[None], [slice(0, 2)], bound)
+    reach_BK = torch.full((1, len(others)), reach)
+    found = watch.judge(torch.tensor([0]), torch.tensor([round]), around, start[None], reach_BK, bound)
+    assert not bound or found.is_outlier.tolist() == (found.kept < 1).tolist()
     return found.ratio[0].tolist(), found.kept[0].tolist()
 
 
 def test_a_far_model_is_left_out_if_most_are_near():
-    assert judged(ChangeWatch(1), moved(1), moved(-1), moved(4), moved(40)) == ([1, 4, 40], [1, 1, 0])
+    assert judged(watch_of(), moved(1), moved(-1), moved(4), moved(40)) == ([1, 4, 40], [1, 1, 0])
 
 
 def test_without_a_bound_it_is_only_measured():
-    assert judged(ChangeWatch(1), moved(1), moved(1), -START, bound=0.0) == ([1, 20], [1, 1])
+    assert judged(watch_of(), moved(1), moved(1), -START, bound=0.0) == ([1, 20], [1, 1])
 
 
 def test_the_two_halves_of_a_partition_still_meet():
-    assert judged(ChangeWatch(1), moved(1), moved(1), moved(20), moved(20))[1] == [1, 0.05, 0.05]
+    assert judged(watch_of(), moved(1), moved(1), moved(20), moved(20))[1] == [1, 0.05, 0.05]
 
 
 def test_a_device_that_is_apart_follows_the_majority():
-    assert judged(ChangeWatch(1), moved(1), moved(20), moved(21))[1] == [1, 1]
+    assert judged(watch_of(), moved(1), moved(20), moved(21))[1] == [1, 1]
 
 
 def test_a_sum_is_bounded_by_the_usual_change_of_the_first_hop():
-    watch = ChangeWatch(1)
+    watch = watch_of()
     judged(watch, moved(2), moved(2))
     assert judged(watch, moved(0.1), moved(20)) == ([10], [0.1])
     assert judged(watch, moved(5), moved(20), round=1) == ([4], [1])
 
 
 def test_a_site_with_new_data_may_change_as_much_as_all_did_at_first():
-    watch = ChangeWatch(1)
+    watch = watch_of()
     judged(watch, moved(4), moved(4), moved(4))
     late = moved(0.25), moved(0.25), moved(0.25), moved(5), moved(8)
     assert judged(watch, *late, round=50) == ([1, 1, 20, 32], [1, 1, 1, 0])
 
 
 def test_a_reversed_model_is_left_out_although_it_is_near():
-    ratios, kept = judged(ChangeWatch(1), moved(8), -moved(8))
+    ratios, kept = judged(watch_of(), moved(8), -moved(8))
     assert ratios[0] < 3
     assert kept == [0]
 
 
+@pytest.mark.parametrize(("reach", "kept"), [(20.0, 0), (30.0, 1), (math.inf, 1)])
+def test_a_change_within_the_reach_is_honest_whatever_its_ratio(reach, kept):
+    assert judged(watch_of(), moved(0.01), moved(0.01), moved(40), reach=reach)[1] == [1, kept]
+
+
+@pytest.mark.parametrize(("others", "kept"), [([40], [1]), ([1, 40, 60], [1, 1, 1]), ([1, 40], [1, 0])])
+def test_a_script_needs_a_majority_because_its_own_rate_may_be_wrong(others, kept):
+    watch = watch_of(has_own_optimizers=True)
+    assert judged(watch, moved(1), *map(moved, others))[1] == kept
+    assert (judged(watch, moved(1), moved(40))[1] == [1]) == all(kept), "the sum of the next hop"
+
+
+NETWORK, LINEAR = nn.Sequential(nn.Linear(9, 10), nn.Linear(10, 1)), nn.Linear(110, 1)
+
+
+@pytest.mark.parametrize(
+    ("model", "factor", "reach", "is_along", "kept"),
+    [
+        (NETWORK, -1, math.inf, True, 0),
+        (NETWORK, 0, 5.0, False, 0),
+        (NETWORK, 0, 20.0, False, 1),
+        (NETWORK, 2, 5.0, False, 1),
+        (LINEAR, -1, 5.0, False, 0),
+        (LINEAR, -1, 5.0, True, 1),
+        (LINEAR, -1, 50.0, False, 1),
+        (LINEAR, 0, 5.0, False, 1),
+        (nn.Linear(9, 1), -1, 5.0, False, 1),
+    ],
+)
+def test_within_the_reach_only_a_direction_that_training_cannot_take_counts(model, factor, reach, is_along, kept):
+    start = torch.ones(ParamSpace.from_module(model).width)
+    usual = 1.01 * start if is_along else start + 0.01 * (-1) ** torch.arange(len(start))
+    assert judged(watch_of(model), usual, usual, factor * start, reach=reach, start=start)[1] == [1, kept]
+
+
 def test_members_without_local_steps_make_no_other_model_far():
-    assert judged(ChangeWatch(1), START, START, moved(3)) == ([0, 1], [1, 1])
+    assert judged(watch_of(), START, START, moved(3)) == ([0, 1], [1, 1])
 
 
 @pytest.mark.parametrize(

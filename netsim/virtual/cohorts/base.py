@@ -26,6 +26,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.store import Store
+from aggregation.weights.reach import RoundLength
 from netsim.scenario.reading import entries
 from netsim.scenario.scenario_file import MeasureSettings, Site, SplitSettings
 from netsim.virtual.cohorts.user_metrics import UserMetrics
@@ -246,14 +247,6 @@ def _in_tensors(samples: Any) -> Data | None:
     return None
 
 
-class RoundLength(NamedTuple):
-    """The length of a round of local steps: `steps` batches, or `epochs` epochs if `steps` is 0."""
-
-    batch_size: int
-    epochs: int
-    steps: int
-
-
 class Cohort(ABC):
     """Trains and evaluates rows of models for the classes in `models/`.
 
@@ -282,7 +275,7 @@ class Cohort(ABC):
         self.space = space
         self._first = first
         self._shares = shares
-        self._pass = each_round
+        self.each_round = each_round
 
     def first_models(self, names: Sequence[str]) -> Tensor:
         """Return the initial models of these peers, [len(names), D]."""
@@ -305,13 +298,13 @@ class Cohort(ABC):
 
     @property
     def batch_size(self) -> int:
-        return self._pass.batch_size
+        return self.each_round.batch_size
 
     def num_samples(self, peer: int) -> int:
         return self._shares[peer].numel()
 
     def num_steps(self, peer: int, site: Weighting = UNWEIGHTED) -> int:
-        batch_size, epochs, steps = self._pass
+        batch_size, epochs, steps = self.each_round
         own = num_steps(self._shares[peer].numel(), batch_size, epochs=epochs, steps=steps)
         return site.common_steps(own, epochs, batch_size) if own and site.typical and not steps else own
 
@@ -377,7 +370,7 @@ class StackedCohort(Cohort):
         self, method: Method, st: Store, peers: Sequence[int], ctx: Ctx, steps: Sequence[int] | None = None
     ) -> npt.NDArray[np.float64]:
         H = torch.tensor([self.num_steps(peer) for peer in peers] if steps is None else steps)
-        batch_size, epochs, _ = self._pass
+        batch_size, epochs, _ = self.each_round
 
         def oracle_of(rows: Tensor, ctx_b: Ctx) -> StackedOracle:
             return StackedOracle(

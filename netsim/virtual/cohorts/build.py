@@ -19,10 +19,11 @@ from aggregation.attacks.base import Attack
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed
 from aggregation.selectors import registry as selectors
+from aggregation.weights.reach import RoundLength
 from netsim.scenario.data_by_node import files_by_name, partition_of, samples_of_sites
 from netsim.scenario.reading import warn_once
 from netsim.scenario.scenario_file import ONE_PLACE, MeasureSettings, Scenario, SplitSettings
-from netsim.virtual.cohorts.base import Cohort, RoundLength, StackedCohort, UserDataset
+from netsim.virtual.cohorts.base import Cohort, StackedCohort, UserDataset
 from netsim.virtual.cohorts.measuring import affordable_measure
 from netsim.virtual.cohorts.sequential import Personal, SequentialCohort
 from netsim.virtual.cohorts.user_metrics import UserMetrics

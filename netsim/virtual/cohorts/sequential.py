@@ -28,8 +28,9 @@ from aggregation.neighbourhood import Ctx, Evaluator, HeldOutEvaluator, Public
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng
 from aggregation.store import Store
+from aggregation.weights.reach import RoundLength
 from netsim.local_swarm import die_with_parent
-from netsim.virtual.cohorts.base import Cohort, RoundLength
+from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.stacked.training import finite_rows
 from peer.errors import TrainerError
 from peer.train.data.seeding import all_seeded

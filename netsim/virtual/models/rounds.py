@@ -39,6 +39,7 @@ from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.step_counts.base import StepCount
 from aggregation.store import MessageLayout, Store, model_channel
 from aggregation.weights.outliers import ChangeWatch, with_kept_shares
+from aggregation.weights.reach import Sender, reach_of
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
 from netsim.virtual.models.bases import BaseNames
@@ -132,7 +133,7 @@ class PlannedRounds(DeferredModels):
         self._numbers = [peer_number(name) for name in names]
         self._norm_cap = effects.norm_cap_factor
         self._max_change = effects.max_change
-        self._changes = ChangeWatch(n)
+        self._changes = ChangeWatch(n, cohort.space)
         self._codec = None if effects.codec is None else ModelCodec(effects.codec, cohort.space)
         self._noise = effects.noise
         self._attack = effects.attack
@@ -373,7 +374,8 @@ class PlannedRounds(DeferredModels):
         level = self._next_level(level)
         sent = self._moved.pop(peer, -1)
         is_inner_hop = has_shares and not last and not catching_up
-        site = UNWEIGHTED if is_inner_hop and self._is_plain else self._site_of(peer)  # shares alone decide then
+        needs_only_shares = is_inner_hop and self._is_plain and not self._max_change
+        site = UNWEIGHTED if needs_only_shares else self._site_of(peer)
         mixing = Mixing(
             peer,
             round,
@@ -625,9 +627,13 @@ class PlannedRounds(DeferredModels):
         peers_B = torch.tensor([one.peer for one in work])
         round_B = torch.tensor([one.round for one in work])
         start_BD = self._state[ITERATE][peers_B]
-        return self._changes.judge(
-            peers_B, round_B, around, start_BD, self._cohort.space.trained, self._max_change
-        ).kept
+        reach_BK = np.full(around.meta.shape, np.inf)
+        for b, (one, rate) in enumerate(zip(work, self._method.step.rate(round_B).tolist(), strict=True)):
+            for k, (_, header) in enumerate(one.slots):
+                sender = Sender(header.samples, header.steps / (one.round + 1), one.has_shares)
+                reach_BK[b, k] = reach_of(sender, self._method, self._cohort.each_round, one.site, rate)
+        found = self._changes.judge(peers_B, round_B, around, start_BD, torch.from_numpy(reach_BK), self._max_change)
+        return found.kept
 
     def _channels(self, ids: Tensor, *, is_bare: bool) -> dict[str, Values]:
         """Return the channels of the snapshots in the rows `ids` [B, K]."""

@@ -38,6 +38,8 @@ class _Adam(ctypes.Structure):
 class NativeAdam(Adam):
     """`Adam` for oracles on `data`, with the same results up to rounding. torch follows corrected gradients."""
 
+    traits = Adam.traits
+
     def __init__(self, config: Adam.Config, native: ctypes.CDLL, layers: Sequence[NativeLayer], data: Data) -> None:
         super().__init__(config)
         self._native = native

@@ -11,13 +11,14 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.steps import registry as step_registry
 from aggregation.steps.gradient_step import LocalStep
 from aggregation.store import Store
+from aggregation.weights.reach import RoundLength, Sender, reach_of
 from peer.train.hardware.devices import has_float64
 from peer.train.hardware.steps import StepsOnGpu
 from peer.train.models.layout import written_names
 from peer.train.models.watch import FrozenMonitor, named
 from peer.train.task import tasks
 from peer.train.trainer.learner import Learner
-from peer.train.trainer.part import LocalSteps, StepsDone
+from peer.train.trainer.part import LocalSteps, MixInput, StepsDone
 
 STEP_S = "trainer.step_s"
 """Store key: seconds per local step in the previous round, float64 [1]. Only timed step counts use it."""
@@ -65,6 +66,16 @@ class OwnSteps(LocalSteps):
             keep_changed(learner, self._watch.check())
         learner.on_step("training", num_steps, num_steps)
         return StepsDone(float(loss[0]), num_steps)
+
+    def reach(self, mix: MixInput) -> list[float]:
+        learner = self.learner
+        length = RoundLength(learner.oracle.batch_size, learner.config.local_epochs, learner.config.local_steps)
+        rate = float(learner.ctx(mix.gossip_step).lr[0])
+        senders = (
+            Sender(slot.manifest.samples, slot.manifest.steps / (mix.gossip_step + 1), slot.summand is not None)
+            for slot in mix.slots
+        )
+        return [reach_of(sender, learner.method, length, learner.site, rate) for sender in senders]
 
     def worked_s(self) -> float:
         """Return the clock that times local steps."""

@@ -24,7 +24,7 @@ from peer.train.tensors import distances
 from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.label_check import LabelCheck
 from peer.train.trainer.learner import Learner
-from peer.train.trainer.part import MixInput
+from peer.train.trainer.part import LocalSteps, MixInput
 from peer.train.trainer.snapshots import ReceivedMessages
 
 MAX_RATIO = 1e9  # an infinite one would not fit into JSON
@@ -34,10 +34,11 @@ VIEW = "trainer.view"  # store key: a hash of the neighbours in the previous gos
 class Mixing:
     """The mixes of `learner`, for as long as its samples stay the same."""
 
-    def __init__(self, learner: Learner) -> None:
+    def __init__(self, learner: Learner, steps: LocalSteps) -> None:
         self._learner = learner
+        self._steps = steps
         self._labels = _label_check(learner)
-        self._watch = ChangeWatch(1)
+        self._watch = ChangeWatch(1, learner.judged, has_own_optimizers=steps.has_own_optimizer)
         self.changes: dict[PeerId, ModelChange] = {}  # of the single models in the last mix
 
     @property
@@ -100,7 +101,8 @@ class Mixing:
         around = inbox.neighbourhood("x", store["x"])
         node, step = torch.tensor([0]), torch.tensor([mix.gossip_step])
         self._watch.largest_N = store.state(LARGEST, self._watch.largest_N)  # so it is in the checkpoints
-        found = self._watch.judge(node, step, around, store[ITERATE], learner.judged.trained, learner.config.max_change)
+        reach_BK = torch.tensor([self._steps.reach(mix)], dtype=torch.float64)
+        found = self._watch.judge(node, step, around, store[ITERATE], reach_BK, learner.config.max_change)
         changes = map(ModelChange, found.ratio[0].clamp_max(MAX_RATIO).tolist(), found.is_outlier[0].tolist())
         for author, slot, change in zip(authors, mix.slots, changes, strict=True):
             if not (slot.is_sum or slot.age_rounds or math.isnan(change.ratio)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -70,10 +71,15 @@ class LocalSteps(Part, ABC):
     """The source of a trainer's local steps: ours, or those of a training script."""
 
     rate: float | None = None  # the learning rate of the last local steps; None: unknown
+    has_own_optimizer = False  # the swarm's settings do not determine it, so the members may have other ones
 
     @abstractmethod
     def run(self, gossip_step: int, store: Store) -> StepsDone:
         """Apply the local steps before `gossip_step` to `store`."""
+
+    def reach(self, mix: MixInput) -> list[float]:
+        """Return how far an honest member can have moved each weight of each slot (`aggregation.weights.reach`)."""
+        return [math.inf] * len(mix.slots)
 
     def before_steps(self, before: TrainerState) -> None:
         """Correct `before`, the copy of the state to which the trainer returns if `run` fails."""

@@ -111,7 +111,7 @@ class Trainer:
         except StoreError as error:
             raise TrainerError(str(error)) from error
         self._privacy = private_rounds(config, setup, self.learner.state)
-        self._mixing = Mixing(self.learner)
+        self._mixing = Mixing(self.learner, self.steps)
         self.learner.save_split()
         self._parts = [self.steps, *(new_part(self) for new_part in parts)]
         self._handlers = self._all_handlers()
@@ -165,7 +165,7 @@ class Trainer:
         """Train on `data` from now on. The model and the optimizer are kept."""
         self.learner.data = data
         self.learner.save_split()
-        self._mixing = Mixing(self.learner)
+        self._mixing = Mixing(self.learner, self.steps)
         for part in self._parts:
             part.data_changed()
 
