@@ -31,6 +31,7 @@ from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.process import ScriptProcess
+from peer.train.script.reach import ScriptReach
 from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.sharpness import Ball
@@ -70,6 +71,8 @@ class ScriptSteps(LocalSteps):
     `on_checkpoint()` is called with each checkpoint, so that the script's state can be saved too.
     """
 
+    has_own_optimizer = True
+
     def __init__(
         self, learner: Learner, script: Script, process: ScriptProcess, on_checkpoint: Callable[[], None]
     ) -> None:
@@ -78,6 +81,7 @@ class ScriptSteps(LocalSteps):
         self.squares = ScriptSquares(learner, process)
         self.has_loop_ended = False
         self.result: Tensor | None = None  # the model [D] for the script's last lines, if that is not the trainer's
+        self._reach = ScriptReach(process.optimizers, script.samples)
         self._learner = learner
         self._script = script
         self._process = process
@@ -128,6 +132,9 @@ class ScriptSteps(LocalSteps):
         if not has_momentum or (self.has_loop_ended and config.script_fit != "off"):
             learner.site = msgspec.structs.replace(learner.site, momentum=0.0)
         return mix
+
+    def reach(self, mix: MixInput) -> list[float]:
+        return self._reach.of(mix.slots, self._learner.site, self.length.steps)
 
     def in_slices(self, gossip_step: int, store: Store) -> ScriptSlices:
         self._slices = ScriptSlices(self, gossip_step, store)
