@@ -70,6 +70,7 @@ class MemberParts(NamedTuple):
     planner: VersionPlanner
     review: VersionReview
     looks_broken: Callable[[PeerId], bool | None]  # None: this device has not judged that member
+    has_sent_invalid_model: Callable[[PeerId], bool]
     is_attacker: bool  # an experiment has made this device hostile
 
 

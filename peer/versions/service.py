@@ -26,6 +26,7 @@ from peer.state.shared_state import SharedState
 from peer.status.versions import VersionRow, VersionState, VersionStatus
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
+from peer.versions.left_out import note_left_out
 from peer.versions.member_log import MemberLog
 from peer.versions.merging import MemberParts
 from peer.versions.posts import ORDER, ROLLBACK, VOTER_ORDER, PostBoard
@@ -54,7 +55,14 @@ class VersionService:
         review = VersionReview(self._board, self._files)
         is_attacker = device.peer.attack.attack is not None
         self._parts = MemberParts(
-            device.identity, self._board, self._files, self._voter.planner, review, device.looks_broken, is_attacker
+            device.identity,
+            self._board,
+            self._files,
+            self._voter.planner,
+            review,
+            device.looks_broken,
+            device.node.has_sent_invalid_model,
+            is_attacker,
         )
         self._notices = device.notices
         self._retries = Retries(device.notices, device.rng)
@@ -112,6 +120,7 @@ class VersionService:
 
     async def _show_notices(self) -> None:
         note_reunions(self._notices, self._board.survey(), self._board.timestamp())
+        note_left_out(self._notices, self._board.survey(), self._board.own_id)
         if conflicts := self._voter.conflicts:
             names = listed(sorted(map(self._name, conflicts)))
             says = f"The versions of {names} contradict those of this device, so one number may name two models."

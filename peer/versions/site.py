@@ -10,7 +10,9 @@ import trio
 
 from peer.config.protocols import is_secret, traits_of
 from peer.config.swarm_file import SwarmFile
+from peer.core.messages import PeerId
 from peer.core.progress import BLOCKS, LossCurve, Verdict, WeightedCurve
+from peer.core.rounds.influence import WeightLossCause
 from peer.core.sources import Source
 from peer.core.versions.log import stamp_of
 from peer.core.versions.planning import FORGED_ROWS
@@ -25,7 +27,9 @@ from peer.versions.posts import CURVE, PROVISIONAL, SITE, settings_stamp
 
 CURVE_PAUSE_S, CURVES_PER_S = 4.0, 5.0  # of one member and of all, because the shared state limits its rate
 RETURN_GROWTH = 1.5  # if the online sites grow by this factor, this device was cut off from them
-MAX_VERDICTS = 100  # in one post
+MAX_VERDICTS, MAX_LEFT_OUT = 100, 32  # in one post
+PUBLISHED_CAUSES = (WeightLossCause.REJECTED, WeightLossCause.LATE)  # which the other site cannot see itself
+RETURNED_PART = 0.75  # of its due weight; more than `MIN_PART`, so that the post rarely changes
 SETTLING_BLOCKS = 2  # until the others have learned from a site that has reconnected
 
 
@@ -40,6 +44,7 @@ class SiteReporter:
         self._files = parts.files
         self._is_attacker = parts.is_attacker
         self._looks_broken = parts.looks_broken
+        self._has_sent_invalid_model = parts.has_sent_invalid_model
         self._learning = learning
         self._monitor = learning.monitor
         self._swarm = swarm
@@ -171,6 +176,7 @@ class SiteReporter:
             has_only_nan=self._has_only_nan(),
             broken=frozenset(mark for mark, is_broken in verdicts.items() if is_broken),
             sound=frozenset(mark for mark, is_broken in verdicts.items() if not is_broken),
+            left_out=self._left_out(survey),
         )
 
     def _verdicts(self, survey: Survey) -> dict[int, bool]:
@@ -184,8 +190,25 @@ class SiteReporter:
             mark, is_broken = mark_of(peer), self._looks_broken(peer)
             if is_broken is not None or mark in earlier:
                 verdicts[mark] = earlier[mark] if is_broken is None else is_broken
+        verdicts[mark_of(self._board.own_id)] = False  # so that version 0.7.0 counts this verdict too
         broken_first = sorted(verdicts, key=lambda mark: (not verdicts[mark], mark))
         return {mark: verdicts[mark] for mark in broken_first[:MAX_VERDICTS]}
+
+    def _left_out(self, survey: Survey) -> tuple[tuple[int, str], ...]:
+        """Return the members that this site leaves out, with the causes. A restart forgets none."""
+        published = self._board.own.site
+        earlier = dict(published.left_out) if published else {}
+        others = (peer for peer in survey.sites if peer != self._board.own_id)
+        causes = {mark_of(peer): self._cause(peer, earlier.get(mark_of(peer), "")) for peer in others}
+        return tuple(sorted((mark, cause) for mark, cause in causes.items() if cause)[:MAX_LEFT_OUT])
+
+    def _cause(self, peer: PeerId, earlier: str) -> str:
+        if self._has_sent_invalid_model(peer):
+            return WeightLossCause.INVALID.value
+        recent = self._learning.sites.influence.of(peer)
+        if recent is not None and recent.is_left_out and recent.cause in PUBLISHED_CAUSES:
+            return recent.cause.value
+        return earlier if recent is None or recent.got < RETURNED_PART * recent.due else ""
 
     def _has_only_nan(self) -> bool:
         trained, opened = self._learning.progress.trained, self._learning.progress.opened

@@ -271,6 +271,10 @@ async def broken_member(world, fault=None):
     def is_named():
         return any(broken.name in notice.says for one in honest if one.daemon for notice in one.daemon.notices.all())
 
+    def knows_why():
+        notices = broken.daemon.notices.all() if broken.daemon else ()
+        return any("not learned from this device" in one.says or "is left out" in one.says for one in notices)
+
     with contextlib.nullcontext() if fault == "invalid" else reversing_steps(broken):
         world.start(broken)
         if is_bounded:
@@ -282,6 +286,7 @@ async def broken_member(world, fault=None):
         version = founder.saved().current
         if is_bounded:
             assert broken.identity.peer_id not in version.learned_from
+            await world.until(knows_why)
             assert not founder.saved().flaw(version)
             assert founder.saved().row(version).value > before - 2 * FLOOR, "the stated figure is forged"
         assert world.accuracy(founder.saved().path(version), honest) > before - (1 if is_bounded else 2) * FLOOR

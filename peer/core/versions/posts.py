@@ -53,7 +53,8 @@ class SiteState(msgspec.Struct, frozen=True, array_like=True):
     content: Annotated[Stamp, Source.PUBLIC] = b""  # the content behind `data`, which a restored device recognises
     has_only_nan: Annotated[bool, Source.TRAINING_ERROR] = False  # all its local steps since the last version failed
     broken: Annotated[Marks, Source.MODEL] = frozenset()  # members whose models `method.max_change` leaves out here
-    sound: Annotated[Marks, Source.MODEL] = frozenset()  # the other members whose single models it has judged
+    sound: Annotated[Marks, Source.MODEL] = frozenset()  # itself, and the other members whose models it has judged
+    left_out: Annotated[tuple[tuple[int, str], ...], Source.MODEL] = ()  # marks, each with a `WeightLossCause`
 
     @property
     def is_updated(self) -> bool:

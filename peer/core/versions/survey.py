@@ -7,7 +7,7 @@ provisional version.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -25,7 +25,16 @@ from peer.core.versions.log import (
     stamp_of,
 )
 from peer.core.versions.paxos import Poll, Vote
-from peer.core.versions.posts import Approval, FounderOrder, MemberPosts, ModelOffer, SiteStage, SiteState, mark_of
+from peer.core.versions.posts import (
+    Approval,
+    FounderOrder,
+    Marks,
+    MemberPosts,
+    ModelOffer,
+    SiteStage,
+    SiteState,
+    mark_of,
+)
 
 
 def includes_honest(some: Iterable[PeerId], members: Collection[PeerId]) -> bool:
@@ -93,16 +102,27 @@ class Survey:
 
     @cached_property
     def broken(self) -> frozenset[PeerId]:
-        """The sites that most of their judges find broken. They neither lead, nor count in a version.
+        """The sites that most of their judges find broken. They have no share and no say in a version.
 
-        If that would be most sites, the judges cannot be trusted, and none is.
+        Each site counts as a judge in its own favour, so one verdict is never enough. If half of the sites or more
+        would be broken, the judges cannot be trusted, and none is.
         """
-        accused = Counter(mark for site in self.sites.values() for mark in site.broken)
-        if not (self.is_bounded and accused):
-            return frozenset()
-        accused.subtract(mark for site in self.sites.values() for mark in site.sound)
-        found = frozenset(peer for peer in self.sites if accused[mark_of(peer)] > 0)
+        found = self._accused(lambda peer, site: site.sound | {mark_of(peer)})
+        return found if 2 * len(found) < len(self.sites) else frozenset()
+
+    @cached_property
+    def _suspects(self) -> frozenset[PeerId]:
+        """The sites that do not lead. All members must find the same leader, so this is the rule of version 0.7.0."""
+        found = self._accused(lambda _, site: site.sound)
         return found if 2 * len(found) <= len(self.sites) else frozenset()
+
+    def _accused(self, sound: Callable[[PeerId, SiteState], Marks]) -> frozenset[PeerId]:
+        """Return the sites with more verdicts against them than for them. `sound` returns the latter of one judge."""
+        against = Counter(mark for site in self.sites.values() for mark in site.broken)
+        if not (self.is_bounded and against):
+            return frozenset()
+        against.subtract(mark for peer, site in self.sites.items() for mark in sound(peer, site))
+        return frozenset(peer for peer in self.sites if against[mark_of(peer)] > 0)
 
     # Voters -----------------------------------------------------------------------------------------------------------
 
@@ -152,14 +172,14 @@ class Survey:
         return self.poll.leader if self.has_majority else next(iter(self._trusted(self.offers)), None)
 
     def _trusted(self, members: Iterable[PeerId]) -> list[PeerId]:
-        """Return the members by rank, without broken ones, and those whose candidates a quorum has rejected."""
+        """Return the members by rank, without suspects, and those whose candidates a quorum has rejected."""
         distrusted = {peer: one.distrusted for peer, one in self.approvals.items() if one.distrusted}
 
         def critics(member: PeerId) -> list[PeerId]:
             return [peer for peer, marks in distrusted.items() if mark_of(member) in marks]
 
         trusted = sorted(member for member in members if not (distrusted and self.is_quorum(critics(member))))
-        return [member for member in trusted if member not in self.broken] or trusted
+        return [member for member in trusted if member not in self._suspects] or trusted
 
     @property
     def is_behind(self) -> bool:

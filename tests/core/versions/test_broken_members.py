@@ -7,8 +7,11 @@ import pytest
 from peer.core.versions.choice import best_candidate, contributors, version_entry
 from peer.core.versions.log import SignedEvaluation
 from peer.core.versions.planning import FORGED_ROWS
-from peer.core.versions.posts import marks_of
+from peer.core.versions.posts import mark_of, marks_of
+from peer.status.notices import Notices
+from peer.versions.left_out import note_left_out
 from tests.core.versions.test_planning import BEST, NEWEST, next_version, planner_after, posting, survey_of, with_site
+from tests.wording import mentions
 
 
 def judged(broken, sound=None, flat="", members="ABCD"):
@@ -28,14 +31,44 @@ AGAINST_A = dict.fromkeys("BCD", "A")
     ("broken", "sound", "expected"),
     [
         (AGAINST_A, {}, "A"),
-        ({"B": "A"}, {}, "A"),
-        ({"B": "A"}, {"C": "A"}, ""),
+        ({"B": "A"}, {}, ""),
+        ({"B": "A", "C": "A"}, {"A": "A"}, "A"),
+        ({"B": "A", "C": "A"}, {"D": "A"}, ""),
+        ({"C": "AB", "D": "AB"}, {}, ""),
         ({**AGAINST_A, "A": "BCD"}, {"B": "CD", "C": "BD", "D": "BC"}, "A"),
         ({"A": "BCD"}, {}, ""),
     ],
 )
 def test_most_judges_decide_and_a_majority_is_never_broken(broken, sound, expected):
     assert judged(broken, sound).broken == set(expected)
+
+
+def test_of_two_sites_neither_loses_its_share():
+    survey = judged({"A": "B"}, members="AB")
+    assert all(one.share for one in contributors(survey, "AB"))
+
+
+@pytest.mark.parametrize(("sound", "leaders"), [({}, ["B"]), ({"A": "A"}, ["A", "B"])])
+def test_the_leader_is_that_of_version_0_7_0(sound, leaders):
+    assert judged({"B": "A"}, sound, members="AB").poll.leaders == leaders
+
+
+@pytest.mark.parametrize(
+    ("posted", "words"),
+    [
+        ({"broken": marks_of("A")}, "more than training can explain"),
+        ({"broken": marks_of("A"), "left_out": ((mark_of("A"), "invalid"),)}, "limits.norm_cap_factor"),
+        ({"left_out": ((mark_of("A"), "rejected"),)}, "mixing rule rejects"),
+        ({"left_out": ((mark_of("A"), "late"),)}, "rounds.max_wait_s"),
+    ],
+)
+def test_a_site_learns_why_another_leaves_it_out(posted, words):
+    notices = Notices()
+    note_left_out(notices, with_site(judged({}), "B", **posted), "A")
+    (notice,) = notices.all()
+    assert mentions(f"{notice.says} {notice.do}", words)
+    note_left_out(notices, with_site(judged({}), "B", **posted), "C")
+    assert not notices.all()
 
 
 def test_verdicts_count_only_in_a_swarm_with_the_bound():
