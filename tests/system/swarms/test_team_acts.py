@@ -74,7 +74,7 @@ def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_ca
         assert version.learned_from == {one.identity.peer_id for one in (first, *others)}
         assert mentions(" ".join(first.saved().notes(version)), f"not learned from {broken.name}")
         said = " ".join(one.says for one in broken.daemon.notices.all())
-        assert mentions(said, "not learned from this device", "NaN")
+        assert mentions(said, "not learned from this device … NaN")
 
     played(Setting(1, "hops", [SMALL] * 10, 3, LINEAR), story)
 
