@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from topology.traits import Trait, declared_traits
 
 if TYPE_CHECKING:
-    from aggregation.method import Method
     from aggregation.sites import Weighting
+    from aggregation.step_counts.base import StepCount
+    from aggregation.steps.gradient_step import LocalStep
 
 SURGE = 10.0  # Adam's steps are up to 7 times as long after its gradients have grown, and 10 times with shared squares
 ANY_ROWS = 2**53
@@ -39,14 +40,16 @@ class Sender(NamedTuple):
     is_in_hops: bool  # it may send a sum
 
 
-def reach_of(sender: Sender, method: Method, length: RoundLength, site: Weighting, rate: float) -> float:
+def reach_of(
+    sender: Sender, step: LocalStep, count: StepCount | None, length: RoundLength, site: Weighting, rate: float
+) -> float:
     """Return the reach of a received model or sum. `site` is the receiver's weighting, and `rate` that of the round."""
-    if not declared_traits(type(method.step)) & {Trait.SCALE_FREE, Trait.ADAM_MOMENTS}:
+    if not declared_traits(type(step)) & {Trait.SCALE_FREE, Trait.ADAM_MOMENTS}:
         return math.inf
     has_unknown_sizes = sender.is_in_hops and not site.typical
     rows = ANY_ROWS if has_unknown_sizes else max(1, sender.rows, site.typical)
     by_epochs = length.epochs * math.ceil(rows / length.batch_size)
     steps = length.steps or max(by_epochs, min(site.filling, int(site.growth * by_epochs)))
-    if method.step_count is not None:
-        steps = method.step_count.steps(steps, rate, FASTEST_STEP_S)
+    if count is not None:
+        steps = count.steps(steps, rate, FASTEST_STEP_S)
     return rate * max(steps, sender.mean_steps) * SURGE

@@ -628,10 +628,11 @@ class PlannedRounds(DeferredModels):
         round_B = torch.tensor([one.round for one in work])
         start_BD = self._state[ITERATE][peers_B]
         reach_BK = np.full(around.meta.shape, np.inf)
-        for b, (one, rate) in enumerate(zip(work, self._method.step.rate(round_B).tolist(), strict=True)):
+        step, count = self._method.step, self._method.step_count
+        for b, (one, rate) in enumerate(zip(work, step.rate(round_B).tolist(), strict=True)):
             for k, (_, header) in enumerate(one.slots):
                 sender = Sender(header.samples, header.steps / (one.round + 1), one.has_shares)
-                reach_BK[b, k] = reach_of(sender, self._method, self._cohort.each_round, one.site, rate)
+                reach_BK[b, k] = reach_of(sender, step, count, self._cohort.each_round, one.site, rate)
         found = self._changes.judge(peers_B, round_B, around, start_BD, torch.from_numpy(reach_BK), self._max_change)
         return found.kept
 

@@ -75,7 +75,8 @@ class OwnSteps(LocalSteps):
             Sender(slot.manifest.samples, slot.manifest.steps / (mix.gossip_step + 1), slot.summand is not None)
             for slot in mix.slots
         )
-        return [reach_of(sender, learner.method, length, learner.site, rate) for sender in senders]
+        step, count = learner.method.step, learner.method.step_count
+        return [reach_of(sender, step, count, length, learner.site, rate) for sender in senders]
 
     def worked_s(self) -> float:
         """Return the clock that times local steps."""
