@@ -240,12 +240,13 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     max_change: Annotated[
         float,
         setting(
-            "A model that has changed more than this multiple of the usual change in a round gets little or no weight. "
-            "Only with the plain mean, and a running mean or a table's network. 0: no bound.",
+            "A model gets little or no weight if it has changed more than this multiple of the usual change in a "
+            "round, and more than the optimizer can. Only with the plain mean, and a running mean or a table's "
+            "network. 0: no bound.",
             ge=0.0,
             le=1000,
             larger="a broken member does more harm",
-            smaller="an honest site with unusual data may be left out",
+            smaller="more models beyond the optimizer's reach are left out",
             used_if="mixes_in_rounds",
             since="0.7.0",
             change="between rounds",
