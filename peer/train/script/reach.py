@@ -24,6 +24,7 @@ class ScriptReach:
 
     def __init__(self, optimizers: ScriptOptimizers, rows: int) -> None:
         self._optimizers = optimizers
+        self._has_searched = False
         self._rows = rows
         self._highest_rate = 0.0  # so far, because the schedule of another site may be behind
         self._totals: dict[PublicKey, int] = {}  # each author's steps up to its last model; least recent first
@@ -43,6 +44,9 @@ class ScriptReach:
 
     def _rate(self) -> float:
         """Return the highest learning rate. It is infinite unless all optimizers are relatives of Adam."""
+        if not self._has_searched or self._optimizers.are_outdated:
+            self._has_searched = True
+            self._optimizers.search()
         groups = [group for one in self._optimizers.alive() for group in getattr(one, "param_groups", ())]
         if not all("betas" in group for group in groups):
             return math.inf

@@ -48,3 +48,11 @@ def test_a_rate_that_a_schedule_has_lowered_does_not_count(tmp_path):
     for one in sites[:2]:
         torch.optim.lr_scheduler.LambdaLR(one.optimizer, lambda _: 1e-4)
     assert are_all_kept(sites)
+
+
+def test_a_script_that_shares_no_squares_still_names_a_far_too_high_rate(tmp_path):
+    swarm = new_swarm(squares_every=0)
+    sites = [site(tmp_path, swarm, rows, optimizer=torch.optim.Adam) for rows in (100, 101, 102, 103)]
+    sites[-1].optimizer.param_groups[0]["lr"] = 0.5
+    play(sites, swarm, 1)
+    assert [change.is_outlier for change in sites[0].mixed.changes.values()] == [False, False, True]
