@@ -67,16 +67,21 @@ class PairResult(msgspec.Struct, frozen=True, kw_only=True):
 
 def run_pair(one: str, other: str, swarm_file: SwarmFile, link: LinkPlan | None = None) -> PairResult:
     """Run one pair. Its failures are in the result. Raises `LabError` if this machine cannot run a lab."""
-    result = PairResult(one=one, other=other)
     with create_pair(one, other, swarm_file, link) as pair:
-        try:
-            pair.start()
-            pair.exchange(1)
-            settle(pair, "direct", PATIENCE_S if can_be_direct(one, other) else PATIENCE_S / 2)
-            result = _counted(pair, result)
-        except SwarmError as error:
-            result = msgspec.structs.replace(result, error=" ".join(str(error).split()))
-        return _timed(pair, result)
+        return measure_pair(pair, one, other)
+
+
+def measure_pair(pair: Pair, one: str, other: str) -> PairResult:
+    """Start a pair behind these two kinds of NAT, and measure it. Its failures are in the result."""
+    result = PairResult(one=one, other=other)
+    try:
+        pair.start()
+        pair.exchange(1)
+        settle(pair, "direct", PATIENCE_S if can_be_direct(one, other) else PATIENCE_S / 2)
+        result = _counted(pair, result)
+    except SwarmError as error:
+        result = msgspec.structs.replace(result, error=" ".join(str(error).split()))
+    return _timed(pair, result)
 
 
 def _counted(pair: Pair, result: PairResult) -> PairResult:

@@ -5,13 +5,14 @@ networks. The whole matrix is `python -m netsim.namespaces.matrix`.
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator
 
 import pytest
 
 from netsim.local_swarm import LocalDaemon
 from netsim.namespaces.daemons import Pair, create_pair, pair_swarm
-from netsim.namespaces.matrix import HIDDEN, run_pair
+from netsim.namespaces.matrix import HIDDEN, measure_pair
 from netsim.namespaces.plan import RELAY, LinkPlan, can_be_direct, pairs
 from peer.config.net_settings import NetSettings
 from tests.system.namespaces.conftest import skip_without_lab
@@ -24,10 +25,24 @@ NET = NetSettings(profile="local", keepalive_s=2.0)  # what died is noticed with
 
 
 @contextlib.contextmanager
+def logs_on_failure(pair: Pair) -> Iterator[None]:
+    """Print the status and the log of each daemon if the test fails, because their folders end with the pair."""
+    try:
+        yield
+    except BaseException:
+        for host, daemon in pair.swarm.daemons.items():
+            if daemon.num_starts:
+                status, log = daemon.status(), daemon.log_path.read_text()
+                sys.stdout.write(f"--- status of {host}\n{status}\n--- log of {host}\n{log}")
+        raise
+
+
+@contextlib.contextmanager
 def running(one: str, other: str, *, num_relays: int = 1, hidden: int = 8) -> Iterator[Pair]:
     """A pair that exchanges models."""
     skip_without_lab()
-    with create_pair(one, other, pair_swarm(hidden=hidden), LINK, num_relays=num_relays, net=NET) as pair:
+    swarm = pair_swarm(hidden=hidden)
+    with create_pair(one, other, swarm, LINK, num_relays=num_relays, net=NET) as pair, logs_on_failure(pair):
         pair.start()
         pair.exchange(1)
         yield pair
@@ -41,11 +56,12 @@ def running(one: str, other: str, *, num_relays: int = 1, hidden: int = 8) -> It
 )
 def test_pair_is_as_direct_as_theory_allows_and_models_go_past_the_relay(one: str, other: str) -> None:
     skip_without_lab()
-    result = run_pair(one, other, pair_swarm(hidden=HIDDEN), LINK)
-    assert result.error == ""
-    assert result.path == ("direct" if can_be_direct(one, other) else "relayed")
-    assert result.is_as_good_as_possible
-    assert result.avoids_the_relay
+    with create_pair(one, other, pair_swarm(hidden=HIDDEN), LINK) as pair, logs_on_failure(pair):
+        result = measure_pair(pair, one, other)
+        assert result.error == ""
+        assert result.path == ("direct" if can_be_direct(one, other) else "relayed")
+        assert result.is_as_good_as_possible
+        assert result.avoids_the_relay
 
 
 def test_models_go_past_the_relay_until_the_direct_path_is_cut() -> None:
