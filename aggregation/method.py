@@ -153,7 +153,7 @@ class Method:
         """Return the tensor to send on each channel to each of `k_out` [B] receivers. See `Algorithm.outbox`."""
         channels = self.algorithm.channels
         is_counted = any(channel.delivery in (Delivery.MASS, Delivery.PAIR) for channel in channels)
-        sent = self.algorithm.outbox(st, before_mix(ctx), k_out if is_counted else _NO_RECEIVERS)
+        sent = self.algorithm.outbox(st, before_mix(ctx), k_out if is_counted else unknown(_NO_RECEIVERS, k_out))
         _check_outbox(self.algorithm, sent, channels, len(st["x"]), ctx.space)
         return sent
 
@@ -235,18 +235,18 @@ class Method:
             phi_BD.copy_(st["x"])
 
 
-_NO_NEIGHBOURS = unknown(
+_NO_NEIGHBOURS = (
     "ctx.neighbours is known only from `mix` on, because a round's neighbours are chosen after its local steps;"
     " keep the number of the last `mix` in the state"
 )
-_NO_RECEIVERS = unknown(
+_NO_RECEIVERS = (
     "k_out of `outbox` is known only with a MASS or PAIR channel; other messages are the same for all receivers"
 )
 
 
 def before_mix(ctx: Ctx) -> Ctx:
     """Return the context for a hook that runs before the neighbours of its round are known."""
-    return replace(ctx, neighbours=_NO_NEIGHBOURS)
+    return replace(ctx, neighbours=unknown(_NO_NEIGHBOURS, ctx.neighbours))
 
 
 def _outbox_name(algorithm: Algorithm) -> str:

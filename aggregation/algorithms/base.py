@@ -109,8 +109,8 @@ class Algorithm(ABC):
     def outbox(self, st: Store, ctx: Ctx, k_out: Tensor) -> dict[str, Tensor]:
         """Return each channel's message: [B, W], the same for all receivers. Tensors may alias the store.
 
-        `k_out` [B] is the number of receivers. Only algorithms with a MASS or PAIR channel may read it. For a MASS
-        channel, this call removes the k_out sent shares from the state. If the only channel is x with the delivery
+        `k_out` [B] is the number of receivers. Only algorithms with a MASS or PAIR channel may read its values. For a
+        MASS channel, this call removes the k_out sent shares from the state. If the only channel is x with the delivery
         LATEST, the message must be the model, and the hook cannot change the state.
         """
         return {"x": st["x"]}
