@@ -1,6 +1,6 @@
 """Has the trainer reload this device's data when the files have changed and are complete.
 
-    files change ─▶ no change for `data.reload_after_s` ─▶ no writer, no cut line ─▶ Reload ─▶ rounds at the normal rate
+    files change ─▶ no change for `data.reload_after_s` ─▶ no writer ─▶ Reload ─▶ rounds at the normal rate
 
 The trainer keeps its old samples until it has read the new ones. So training continues if the new files are unusable.
 """
@@ -22,14 +22,7 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import Offload
 from peer.status.notices import Notices
 from peer.train.client.data_requests import Reload
-from peer.train.readers.changes import (
-    ADD_LINE_BREAK,
-    Stamps,
-    is_open_for_writing,
-    stamps_of,
-    version_of,
-    with_whole_lines,
-)
+from peer.train.readers.changes import Stamps, is_open_for_writing, stamps_of, version_of
 
 LOOK_S = 5.0
 IDLE_FACTOR = 100  # the pause after a look is at least this multiple of its duration, because folders may be huge
@@ -49,7 +42,6 @@ class DataWatcher:
         self._notices, self._offload, self._on_new = notices, offload, on_new
         self._loaded = ""  # the version that the trainer has
         self._stamps: Stamps = {}  # of the newest loaded version that a look has found
-        self._whole: frozenset[str] = frozenset()  # its files that end with a line break
         self._seen, self._seen_at = "", 0.0  # the version on disk, and since when
         self._rejected = ""  # a version that the trainer cannot use
         self._quiet_s = settings.reload_after_s
@@ -76,8 +68,7 @@ class DataWatcher:
             self._seen, self._seen_at = version, now
             self._notices.end(TOPIC)
         if version == self._loaded:
-            if stamps != self._stamps:
-                self._stamps, self._whole = stamps, await self._offload(with_whole_lines, stamps)
+            self._stamps = stamps
         elif version != self._rejected and now - self._seen_at >= self._quiet_s:
             changed = [file for file, stamp in stamps.items() if stamp != self._stamps.get(file)]
             if problem := await self._offload(self._why_incomplete, changed, now - self._seen_at):
@@ -96,12 +87,6 @@ class DataWatcher:
         """Return the cause and the remedy if one of the `changed` files may be half-written."""
         if unchanged_s < WRITER_S and (file := next(filter(is_open_for_writing, changed), None)):
             return f"A program has opened {file} for writing.", "The file is loaded when that program closes it."
-        had_whole_lines = self._whole.intersection(changed)
-        if cut := sorted(had_whole_lines - with_whole_lines(had_whole_lines)):
-            return (
-                f"{cut[0]} ends in the middle of a line, so training continues with the earlier samples.",
-                ADD_LINE_BREAK,
-            )
         return None
 
     async def _reload(self, supervisor: TrainerSupervisor, version: str) -> None:

@@ -46,6 +46,7 @@ SHAPES = {
     "list": "def data(path): return list(zip(*rows(path)))",
     "dataset": "def data(path): return Rows(path)",
 }
+CUT = "1,2\n3,4\n5"
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems do not report open files")
 
 
@@ -155,7 +156,7 @@ def test_a_trainer_that_starts_waits_for_the_writer(tmp_path, monkeypatch):
 def test_a_start_compares_the_data_with_that_of_the_last_run(tmp_path, is_updated):
     config, file = device(tmp_path)
     assert not opened(config).learner.data.status.notices
-    file.write_text(lines(range(200)) + "20")
+    file.write_text(CUT)
     with pytest.raises(ConfigError, match="csv ends in the middle of a line"):
         opened(config)
     if is_updated:
@@ -166,6 +167,15 @@ def test_a_start_compares_the_data_with_that_of_the_last_run(tmp_path, is_update
         assert "training samples" in notice.says
     file.write_text(lines(range(35)))
     assert not opened(config).learner.data.status.notices
+
+
+def test_a_start_loads_a_whole_file_without_a_last_line_break(tmp_path):
+    config, file = device(tmp_path)
+    opened(config)
+    file.write_text(lines(range(120)).rstrip())
+    data = opened(config).learner.data.status
+    assert data.samples + data.held_out == 120
+    assert "rows.csv has lost its last line break" in data.notices[0].says
 
 
 def test_a_link_to_missing_data_is_named_for_any_reader(tmp_path):
@@ -236,9 +246,7 @@ async def test_a_file_that_is_open_for_writing_waits_but_not_forever(tmp_path, a
             assert one.rows() == 160
 
 
-@pytest.mark.parametrize(
-    ("content", "says"), [(lines(range(150)) + "15", "middle of a line"), ("1\nx\n", "'x"), (None, "rows.csv")]
-)
+@pytest.mark.parametrize(("content", "says"), [(CUT, "middle of a line"), ("1\nx\n", "'x"), (None, "rows.csv")])
 async def test_training_continues_with_the_earlier_samples_until_the_file_is_good(
     content, says, tmp_path, autojump_clock
 ):
@@ -252,6 +260,13 @@ async def test_training_continues_with_the_earlier_samples_until_the_file_is_goo
         one.file.write_text(lines(range(200)))
         await trio.sleep(40)
         assert (one.rows(), one.says()) == (200, "")
+
+
+async def test_a_reload_loads_a_whole_file_without_a_last_line_break(tmp_path, autojump_clock):
+    async with watched(tmp_path) as one:
+        one.file.write_text(lines(range(120)).rstrip())
+        await trio.sleep(60)
+        assert (one.rows(), one.says()) == (120, "")
 
 
 async def test_new_data_after_the_last_round_is_reported_until_rounds_are_added(tmp_path, autojump_clock):

@@ -23,14 +23,15 @@ from peer.store.state_files import SUMMARY_FILE
 from peer.train.data.leaks import leak_in
 from peer.train.data.saved_split import SavedSplit
 from peer.train.oracles.local import LocalOracle
-from peer.train.readers.changes import ADD_LINE_BREAK, Stamps, describe_unreadable, with_whole_lines
+from peer.train.readers.changes import Stamps, describe_unreadable
+from peer.train.readers.cuts import proof_of_cut, with_whole_lines
 from peer.train.tasks.pretrained.tasks import PretrainedTask
 from peer.train.tasks.table.task import TableTask
 
 MIN_KEPT, MAX_GROWTH = 0.7, 3.0  # of the number of samples
 RANGE_FACTOR = 5.0  # by which a column's range may grow or shrink, and the ranges by which it may move
 MAX_ROWS = 1_000_000  # that are compared
-MAX_NAMED = 5  # columns
+MAX_NAMED = 5  # columns, or files
 
 
 class DataSummary(msgspec.Struct, frozen=True, array_like=True):
@@ -58,10 +59,18 @@ class DataSummary(msgspec.Struct, frozen=True, array_like=True):
             write_record(folder / SUMMARY_FILE, self)
 
     def check_ends(self, stamps: Stamps) -> None:
-        """Raise `ConfigError` if a file has lost the line break at its end, because its writer may have crashed."""
+        """Raise `ConfigError` if a file has lost the line break at its end, and its last line proves a cut."""
+        for file in self._without_line_break(stamps):
+            if proof := proof_of_cut(file):
+                raise ConfigError(
+                    f"{file} ends in the middle of a line, because {proof}. Write the file again. "
+                    "If it is complete, add a line break at its end"
+                )
+
+    def _without_line_break(self, stamps: Stamps) -> list[str]:
+        """Return the files that have lost the line break at their end."""
         present = {file for file in self.whole_files.intersection(stamps) if stamps[file].size_bytes}
-        if cut := sorted(present - with_whole_lines(present)):
-            raise ConfigError(f"{cut[0]} ends in the middle of a line. {ADD_LINE_BREAK}".removesuffix("."))
+        return sorted(present - with_whole_lines(present))
 
     def next(self, oracle: LocalOracle, stamps: Stamps, version: str) -> DataSummary:
         """Return the summary of the samples in `oracle`, with their sharp differences from these."""
@@ -78,7 +87,11 @@ class DataSummary(msgspec.Struct, frozen=True, array_like=True):
         columns = {}
         if self.ranges or self.whole_files:  # an earlier release has saved no misfits
             columns = {key[0]: one.says.partition("; ")[0] for key, one in misfits.items() if key not in self.misfits}
-        return msgspec.structs.replace(found, changes=tuple(self._sharp_changes(found, columns)))
+        ends = [
+            f"{file} has lost its last line break, so check that its last line is whole"
+            for file in self._without_line_break(stamps)[:MAX_NAMED]
+        ]
+        return msgspec.structs.replace(found, changes=(*self._sharp_changes(found, columns), *ends))
 
     def _sharp_changes(self, new: DataSummary, columns: dict[str, str]) -> Iterator[str]:
         if self.num_samples and not MIN_KEPT * self.num_samples <= new.num_samples <= MAX_GROWTH * self.num_samples:

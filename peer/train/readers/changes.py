@@ -18,11 +18,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
-LINE_FORMATS = (".csv", ".tsv", ".jsonl", ".ndjson")  # one sample a line
 UNFINISHED = (".part", ".partial", ".filepart", ".crdownload", ".tmp", "~")  # programs rename or delete such files
 RECENT_S = 60.0
 MAX_WAIT_S = 300.0
-ADD_LINE_BREAK = "Write the file again. If it is complete, add a line break at its end."
 MAX_NAMED_FILES = 8  # in one line
 
 
@@ -154,18 +152,6 @@ def is_open_for_writing(file: str) -> bool:
             except BlockingIOError:
                 return True
     return False
-
-
-def with_whole_lines(files: Iterable[str]) -> frozenset[str]:
-    """Return the files that have one sample a line and end with a line break."""
-    found = set()
-    for file in files:
-        if file.lower().endswith(LINE_FORMATS):
-            with contextlib.suppress(OSError), open(file, "rb") as opened:  # noqa: PTH123
-                opened.seek(-2, os.SEEK_END)
-                if opened.read().rstrip(b"\0").endswith((b"\n", b"\r")):  # UTF-16 has a zero after it
-                    found.add(file)
-    return frozenset(found)
 
 
 def written_stamps(paths: Sequence[Path], state: Path, on_wait: Callable[[], None]) -> Stamps:

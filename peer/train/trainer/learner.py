@@ -249,6 +249,9 @@ class Learner:
 
     def load_data(self, version: str, before: DataSummary) -> TrainingData:
         """Load and return the samples from files that have `version`, and compare them with those `before`."""
+        files = self.config.data.files
+        stamps = stamps_of(files, self.config.folder.parent)
+        before.check_ends(stamps)
         with self.seeded("data"):
             oracle, public = self.setup.load_data(self.setup, self.config, self.on_step, self.on_notice)
         class_sums = None
@@ -257,8 +260,7 @@ class Learner:
         if not isinstance(oracle, LocalOracle):
             return TrainingData(oracle, public, class_sums, DataStatus(samples=oracle.num_samples), split=None)
         split = oracle.split.of_version(version)
-        files = self.config.data.files
-        summary = before.next(oracle, stamps_of(files, self.config.folder.parent), version)
+        summary = before.next(oracle, stamps, version)
         notices = data_notices(oracle, summary, files)
         status = DataStatus(
             samples=oracle.num_samples,
@@ -317,7 +319,6 @@ class Learner:
             lambda: self.heartbeat("waiting for data that is being written", 0, 0),
         )
         before = DataSummary.read(self.config.folder) if self.config.folder.is_dir() else DataSummary()
-        before.check_ends(stamps)
         return self.load_data(version_of(stamps), before)
 
     def _packed_outbox(self, ctx: Ctx) -> Tensor:
