@@ -230,6 +230,8 @@ class Node:
         self.flush()
 
     def _note_unreachable(self, peer: PeerId) -> None:
+        if self.links.is_linked(peer):  # a link has opened during the dial, and no further `LinkUp` would follow
+            return
         now = trio.current_time()
         self.membership.unreachable(peer, now)
         if self._shell is not None:
