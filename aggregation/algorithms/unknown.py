@@ -96,4 +96,5 @@ for _name in _OPERATORS:
 
 def unknown(reason: str, like: Tensor) -> Tensor:
     """Return an object with the shape, dtype and device of `like`. A use of its values raises `NeedsError(reason)`."""
-    return like if isinstance(like, _Unknown) else cast("Tensor", _Unknown(reason, like))
+    given: object = like
+    return like if isinstance(given, _Unknown) else cast("Tensor", _Unknown(reason, like))
