@@ -72,6 +72,7 @@ from peer.monitoring.metrics_history import LOOK_S, MetricsHistory
 from peer.monitoring.notice_texts import (
     note_damage,
     note_deposed,
+    note_disputed_settings,
     note_doubtful_matches,
     note_key_in_use,
     note_move,
@@ -540,6 +541,7 @@ class Daemon:
         self.current.look()
         self._addresses.update_discovery_names()
         note_deposed(self.notices, self.admission.members_yet_to_ban())
+        note_disputed_settings(self.notices, self.admission.disputed_settings())
         note_move(self.notices, self._peer.swarm.file.parent, has_moved=bool(self.admission.successor()))
 
     def _on_incarnation_behind(self, seen: int) -> None:

@@ -21,6 +21,7 @@ from peer.admission import statements
 from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import derive_discovery_key
 from peer.admission.register import MemberDocument, RegisterInputs, members_of, names_of, register_of
+from peer.admission.revision_copies import publish_copies
 from peer.admission.seats import Seats
 from peer.admission.settings import LiveSettings
 from peer.admission.tickets import (
@@ -55,7 +56,7 @@ from peer.core.admission.messages import (
     MemberAddress,
 )
 from peer.core.admission.policy import AdmissionPolicy, JoinHandler, Statements
-from peer.core.admission.revisions import DatedRevision
+from peer.core.admission.revisions import DatedRevision, Revision
 from peer.core.admission.ticket import SHORT_ID, TicketError, read_ticket, ticket_text
 from peer.core.hybrid_clock import LOGICAL_BITS, unix_ms
 from peer.core.messages import Grant, Grants, PeerId, PeerRecord, PublicKey
@@ -156,6 +157,9 @@ class AdmissionService:
         recorded = self._statements_of(self._identity.public_key).elected
         if elected := {peer: at for peer, at in self.policy.elected.items() if peer not in recorded}:
             self._documents.put(statements.record_elections(elected))
+        copies = {one: self._revisions_of(one) for one in self.policy.deposed if one in self._frozen.of}
+        if changes := publish_copies(self._entries(self._identity.peer_id), copies):
+            self._documents.put(changes)
 
     def _documents_to_read(self) -> dict[PublicKey, Entries]:
         """Return the members' documents. That of a founder whom this device has deposed is the one from before."""
@@ -191,8 +195,29 @@ class AdmissionService:
         return [
             DatedRevision(at, founder, revision)
             for founder in self.policy.offices
-            for at, revision in self._statements_of(public_key_of(founder)).revisions.items()
+            for at, revision in self._revisions_of(founder).items()
         ]
+
+    def _revisions_of(self, founder: PeerId) -> Mapping[int, Revision]:
+        """Return a founder's revisions. Those of a deposed one are a copy (`peer.admission.revision_copies`)."""
+        if founder in self.policy.deposed:
+            for member in (*self.policy.founders, self._identity.peer_id):
+                copy = self._statements_of(public_key_of(member)).copied.get(founder)
+                if copy is not None:
+                    return copy
+        return self._statements_of(public_key_of(founder)).revisions
+
+    def disputed_settings(self) -> dict[str, list[str]]:
+        """Return the settings in which copies of a deposed founder's revisions differ, with the members' names."""
+        found: dict[str, set[str]] = {}
+        for founder in self.policy.deposed.intersection(self.policy.offices):
+            sources, own = self._sources(), self._revisions_of(founder)
+            names = names_of(sources.documents)
+            for peer in (PeerId(row.peer) for row in members_of(sources) if row.peer != self._identity.peer_id):
+                copy = self._statements_of(public_key_of(peer)).copied.get(founder, own)
+                for path in self.settings.differing_with(founder, copy) if copy != own else ():
+                    found.setdefault(path, set()).add(names.get(peer) or short_id(peer))
+        return {path: sorted(found[path]) for path in sorted(found)}
 
     def timestamp(self) -> int:
         """Return the time of the hybrid clock."""

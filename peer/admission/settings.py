@@ -168,6 +168,12 @@ class LiveSettings:
         kept = {path: now for path, (_, now) in differing(rest, self.coming()).items() if now is not None}
         return self._written(kept) if kept else {}
 
+    def differing_with(self, founder: PeerId, revisions: Mapping[int, Revision]) -> list[str]:
+        """Return the settings that would have other values if these were the revisions of `founder`."""
+        others = [one for one in self._documents.revisions() if one.author != founder]
+        others += [DatedRevision(at, founder, revision) for at, revision in revisions.items()]
+        return list(differing(self.coming(), effective_settings(self.genesis, others, 2**53)))
+
     def _written(self, kept: Mapping[str, Any]) -> Changes:
         """Encode these settings in as many revisions as needed. A setting that is too long for one is left out."""
         try:

@@ -9,6 +9,8 @@
                "deposed/peer id" -> at               the ban of this higher founder applies on the author's device
                "elected/peer id" -> at               the author has seen this founder elected for good
                "revision/at" -> Revision             a change of the swarm's settings, as JSON in a text
+               "copied/peer id" -> 0                 the author publishes its copy of this deposed founder's revisions
+               "copied/peer id/at" -> Revision       one of them
                "called/peer id" -> name              a banned device's name, because its document is deleted
                "kept/peer id" -> at                  the ban of this device keeps the model
                "door/at" -> two marks                of a new discovery key, and of the keys that its maker knew;
@@ -40,7 +42,7 @@ from peer.state.member_report import KEPT, bans_keeping_model
 from peer.state.schema import MAX_DEPTH, Ban, Entries, as_text, depth_of, read
 
 FOUNDER, DISMISSED, REVISION, CALLED, MOVED = "founder", "dismissed", "revision", "called", "moved"
-DISCOVERY_KEY, DEPOSED, ELECTED = "door", "deposed", "elected"
+DISCOVERY_KEY, DEPOSED, ELECTED, COPIED = "door", "deposed", "elected", "copied"
 
 Changes = dict[tuple[str, str], str | None]
 
@@ -61,6 +63,7 @@ def statements_in(entries: Entries) -> Statements:
     named, dismissed, revisions = dict[PeerId, int](), set[PeerId](), dict[int, Revision]()
     key_fingerprints = dict[int, KeyAnnouncement]()
     deposed, elected = set[PeerId](), dict[PeerId, int]()
+    copied = dict[PeerId, dict[int, Revision]]()
     for (root, key), text in entries.items():
         first, is_pair, second = key.partition("/")
         try:
@@ -79,6 +82,11 @@ def statements_in(entries: Entries) -> Statements:
                 elected[PeerId(second)] = _at.decode(text)
             elif root == "admitted" and first == REVISION:
                 revisions[_time_in(second)] = _revision_in(msgspec.json.decode(text, type=str).encode())
+            elif root == "admitted" and first == COPIED:
+                founder, _, at = second.partition("/")
+                copy = copied.setdefault(PeerId(founder), {})
+                if at:
+                    copy[_time_in(at)] = _revision_in(msgspec.json.decode(text, type=str).encode())
             elif root == "admitted" and first == DISCOVERY_KEY:
                 mark, known, *_ = *_unpacked(text, FINGERPRINT_BYTES), b""
                 key_fingerprints[_time_in(second)] = KeyAnnouncement(mark, known)
@@ -108,6 +116,7 @@ def statements_in(entries: Entries) -> Statements:
         keeps_model=bans_keeping_model(entries),
         deposed=frozenset(deposed & bans),
         elected=elected,
+        copied=copied,
     )
 
 
@@ -253,12 +262,31 @@ def announce_key(own: Statements, entry: KeyAnnouncement, at: int) -> Changes:
 
 def announce_revision(revision: Revision, at: int) -> Changes:
     """Announce changed settings. Raises `ValueError` if the revision is too large for one value."""
+    return {("admitted", f"{REVISION}/{at}"): _revision_text(revision)}
+
+
+def announce_copy(founder: PeerId) -> Changes:
+    """Announce that the author publishes its copy of a deposed founder's revisions, which may be empty."""
+    return {("admitted", f"{COPIED}/{founder}"): as_text(0)}
+
+
+def copy_revision(founder: PeerId, revision: Revision, at: int) -> Changes:
+    """Add a revision to that copy. Raises `ValueError` if it is too large for one value."""
+    return {("admitted", f"{COPIED}/{founder}/{at}"): _revision_text(revision)}
+
+
+def delete_copies(entries: Entries) -> Changes:
+    """Delete all copies of revisions in a document."""
+    return {(root, key): None for root, key in entries if root == "admitted" and key.startswith(f"{COPIED}/")}
+
+
+def _revision_text(revision: Revision) -> str:
     data = msgspec.json.encode(revision)
     _revision_in(data)  # the same check that all other members apply
     text = as_text(data.decode())
     if len(text) > MAX_REVISION:
         raise ValueError(f"{len(text)} characters")
-    return {("admitted", f"{REVISION}/{at}"): text}
+    return text
 
 
 def delete_revisions(revisions: Iterable[int]) -> Changes:

@@ -79,6 +79,24 @@ def note_deposed(notices: Notices, yet_to_ban: Mapping[str, Sequence[str]]) -> N
     notices.say("banned founder", says, do)
 
 
+def note_disputed_settings(notices: Notices, members_by_path: Mapping[str, Sequence[str]]) -> None:
+    """Show a notice while members have other values for these settings, because of a founder that all have banned."""
+    if not members_by_path:
+        notices.end("disputed settings")
+        return
+    paths = listed(list(members_by_path))
+    members = sorted({name for names in members_by_path.values() for name in names})
+    says = (
+        f"This device and {listed(members)} make no version together, because they differ in {paths}. "
+        "The banned founder has changed that between their bans."
+    )
+    do = (
+        "All take the values of the next founder when it is online and has banned that founder too. "
+        "Without one, elect one: type `swarm promote NAME` on most members."
+    )
+    notices.say("disputed settings", escape_unprintable(says), do)
+
+
 def note_move(notices: Notices, folder: Path, *, has_moved: bool) -> None:
     """Show a notice while the swarm has moved to a successor."""
     if has_moved:

@@ -3,13 +3,18 @@
 import pytest
 
 from peer.admission.frozen import FrozenDocuments
+from peer.admission.settings import RoundPace
+from peer.admission.statements import announce_revision
 from peer.core.admission.discovery_keys import DiscoveryKey
 from peer.core.admission.messages import JoinRequest
+from peer.core.admission.revisions import Revision
 from peer.errors import MurmurationError
+from peer.state.documents import document_bytes
 from peer.state.schema import as_text
 from tests.admission.house import DOOR_KEY, FOUNDER, House, person
 
 ANN, BOB, CAT, EVE = map(person, ("ann", "bob", "cat", "eve"))
+AT_ONCE = RoundPace(0, 1.0, counts_rounds=False)
 
 
 class Team(House):
@@ -37,6 +42,15 @@ class Team(House):
 
     async def bans(self, who, whom):
         return await self.does(who, "ban", whom.peer_id, "", with_invited=False)
+
+    async def sets(self, who, path, value):
+        await self.desks[who].settings.set({path: value}, AT_ONCE)
+        self.table.everybody_reads()
+
+    def rounds(self, at):
+        """Return the two settings that the tests change."""
+        rounds = self.desks[at].settings.coming().rounds
+        return rounds.total, rounds.deadline_s
 
     def founders(self, at):
         return [one for founder in self.desks[at].policy.founders for one in self.desks if one.peer_id == founder]
@@ -82,6 +96,54 @@ async def test_the_earlier_statements_of_a_banned_founder_stay_and_its_later_one
     team.desks[BOB] = team.moves_in(BOB, team.records[BOB.peer_id].grants, frozen=FrozenDocuments(tmp_path))
     for member in (ANN, BOB):
         assert (team.founders(member), team.members(member)) == ([ANN], {ANN, BOB})
+
+
+@pytest.mark.parametrize(("first", "second", "deadline_s"), [(ANN, BOB, 11.0), (BOB, ANN, 99.0)])
+async def test_all_take_the_settings_that_the_next_founder_had_at_its_ban(first, second, deadline_s):
+    team = await with_second_founder()
+    await team.sets(FOUNDER, "rounds.total", 50)
+    await team.sets(FOUNDER, "rounds.deadline_s", 11.0)
+    await team.bans(first, FOUNDER)
+    await team.sets(FOUNDER, "rounds.deadline_s", 99.0)
+    await team.bans(second, FOUNDER)
+    await team.sets(FOUNDER, "rounds.total", 7)
+    assert team.rounds(ANN) == team.rounds(BOB) == (50, deadline_s)
+    assert not team.desks[ANN].disputed_settings()
+    assert not team.desks[BOB].disputed_settings()
+    await team.desks[ANN].settings.undo(AT_ONCE)
+    team.table.everybody_reads()
+    assert team.rounds(ANN) == team.rounds(BOB) != (50, deadline_s)
+    assert team.rounds(BOB)[0] == 50, "only the newest change is undone"
+    await team.does(BOB, "unban", FOUNDER.peer_id)
+    assert team.rounds(BOB)[0] == 7
+    assert not any(key.startswith("copied") for _, key in team.table.documents[BOB.public_key])
+
+
+async def test_without_a_next_founder_the_setting_is_named_until_one_is_elected():
+    team = Team(ANN, BOB)
+    await team.sets(FOUNDER, "rounds.total", 50)
+    await team.bans(ANN, FOUNDER)
+    await team.sets(FOUNDER, "rounds.deadline_s", 99.0)
+    await team.bans(BOB, FOUNDER)
+    before = team.rounds(ANN)
+    assert team.desks[ANN].disputed_settings() == {"rounds.deadline_s": ["bob"]}
+    assert team.desks[BOB].disputed_settings() == {"rounds.deadline_s": ["ann"]}
+    for member in (ANN, BOB):
+        await team.does(member, "promote", ANN.peer_id)
+    assert team.rounds(ANN) == team.rounds(BOB) == before
+    assert not team.desks[ANN].disputed_settings()
+
+
+async def test_a_thief_cannot_fill_the_members_documents_with_its_revisions():
+    team = await with_second_founder()
+    await team.bans(BOB, FOUNDER)
+    for number in range(15):
+        junk = Revision({f"junk.{number}": "x" * 1900})
+        await team.does(FOUNDER, "say", announce_revision(junk, team.desks[FOUNDER].timestamp()))
+    await team.sets(FOUNDER, "rounds.total", 7)
+    await team.bans(ANN, FOUNDER)
+    assert team.rounds(ANN) == team.rounds(BOB)
+    assert document_bytes(team.table.documents[ANN.public_key]) < 12_000
 
 
 async def test_the_next_founder_admits_and_bans():

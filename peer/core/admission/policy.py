@@ -135,6 +135,7 @@ class Statements:
     keeps_model: frozenset[PeerId] = frozenset()  # those of `bans` whose data may stay in the model
     deposed: frozenset[PeerId] = frozenset()  # those of `bans` that were higher founders
     elected: Mapping[PeerId, int] = field(default_factory=dict)  # the elections that the author has seen won for good
+    copied: Mapping[PeerId, Mapping[int, Revision]] = field(default_factory=dict)  # `revisions` of deposed founders
 
 
 class AdmissionPolicy:
