@@ -54,6 +54,7 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     arrays: ArrayTypes = ()
     tied: tuple[tuple[str, str], ...] = ()  # each further name of a tensor, and its first one
     adapter: PeftAdapter | None = None
+    keeps_layers: bool = False  # `keep` has a module, which is personal
 
 
 def read_layout(trainer_folder: Path) -> ScriptLayout | None:

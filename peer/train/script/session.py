@@ -30,6 +30,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NoReturn, Self
 
+import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -329,7 +330,8 @@ class LeaderSession(ScriptSession):
                 "script_changed", "the script or its arguments have changed; it starts at step 0 with the saved model"
             )
         try:
-            files.write_layout(self._trainer.layout)
+            keeps_layers = any(isinstance(part, nn.Module) for part in self._state.parts)
+            files.write_layout(msgspec.structs.replace(self._trainer.layout, keeps_layers=keeps_layers))
         except StoreError as error:
             notice("script_not_saved", str(error))
         try:
