@@ -26,8 +26,10 @@ class Trait(enum.StrEnum):
     HAS_GATE = "has-gate"  # it has the parameters of `nna`, which `status` offers if sites are dropped
     READS_DATA = "reads-data"  # it looks at local samples
 
-    # Mixing rules and algorithms
+    # Mixing rules, algorithms and local steps
     PERSONAL = "personal"  # sites end with different models
+
+    # Mixing rules and algorithms
     COMMON_START = "common-start"  # all members need the same initial model
 
     # Algorithms

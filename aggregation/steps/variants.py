@@ -124,6 +124,7 @@ class APFL(Component):
 
     config: Config
 
+    traits = frozenset({Trait.PERSONAL})
     passes = 2
 
     def rate(self, t: Tensor) -> Tensor:

@@ -16,8 +16,7 @@ from peer.core.messages import PeerId
 from peer.errors import StoreError
 from peer.state.schema import STATEMENTS, Entries
 from peer.store.record import read_record, write_record
-
-FILE = "banned-founders"
+from peer.store.state_files import BANNED_FOUNDERS_FILE
 
 log = structlog.get_logger()
 
@@ -30,7 +29,7 @@ class FrozenDocuments:
     """The copies in the state `folder`. Without a folder, they are not saved."""
 
     def __init__(self, folder: Path | None = None) -> None:
-        self._path = None if folder is None else folder / FILE
+        self._path = None if folder is None else folder / BANNED_FOUNDERS_FILE
         saved = (None if self._path is None else read_record(self._path, _Copies)) or _Copies()
         self.of: dict[PeerId, Entries] = {
             peer: {(root, key): text for root, key, text in entries} for peer, entries in saved.entries.items()

@@ -44,6 +44,13 @@ def rule_traits(method: MethodSettings) -> Traits:
     return _traits_by_name("mixer", _wrapped_rule(method), method.traits)
 
 
+def has_personal_models(method: MethodSettings) -> bool:
+    """Return whether each site learns a whole model that no other member has."""
+    return any(
+        Trait.PERSONAL in found for found in (rule_traits(method), *(traits_in(method, one) for one in REGISTRIES))
+    )
+
+
 def with_recorded_traits(method: MethodSettings, parts: Collection[str] = REGISTRIES) -> MethodSettings:
     """Import the plug-ins among `parts`, and return the settings with their traits. Raises `ConfigError`."""
     records = {record for record in method.traits if record.partition("/")[0] not in parts}

@@ -14,11 +14,20 @@ BACKUP_NOTE_FILE = "backup.json"  # the date of the newest backup; the backup co
 
 class _Note(msgspec.Struct, frozen=True, kw_only=True):
     made_s: float  # Unix time
+    release: str = ""  # that has made the backup; those before 0.8.0 wrote none
 
 
-def note_of(made_s: float) -> bytes:
+def note_of(made_s: float, release: str = "") -> bytes:
     """Return the content of the note on a backup that was made at this Unix time."""
-    return msgspec.json.encode(_Note(made_s=made_s)) + b"\n"
+    return msgspec.json.encode(_Note(made_s=made_s, release=release)) + b"\n"
+
+
+def release_in(note: bytes) -> str:
+    """Return the release that a note names, or ""."""
+    try:
+        return msgspec.json.decode(note, type=_Note).release
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return ""
 
 
 def note_backup(state: Path, note: bytes) -> None:

@@ -159,6 +159,19 @@ class TensorFile:
             sink.write(piece)
 
 
+def tensors_in(path: Path, prefix: str) -> dict[str, TensorData]:
+    """Read the tensors whose names begin with `prefix` from an intact `TensorFile`. Raises `OSError`."""
+    found = {}
+    with path.open("rb") as file:
+        (header_bytes,) = _LENGTH.unpack(file.read(_LENGTH.size))
+        for name, entry in _decoder.decode(file.read(header_bytes)).items():
+            if name.startswith(prefix):
+                begin, end = entry.data_offsets
+                file.seek(_LENGTH.size + header_bytes + begin)
+                found[name] = TensorData(entry.dtype, entry.shape, memoryview(file.read(end - begin)))
+    return found
+
+
 def _prefix(entries: Mapping[str, _TensorEntry]) -> bytes:
     header = msgspec.json.encode(entries)
     header += b" " * (-len(header) % _ALIGNMENT)

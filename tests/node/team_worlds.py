@@ -291,8 +291,12 @@ async def broken_member(world, fault=None):
 
 
 async def remove_founder(world):
-    """The first founder is stolen, and keeps running. All others ban it, and make the next version without it."""
+    """The first founder is stolen, and keeps running. All others ban it, and make the next version without it.
+
+    It changes a setting after the first ban. The last member is restored from a backup while only the thief is online.
+    """
     stolen, heir, *_ = members = world.members
+    last = members[-1]
     peer = stolen.identity.peer_id
     before = stolen.saved().default
 
@@ -300,11 +304,24 @@ async def remove_founder(world):
         if heir.identity.peer_id not in daemon.admission.policy.founders:
             await daemon.admission.promote(heir.identity.peer_id)
 
+    async def wait_longer(daemon):
+        if daemon.settings.coming().rounds.deadline_s != 13.0:
+            await daemon.settings.set({"rounds.deadline_s": 13.0}, daemon.current.pace())
+
     await order(stolen, promote)
     await world.until(lambda: all(one.daemon and len(one.daemon.admission.policy.founders) == 2 for one in members))
     for member in members[1:]:
         await order(member, lambda daemon: daemon.admission.ban(peer, "", with_invited=False, keeps_model=True))
+        if member is heir:
+            await order(stolen, wait_longer)
+            await world.until(lambda: last.daemon and last.daemon.settings.coming().rounds.deadline_s == 13.0)
     await order(stolen, lambda daemon: daemon.admission.ban(heir.identity.peer_id, "", with_invited=False))
+    await world.stop(*members[1:])
+    await move(world, last)
+    await trio.sleep(60.0)
+    await world.until(lambda: last.daemon is not None)
+    assert last.daemon.admission.policy.banned == {peer}
+    world.start(*members[1:-1])
     await world.grow(heir, 20)
     version = await world.until_rest(members[1:])
     assert version.number > before.number

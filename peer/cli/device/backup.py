@@ -11,7 +11,7 @@ import tempfile
 import time
 import zlib
 from collections.abc import Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import click
@@ -21,14 +21,24 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from peer.cli.init import make_file, relative_path
 from peer.cli.passphrases import given_passphrase, new_passphrase
 from peer.cli.terminal import PEER_FILE, peer_file_in
-from peer.config.components import COUNT_FILE, run_command
+from peer.config.components import COUNT_FILE, SCRIPT_TASK, has_flower_app, run_command
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting, without_proxy_password
+from peer.config.traits import has_personal_models
 from peer.errors import ConfigError
 from peer.identity import Identity, parse_key_file, seal, unseal, write_new
-from peer.store.state_files import HELD_OUT_RELEASES, SPLIT_FILE, TRAINING_RELEASES
+from peer.release import VERSION
+from peer.store.state_files import (
+    BANNED_FOUNDERS_FILE,
+    FLOWER_STATE_FILE,
+    HELD_OUT_RELEASES,
+    PERSONAL_FILE,
+    SPLIT_FILE,
+    TRAINING_RELEASES,
+)
+from peer.system.atomic import is_temporary
 from peer.train.team.task_files import task_files
 
 # The backup of a device: one file with everything that other members cannot restore.
@@ -37,7 +47,9 @@ from peer.train.team.task_files import task_files
 #                 state/addresses.json, state/tickets.json, state/backup.json (the backup's date),
 #                 state/snapshots/privacy (so that a restored device remembers its spent privacy budget),
 #                 state/snapshots/split (so that it holds out the same samples),
-#                 and with the model also the newest checkpoint, all documents, the ledger of versions,
+#                 state/state.sqlite and state/banned-founders (so that it rejects banned devices from its start),
+#                 state/snapshots/personal-layers, state/flower-state, state/pause.json,
+#                 and with the model also the newest checkpoint with a script's state, the ledger of versions,
 #                 and the current version (version/root, version/model)
 #     encrypted   a key file (`peer.identity`) whose secret is the archive's key, an empty line, nonce, AES-GCM
 #
@@ -50,13 +62,14 @@ NOTE = f"{STATE}backup.json"
 VERSION_ROOT, VERSION_MODEL = "version/root", "version/model"
 DATABASE = "state.sqlite"
 SNAPSHOTS = "snapshots"
+TRAINED = f"{STATE}{SNAPSHOTS}/"
 
 
 def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model: bool) -> dict[str, bytes]:
     """Return the files of a device's backup, by their names in the archive. The daemon may be running."""
     from peer.store.address_book import ADDRESS_BOOK_FILE
     from peer.store.backup_note import note_of
-    from peer.store.snapshots import committed
+    from peer.store.pause import PAUSE_FILE
     from peer.store.state_files import TICKET_BOOK_FILE
 
     place, state = peer.swarm.file.parent, peer.store.folder
@@ -66,22 +79,94 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
         "peer.toml": settings,
         "swarm.toml": peer.swarm.file,
         **{f"{TASK}{file.name}": file.path_in(place) for file in task_files(swarm.task)},
-        **{f"{STATE}{name}": state / name for name in (ADDRESS_BOOK_FILE, TICKET_BOOK_FILE)},
         **{
-            f"{STATE}{SNAPSHOTS}/{name}": state / SNAPSHOTS / name
+            f"{STATE}{name}": state / name
+            for name in (ADDRESS_BOOK_FILE, TICKET_BOOK_FILE, BANNED_FOUNDERS_FILE, FLOWER_STATE_FILE, PAUSE_FILE)
+        },
+        **{
+            f"{TRAINED}{name}": state / SNAPSHOTS / name
             for name in (COUNT_FILE, HELD_OUT_RELEASES, SPLIT_FILE, TRAINING_RELEASES)
         },
     }
     if with_model:
-        newest = next((one for one in committed(state / SNAPSHOTS) if one.header.kind == "checkpoint"), None)
-        for path in (newest.path, newest.path.with_suffix(".json")) if newest is not None else ():
-            files[f"{STATE}{SNAPSHOTS}/{path.name}"] = path
         files |= _version_files(peer)
     content = {name: path.read_bytes() for name, path in files.items() if path.is_file()}
     content["peer.toml"] = without_proxy_password(content["peer.toml"])
-    if with_model and (state / DATABASE).exists():
-        content[f"{STATE}{DATABASE}"] = _copy_of(state / DATABASE)
-    return content | {NOTE: note_of(time.time())}
+    if (state / DATABASE).exists():
+        with suppress(sqlite3.DatabaseError):  # damaged, which `backup` reports
+            content[f"{STATE}{DATABASE}"] = _copy_of(state / DATABASE)
+    trained = _trained_files(state / SNAPSHOTS, swarm, with_model=with_model)
+    return (
+        content | {f"{TRAINED}{name}": part for name, part in trained.items()} | {NOTE: note_of(time.time(), VERSION)}
+    )
+
+
+def _trained_files(folder: Path, swarm: SwarmFile, *, with_model: bool) -> dict[str, bytes]:
+    """Return the personal layers in the trainer's `folder`, or its whole state, by their names in that folder."""
+    from peer.store.personal_layers import personal_layers, whole_checkpoint
+    from peer.train.script.files import FOLDER
+
+    if not (with_model or _needs_checkpoint(folder, swarm)):
+        return personal_layers(folder)
+    of_script = [path for path in sorted(folder.glob(f"{FOLDER}/*")) if not is_temporary(path.name)]
+    return whole_checkpoint(folder) | {f"{FOLDER}/{path.name}": path.read_bytes() for path in of_script}
+
+
+def _needs_checkpoint(folder: Path, swarm: SwarmFile) -> bool:
+    """Return whether this site has personal layers that can be loaded only with its whole checkpoint."""
+    from peer.train.script.files import read_layout
+
+    layout = read_layout(folder)
+    return has_personal_models(swarm.method) or (layout is not None and layout.keeps_layers)
+
+
+def _has_checkpoint(content: Mapping[str, bytes]) -> bool:
+    return any(name.startswith(f"{TRAINED}checkpoint-") for name in content)
+
+
+def _remarks_on_backup(content: Mapping[str, bytes], peer: PeerFile, swarm: SwarmFile) -> Iterator[str]:
+    """Yield what a user must know about the content of a new backup."""
+    if {f"{TRAINED}{PERSONAL_FILE}", f"{STATE}{FLOWER_STATE_FILE}"} & content.keys() or (
+        _has_checkpoint(content) and _may_have_personal_layers(swarm)
+    ):
+        yield "The backup has this site's personal layers, which can reveal records: protect it like the data."
+    if (peer.store.folder / DATABASE).exists() and f"{STATE}{DATABASE}" not in content:
+        yield f"warning The backup lacks the bans, because {DATABASE} is damaged. Run the device, then try again."
+    if peer.net.has_proxy_password:
+        yield "The backup omits the proxy's password. After `restore`, add it to net.proxy in peer.toml."
+
+
+def _may_have_personal_layers(swarm: SwarmFile) -> bool:
+    is_partial = bool(swarm.method.selector.params.get("exclude"))
+    return is_partial or swarm.task.name == SCRIPT_TASK or has_personal_models(swarm.method)
+
+
+def _remarks_on_restore(found: Mapping[str, bytes], peer: PeerFile, swarm: SwarmFile) -> Iterator[str]:
+    """Yield what the restored device lacks, and what else keeps it from training as before."""
+    from peer.store.backup_note import release_in
+    from peer.store.pause import PAUSE_FILE
+
+    is_script = swarm.task.name == SCRIPT_TASK and peer.train.enabled
+    if not release_in(found.get(NOTE, b"")):
+        older = "warning This backup is from a release before 0.8.0, so it lacks"
+        if peer.train.enabled and _may_have_personal_layers(swarm) and (is_script or not _has_checkpoint(found)):
+            lacking = "the state that the script keeps" if _has_checkpoint(found) else "any personal layers"
+            yield (
+                f"{older} {lacking}. This site starts them from their first values, and they learn only when the "
+                "swarm trains. If the old folder still exists, back it up again with this release."
+            )
+        if swarm.membership.founder:
+            yield (
+                f"{older} the ban of a stolen founder. If this device had banned one, start it while a member that "
+                "has banned it too is online. Type the ban again, and check `murmuration swarm bans`."
+            )
+    elif is_script and not _has_checkpoint(found) and not has_flower_app(swarm):
+        yield "The script starts at step 0 with the swarm's model, because the backup was made without --with-model."
+    yield "Files that this device has provided are not in a backup; `murmuration provide` adds them again."
+    if f"{STATE}{PAUSE_FILE}" in found:
+        yield "This device was paused, and stays so; `murmuration resume` ends the pause."
+    if swarm.privacy.epsilon:
+        yield "This device only mixes from now on, because a backup cannot know how much privacy budget is left."
 
 
 def _version_files(peer: PeerFile) -> dict[str, Path]:
@@ -178,9 +263,9 @@ def _files_in(tar: tarfile.TarFile) -> Iterator[tuple[str, bytes]]:
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
 @click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
 @click.option("--passphrase", is_flag=True, help="Encrypt the backup with a passphrase.")
-@click.option("--with-model", is_flag=True, help="Include the model and shared keys, in case all devices are lost.")
+@click.option("--with-model", is_flag=True, help="Include the model, in case all devices are lost.")
 def backup(folder: Path, file: Path, passphrase: bool, with_model: bool) -> None:
-    """Back up the key, membership and settings of the device in DIR to FILE. Its daemon may keep running.
+    """Back up the key, settings, bans and personal layers of the device in DIR to FILE. Its daemon may keep running.
 
     `murmuration restore FILE NEW_DIR` restores the device on any machine. It then gets everything else from the other
     members. The backup does not contain the device's training data.
@@ -188,7 +273,8 @@ def backup(folder: Path, file: Path, passphrase: bool, with_model: bool) -> None
     from peer.store.backup_note import note_backup
 
     peer = peer_file_in(folder)
-    content = backup_files(peer, folder / PEER_FILE, read_swarm_file(peer.swarm.file), with_model=with_model)
+    swarm = read_swarm_file(peer.swarm.file)
+    content = backup_files(peer, folder / PEER_FILE, swarm, with_model=with_model)
     if "identity.key" not in content:
         raise ConfigError(f"{peer.identity.key}: no such file; without its key a device cannot be restored")
     sealed = pack_backup(content, new_passphrase() if passphrase else None)
@@ -198,8 +284,8 @@ def backup(folder: Path, file: Path, passphrase: bool, with_model: bool) -> None
         raise ConfigError(f"{file}: exists already; a backup is never overwritten") from None
     note_backup(peer.store.folder, content[NOTE])
     click.echo(f"made    {file}, {len(sealed) / 1000:,.0f} kB: {', '.join(content)}")
-    if peer.net.has_proxy_password:
-        click.echo("The backup omits the proxy's password. After `restore`, add it to net.proxy in peer.toml.")
+    for remark in _remarks_on_backup(content, peer, swarm):
+        click.echo(remark)
     if not passphrase:
         click.echo(
             "Anyone who has this file can act as this device: keep it as safe as a password, or use --passphrase."
@@ -212,8 +298,8 @@ def backup(folder: Path, file: Path, passphrase: bool, with_model: bool) -> None
 def restore(file: Path, folder: Path) -> None:
     """Restore the device from the backup FILE into the new folder DIR.
 
-    The restored device has the same key, so the old one must never run again. It gets shared keys, bans and the newest
-    model from the other members when it starts.
+    The restored device has the same key, so the old one must never run again. It gets newer bans, shared keys and the
+    newest model from the other members when it starts.
     """
     from peer.store.backup_note import note_backup, note_of
 
@@ -245,8 +331,8 @@ def restore(file: Path, folder: Path) -> None:
     if NOTE not in found:  # as in older backups
         note_backup(peer.store.folder, note_of(file.stat().st_mtime))
     change_setting(folder / PEER_FILE, "swarm", "start_from", "newest")
-    if swarm.privacy.epsilon:
-        click.echo("This device only mixes from now on, because a backup cannot know how much privacy budget is left.")
+    for remark in _remarks_on_restore(found, peer, swarm):
+        click.echo(remark)
     if peer.data.path is not None and not peer.data.path.exists():
         click.echo(
             f"{peer.data.path}: this device's data is not here; change data.path in {relative_path(folder / PEER_FILE)}"

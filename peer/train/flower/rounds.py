@@ -27,6 +27,7 @@ from peer.errors import ConfigError, StoreError, TrainerError
 from peer.evaluation.metrics import EvaluationResult
 from peer.identity import public_key_in
 from peer.store.app_reports import SavedReports
+from peer.store.state_files import FLOWER_STATE_FILE
 from peer.train.client.app_requests import AppState
 from peer.train.flower.process import AppProcess
 from peer.train.flower.project import run_config_of
@@ -37,7 +38,6 @@ from peer.train.script.flower import ClientModel, checked_arrays, client_evaluat
 from peer.train.script.script import FlowerClient
 from peer.train.script.session import RoundsOver, ScriptSession, join_swarm
 
-STATE_FILE = "flower-state"
 LOSS = "loss"
 ACCURACY = "acc|accuracy"
 
@@ -51,7 +51,7 @@ class AppRounds:
     def __init__(self, app: AppProcess, start: Arrays, folder: Path, *, shares_metrics: bool) -> None:
         self._app = app
         self._shares_metrics = shares_metrics
-        self._states = SiteStates(folder / STATE_FILE)
+        self._states = SiteStates(folder / FLOWER_STATE_FILE)
         self._past = PastModels(folder)
         self._agreed = SavedReports(folder)
         self._state = self._states.after(0)

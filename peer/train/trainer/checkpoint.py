@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import safetensors.torch
@@ -30,6 +31,7 @@ from aggregation import vector_pool
 from aggregation.method import RESTING
 from aggregation.store import Store
 from peer.errors import StoreError, TrainerError
+from peer.store import personal_layers
 from peer.store.content_folder import MAX_BYTES
 from peer.store.dag import chunk_bytes_for
 from peer.store.snapshots import Origin, SnapshotStore, StoredSnapshot
@@ -70,7 +72,7 @@ def heartbeats(on_progress: ProgressHook, stage: str) -> Iterator[None]:
 
 
 STORE = "store."
-LOCAL = "local."
+LOCAL = personal_layers.LOCAL
 SORTED = "trainer.sorted"
 MIXED = "trainer.mixed"
 NUM_CHANGES = "trainer.changes"  # a key of the store
@@ -200,6 +202,20 @@ def load_checkpoint(snapshot: StoredSnapshot, state: TrainerState) -> bool:
         TrainerState(store, local, header.round, header.steps, header.trained, loss, mixed, _ALONE in tensors)
     )
     return SORTED in tensors
+
+
+def load_personal_layers(path: Path, local: LocalState) -> None:
+    """Load the file that a restore has left at `path`, if there is one. Raises `TrainerError` if it is unusable."""
+    if not path.exists():
+        return
+    remedy = "To discard this site's personal layers, delete that file"
+    try:
+        saved = {name.removeprefix(LOCAL): tensor for name, tensor in safetensors.torch.load_file(path).items()}
+    except (OSError, safetensors.SafetensorError) as error:
+        raise TrainerError(f"{path} cannot be read ({error}); restore the backup again. {remedy}") from error
+    if not local.fits(saved):
+        raise TrainerError(f"{path} does not fit the task's model; has its code or a package changed? {remedy}")
+    local.load(saved)
 
 
 class CheckpointId(NamedTuple):

@@ -5,13 +5,16 @@ Both need a copy of the state at the start of a round. So one copy serves both, 
 
 from __future__ import annotations
 
+import contextlib
+
 from torch import nn
 
 from peer.errors import StoreError
+from peer.store.state_files import PERSONAL_FILE
 from peer.train.client.requests import SavedCheckpoint
 from peer.train.local_task import LocalTask
 from peer.train.tensors import trim_heap
-from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
+from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint, load_personal_layers
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.migration import sort_inputs
 
@@ -28,12 +31,19 @@ class StateSaver:
         self._outdated: TrainerState | None = None  # a copy whose memory can be reused
 
     def resume(self) -> bool:
-        """Load the newest valid checkpoint. Return whether there is one."""
+        """Load the newest valid checkpoint. Return whether there is one.
+
+        A restored device has none, but it may have its personal layers.
+        """
         learner = self._learner
         snapshot = self.writer.newest()
+        personal = learner.config.folder / PERSONAL_FILE
         if snapshot is None:
+            load_personal_layers(personal, learner.local)
             return False
         has_sorted_inputs = load_checkpoint(snapshot, learner.state)
+        with contextlib.suppress(OSError):
+            personal.unlink()
         if not has_sorted_inputs and isinstance(learner.task, LocalTask) and learner.config.disclosure.data_may_steer:
             places = learner.task.sorted_places(learner.config.task.params, learner.space)
             if places is not None:

@@ -81,6 +81,21 @@ def test_a_restored_device_knows_which_rounds_it_gave_away(ada: Path, says: Says
     assert Path("new/state/snapshots/privacy").read_bytes() == b"of 100 rounds"
 
 
+def test_a_backup_without_the_model_has_the_bans_and_the_pause(ada: Path, says: Says) -> None:
+    with closing(sqlite3.connect(ada / "state/state.sqlite")) as database:
+        database.execute("create table t (x)")
+        database.commit()
+    for name in ("banned-founders", "pause.json"):
+        (ada / "state" / name).write_text(name)
+    assert "personal" not in says("backup", "ada", "file")
+    restored = says("restore", "file", "new")
+    assert "was paused" in restored
+    assert "warning" not in restored
+    assert {"state.sqlite", "banned-founders", "pause.json"} <= {path.name for path in Path("new/state").iterdir()}
+    (ada / "state/state.sqlite").write_bytes(b"damaged" * 100)
+    assert mentions(says("backup", "ada", "second"), "lacks the bans … damaged")
+
+
 def test_a_backup_omits_the_password_of_the_proxy(ada: Path, says: Says) -> None:
     change_setting(ada / "peer.toml", "net", "proxy", "http://ada:s3cret@proxy:3128")
     with (ada / "peer.toml").open("a") as file:
@@ -95,7 +110,7 @@ def test_an_older_backup_is_as_old_as_its_file(ada: Path, says: Says) -> None:
     files = ("identity.key", "membership.json", "peer.toml", "swarm.toml")
     Path("file").write_bytes(pack_backup({name: (ada / name).read_bytes() for name in files}, None))
     os.utime("file", (0, time.time() - 1e6))
-    says("restore", "file", "new")
+    assert mentions(says("restore", "file", "new"), "before 0.8.0 … lacks the ban of a stolen founder")
     assert 9e5 < backup_age_s(Path("new/state")) < 2e6
 
 

@@ -1,0 +1,55 @@
+"""The tensors of a checkpoint that no other member has, as a file for a backup. Imports no torch.
+
+A restored trainer that has no checkpoint takes them from that file, and the rest of its model from the swarm.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+from peer.errors import IntegrityError
+from peer.store.snapshots import StoredSnapshot, committed, verify_file
+from peer.store.state_files import PERSONAL_FILE
+from peer.store.tensor_file import TensorFile, tensors_in
+
+LOCAL = "local."  # the prefix of a checkpoint's tensors that are not exchanged
+COUNTER = "num_batches_tracked"  # each batch normalisation has one, and it has learned nothing
+TRIES = 5  # a running trainer may prune a checkpoint before it is read
+
+Files = dict[str, bytes]
+"""The content of files in the folder of checkpoints, by their names."""
+
+
+def personal_layers(folder: Path) -> Files:
+    """Return the file with the personal layers of the newest intact checkpoint, or nothing if it has none."""
+    return _of_newest(folder, _local_tensors)
+
+
+def whole_checkpoint(folder: Path) -> Files:
+    """Return the files of the newest intact checkpoint."""
+    return _of_newest(folder, _whole)
+
+
+def _of_newest(folder: Path, read: Callable[[StoredSnapshot], Files]) -> Files:
+    """Without a checkpoint, return the personal layers that a restore has left. Raises `StoreError`."""
+    for _ in range(TRIES):
+        for stored in committed(folder):
+            if stored.header.kind == "checkpoint":
+                with contextlib.suppress(IntegrityError, FileNotFoundError):
+                    verify_file(stored.path, stored.header)
+                    return read(stored)
+    restored = folder / PERSONAL_FILE
+    return {PERSONAL_FILE: restored.read_bytes()} if restored.is_file() else {}
+
+
+def _whole(checkpoint: StoredSnapshot) -> Files:
+    return {path.name: path.read_bytes() for path in (checkpoint.path, checkpoint.path.with_suffix(".json"))}
+
+
+def _local_tensors(checkpoint: StoredSnapshot) -> Files:
+    tensors = tensors_in(checkpoint.path, LOCAL)
+    if all(name.endswith(COUNTER) for name in tensors):
+        return {}
+    return {PERSONAL_FILE: b"".join(TensorFile(tensors).pieces())}
