@@ -28,8 +28,10 @@ class _Copies(msgspec.Struct, frozen=True, array_like=True):
 class FrozenDocuments:
     """The copies in the state `folder`. Without a folder, they are not saved."""
 
+    file = BANNED_FOUNDERS_FILE
+
     def __init__(self, folder: Path | None = None) -> None:
-        self._path = None if folder is None else folder / BANNED_FOUNDERS_FILE
+        self._path = None if folder is None else folder / self.file
         saved = (None if self._path is None else read_record(self._path, _Copies)) or _Copies()
         self.of: dict[PeerId, Entries] = {
             peer: {(root, key): text for root, key, text in entries} for peer, entries in saved.entries.items()

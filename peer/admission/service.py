@@ -21,6 +21,7 @@ from peer.admission import statements
 from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import derive_discovery_key
 from peer.admission.register import MemberDocument, RegisterInputs, members_of, names_of, register_of
+from peer.admission.restored import RestoredStatements
 from peer.admission.revision_copies import publish_copies
 from peer.admission.seats import Seats
 from peer.admission.settings import LiveSettings
@@ -113,8 +114,10 @@ class AdmissionService:
         tickets: TicketBook,
         discovery: DiscoverySettings | None = None,
         frozen: FrozenDocuments | None = None,
+        restored: RestoredStatements | None = None,
     ) -> None:
         self._frozen = frozen or FrozenDocuments()
+        self._restored = restored or RestoredStatements()
         self._swarm = swarm
         self._identity = identity
         self.policy = policy
@@ -157,13 +160,18 @@ class AdmissionService:
         recorded = self._statements_of(self._identity.public_key).elected
         if elected := {peer: at for peer, at in self.policy.elected.items() if peer not in recorded}:
             self._documents.put(statements.record_elections(elected))
+        documents = self._documents.entries_by_author()
+        if self._restored.of and (
+            lost := self._restored.settle(documents, self._identity.peer_id, self.policy.offices)
+        ):
+            self._documents.put(lost)
         copies = {one: self._revisions_of(one) for one in self.policy.deposed if one in self._frozen.of}
         if changes := publish_copies(self._entries(self._identity.peer_id), copies):
             self._documents.put(changes)
 
     def _documents_to_read(self) -> dict[PublicKey, Entries]:
         """Return the members' documents. That of a founder whom this device has deposed is the one from before."""
-        documents = dict(self._documents.entries_by_author())
+        documents = self._restored.completed(self._documents.entries_by_author(), self._identity.peer_id)
         deposed = statements.statements_in(documents.get(self._identity.public_key, {})).deposed
         self._frozen.keep_only(deposed)
         for peer in deposed:

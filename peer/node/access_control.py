@@ -21,6 +21,7 @@ import trio
 
 from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import Keyring, MembershipCard, read_card
+from peer.admission.restored import RestoredStatements
 from peer.admission.service import AdmissionService
 from peer.admission.statements import statements_in
 from peer.admission.tickets import TicketBook, rules_of
@@ -65,6 +66,7 @@ class AccessControl:
         self._identity = identity
         self._tickets = TicketBook(state)
         self._frozen = FrozenDocuments(state)
+        self._restored = RestoredStatements(state)
         self.policy = AdmissionPolicy(rules_of(swarm), verify=verify, peer_id_of=peer_id_of, own=identity.peer_id)
         self._keyring = Keyring(card, self._own_card(card), identity) if self.policy.rules.is_private else None
 
@@ -150,6 +152,7 @@ class AccessControl:
             tickets=self._tickets,
             discovery=discovery,
             frozen=self._frozen,
+            restored=self._restored,
         )
         state.retention.founders = self._founders()
         server = JoinServer(service.answer, node.faults, ip_of=ip_of, files=self._files, uplink=node.server.uplink)

@@ -477,6 +477,8 @@ class SharedState:
             self._has_puts = trio.Event()
             try:
                 puts, self._puts = self._puts, {}
+                if ("member", "joined") in self.own_entries:  # members may have returned it since the `put`
+                    puts.pop(("member", "joined"), None)
                 await self._write(partial(self._without_obsolete, puts))
             except (StateError, StoreError) as error:
                 log.warning("state_not_written", reason=str(error))

@@ -51,6 +51,7 @@ from peer.system.atomic import (
 
 Kind = Literal["snapshot", "checkpoint"]
 KINDS: tuple[Kind, ...] = ("snapshot", "checkpoint")
+LOCAL_PREFIX = "local."  # of a checkpoint's tensors that are not exchanged
 
 _NAME = re.compile(r"(snapshot|checkpoint)-(\d{10})")
 _TENSORS = ".safetensors"

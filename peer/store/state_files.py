@@ -5,9 +5,10 @@ from __future__ import annotations
 HISTORY_FILE = "history.jsonl"
 TICKET_BOOK_FILE = "tickets.json"
 BANNED_FOUNDERS_FILE = "banned-founders"
+RESTORED_FILE = "restored-statements"
 FLOWER_STATE_FILE = "flower-state"
 
-# In the folder of snapshots: the personal layers of a restored device (`peer.store.personal_layers`).
+# In the folder of snapshots: the personal layers of a restored device (`peer.cli.device.personal_layers`).
 PERSONAL_FILE = "personal-layers"
 
 # In the folder of snapshots: the side of each sample (`peer.train.data.saved_split`).

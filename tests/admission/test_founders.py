@@ -3,6 +3,7 @@
 import pytest
 
 from peer.admission.frozen import FrozenDocuments
+from peer.admission.restored import RestoredStatements
 from peer.admission.settings import RoundPace
 from peer.admission.statements import announce_revision
 from peer.core.admission.discovery_keys import DiscoveryKey
@@ -144,6 +145,42 @@ async def test_a_thief_cannot_fill_the_members_documents_with_its_revisions():
     await team.bans(ANN, FOUNDER)
     assert team.rounds(ANN) == team.rounds(BOB)
     assert document_bytes(team.table.documents[ANN.public_key]) < 12_000
+
+
+def backup_of(team, who):
+    restored = RestoredStatements()
+    restored.of = {one.peer_id: dict(team.table.documents.get(one.public_key, {})) for one in team.desks}
+    return {"restored": restored, "frozen": team.desks[who]._frozen}
+
+
+@pytest.mark.parametrize(("stolen", "banning"), [(FOUNDER, BOB), (ANN, FOUNDER), (ANN, BOB)])
+async def test_a_restored_device_that_is_alone_keeps_the_ban_of_a_stolen_founder(stolen, banning):
+    team = await with_second_founder()
+    await team.bans(banning, stolen)
+    backup = backup_of(team, BOB)
+    team.table.halves[BOB.public_key] = 1
+    team.table.documents[BOB.public_key] = {}
+    desk = team.moves_in(BOB, team.records[BOB.peer_id].grants, **backup)
+    assert desk.policy.banned == {stolen.peer_id}
+    team.table.documents[BOB.public_key]["member", "joined"] = as_text(2)
+    for _ in range(2):
+        desk.read()
+    assert desk.policy.banned == {stolen.peer_id}
+    assert (("bans", stolen.peer_id) in team.table.documents[BOB.public_key]) == (banning is BOB)
+    team.table.halves.clear()
+    desk.read()
+    assert desk.policy.banned == {stolen.peer_id}
+    assert not backup["restored"].of
+
+
+async def test_a_restore_does_not_repeat_a_ban_that_was_lifted_after_the_backup():
+    team = await with_second_founder()
+    await team.bans(ANN, BOB)
+    backup = backup_of(team, ANN)
+    await team.does(ANN, "unban", BOB.peer_id)
+    desk = team.moves_in(ANN, team.records[ANN.peer_id].grants, **backup)
+    desk.read()
+    assert not desk.policy.banned
 
 
 async def test_the_next_founder_admits_and_bans():

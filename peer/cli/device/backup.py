@@ -27,7 +27,7 @@ from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting, without_proxy_password
 from peer.config.traits import has_personal_models
-from peer.errors import ConfigError
+from peer.errors import ConfigError, StoreError
 from peer.identity import Identity, parse_key_file, seal, unseal, write_new
 from peer.release import VERSION
 from peer.store.state_files import (
@@ -35,6 +35,7 @@ from peer.store.state_files import (
     FLOWER_STATE_FILE,
     HELD_OUT_RELEASES,
     PERSONAL_FILE,
+    RESTORED_FILE,
     SPLIT_FILE,
     TRAINING_RELEASES,
 )
@@ -47,10 +48,10 @@ from peer.train.team.task_files import task_files
 #                 state/addresses.json, state/tickets.json, state/backup.json (the backup's date),
 #                 state/snapshots/privacy (so that a restored device remembers its spent privacy budget),
 #                 state/snapshots/split (so that it holds out the same samples),
-#                 state/state.sqlite and state/banned-founders (so that it rejects banned devices from its start),
+#                 state/restored-statements and state/banned-founders (so that it rejects banned devices at once),
 #                 state/snapshots/personal-layers, state/flower-state, state/pause.json,
-#                 and with the model also the newest checkpoint with a script's state, the ledger of versions,
-#                 and the current version (version/root, version/model)
+#                 and with the model also the newest checkpoint with a script's state, all documents,
+#                 the ledger of versions, and the current version (version/root, version/model)
 #     encrypted   a key file (`peer.identity`) whose secret is the archive's key, an empty line, nonce, AES-GCM
 #
 # The names in the archive are fixed and do not depend on the paths in the settings. Missing files are left out.
@@ -81,7 +82,14 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
         **{f"{TASK}{file.name}": file.path_in(place) for file in task_files(swarm.task)},
         **{
             f"{STATE}{name}": state / name
-            for name in (ADDRESS_BOOK_FILE, TICKET_BOOK_FILE, BANNED_FOUNDERS_FILE, FLOWER_STATE_FILE, PAUSE_FILE)
+            for name in (
+                ADDRESS_BOOK_FILE,
+                TICKET_BOOK_FILE,
+                BANNED_FOUNDERS_FILE,
+                RESTORED_FILE,
+                FLOWER_STATE_FILE,
+                PAUSE_FILE,
+            )
         },
         **{
             f"{TRAINED}{name}": state / SNAPSHOTS / name
@@ -93,8 +101,10 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
     content = {name: path.read_bytes() for name, path in files.items() if path.is_file()}
     content["peer.toml"] = without_proxy_password(content["peer.toml"])
     if (state / DATABASE).exists():
-        with suppress(sqlite3.DatabaseError):  # damaged, which `backup` reports
-            content[f"{STATE}{DATABASE}"] = _copy_of(state / DATABASE)
+        with suppress(sqlite3.DatabaseError, StoreError):  # damaged, which `backup` reports
+            database = _copy_of(state / DATABASE)
+            content |= {f"{STATE}{DATABASE}": database} if with_model else {}
+            content[f"{STATE}{RESTORED_FILE}"] = _statements_in(database, content.get(f"{STATE}{RESTORED_FILE}"))
     trained = _trained_files(state / SNAPSHOTS, swarm, with_model=with_model)
     return (
         content | {f"{TRAINED}{name}": part for name, part in trained.items()} | {NOTE: note_of(time.time(), VERSION)}
@@ -103,7 +113,7 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
 
 def _trained_files(folder: Path, swarm: SwarmFile, *, with_model: bool) -> dict[str, bytes]:
     """Return the personal layers in the trainer's `folder`, or its whole state, by their names in that folder."""
-    from peer.store.personal_layers import personal_layers, whole_checkpoint
+    from peer.cli.device.personal_layers import personal_layers, whole_checkpoint
     from peer.train.script.files import FOLDER
 
     if not (with_model or _needs_checkpoint(folder, swarm)):
@@ -130,7 +140,7 @@ def _remarks_on_backup(content: Mapping[str, bytes], peer: PeerFile, swarm: Swar
         _has_checkpoint(content) and _may_have_personal_layers(swarm)
     ):
         yield "The backup has this site's personal layers, which can reveal records: protect it like the data."
-    if (peer.store.folder / DATABASE).exists() and f"{STATE}{DATABASE}" not in content:
+    if (peer.store.folder / DATABASE).exists() and f"{STATE}{RESTORED_FILE}" not in content:
         yield f"warning The backup lacks the bans, because {DATABASE} is damaged. Run the device, then try again."
     if peer.net.has_proxy_password:
         yield "The backup omits the proxy's password. After `restore`, add it to net.proxy in peer.toml."
@@ -207,6 +217,19 @@ def _copy_of(database: Path) -> bytes:
         return path.read_bytes()
 
 
+def _statements_in(database: bytes, earlier: bytes | None) -> bytes:
+    """Return the file with the members' bans and other statements. An `earlier` restore may have left some."""
+    from peer.admission.restored import RestoredStatements
+
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / DATABASE).write_bytes(database)
+        if earlier:
+            (folder / RESTORED_FILE).write_bytes(earlier)
+        RestoredStatements(folder).add_journal(folder / DATABASE)
+        return (folder / RESTORED_FILE).read_bytes()
+
+
 def pack_backup(content: Mapping[str, bytes], passphrase: str | None) -> bytes:
     """Return the backup file. Raises `ConfigError` when it is too large for a passphrase."""
     archive = io.BytesIO()
@@ -263,7 +286,7 @@ def _files_in(tar: tarfile.TarFile) -> Iterator[tuple[str, bytes]]:
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
 @click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
 @click.option("--passphrase", is_flag=True, help="Encrypt the backup with a passphrase.")
-@click.option("--with-model", is_flag=True, help="Include the model, in case all devices are lost.")
+@click.option("--with-model", is_flag=True, help="Include the model and shared keys, in case all devices are lost.")
 def backup(folder: Path, file: Path, passphrase: bool, with_model: bool) -> None:
     """Back up the key, settings, bans and personal layers of the device in DIR to FILE. Its daemon may keep running.
 

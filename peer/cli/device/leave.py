@@ -52,6 +52,7 @@ STATE_FILES = frozenset(
         "pause.json",
         "public-nodes.json",
         "python-call",
+        "restored-statements",
         "result",
         "secret-mean",
         "secret-merge",

@@ -24,7 +24,7 @@ from peer.train.data.leaks import leak_in
 from peer.train.data.saved_split import SavedSplit
 from peer.train.oracles.local import LocalOracle
 from peer.train.readers.changes import Stamps, describe_unreadable
-from peer.train.readers.cuts import proof_of_cut, with_whole_lines
+from peer.train.readers.formats.cuts import proof_of_cut, with_whole_lines
 from peer.train.tasks.pretrained.tasks import PretrainedTask
 from peer.train.tasks.table.task import TableTask
 

@@ -31,10 +31,9 @@ from aggregation import vector_pool
 from aggregation.method import RESTING
 from aggregation.store import Store
 from peer.errors import StoreError, TrainerError
-from peer.store import personal_layers
 from peer.store.content_folder import MAX_BYTES
 from peer.store.dag import chunk_bytes_for
-from peer.store.snapshots import Origin, SnapshotStore, StoredSnapshot
+from peer.store.snapshots import LOCAL_PREFIX, Origin, SnapshotStore, StoredSnapshot
 from peer.store.tensor_file import TensorFile
 from peer.train.client.requests import SavedCheckpoint
 from peer.train.client.settings import TrainConfig
@@ -72,7 +71,7 @@ def heartbeats(on_progress: ProgressHook, stage: str) -> Iterator[None]:
 
 
 STORE = "store."
-LOCAL = personal_layers.LOCAL
+LOCAL = LOCAL_PREFIX
 SORTED = "trainer.sorted"
 MIXED = "trainer.mixed"
 NUM_CHANGES = "trainer.changes"  # a key of the store

@@ -19,6 +19,7 @@ from peer.config.peer_file import LogSettings, PeerFile, StoreSettings
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.template import change_setting
 from peer.identity import Identity
+from peer.state.journal import Journal
 from peer.store.backup_note import backup_age_s
 from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
 from tests.cli.conftest import Says
@@ -82,16 +83,16 @@ def test_a_restored_device_knows_which_rounds_it_gave_away(ada: Path, says: Says
 
 
 def test_a_backup_without_the_model_has_the_bans_and_the_pause(ada: Path, says: Says) -> None:
-    with closing(sqlite3.connect(ada / "state/state.sqlite")) as database:
-        database.execute("create table t (x)")
-        database.commit()
+    Journal(ada / "state/state.sqlite").close()
     for name in ("banned-founders", "pause.json"):
         (ada / "state" / name).write_text(name)
     assert "personal" not in says("backup", "ada", "file")
     restored = says("restore", "file", "new")
     assert "was paused" in restored
     assert "warning" not in restored
-    assert {"state.sqlite", "banned-founders", "pause.json"} <= {path.name for path in Path("new/state").iterdir()}
+    names = {path.name for path in Path("new/state").iterdir()}
+    assert {"restored-statements", "banned-founders", "pause.json"} <= names
+    assert "state.sqlite" not in names, "its posts name models that the device lacks"
     (ada / "state/state.sqlite").write_bytes(b"damaged" * 100)
     assert mentions(says("backup", "ada", "second"), "lacks the bans … damaged")
 

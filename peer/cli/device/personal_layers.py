@@ -10,11 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from peer.errors import IntegrityError
-from peer.store.snapshots import StoredSnapshot, committed, verify_file
+from peer.store.snapshots import LOCAL_PREFIX, StoredSnapshot, committed, verify_file
 from peer.store.state_files import PERSONAL_FILE
 from peer.store.tensor_file import TensorFile, tensors_in
 
-LOCAL = "local."  # the prefix of a checkpoint's tensors that are not exchanged
 COUNTER = "num_batches_tracked"  # each batch normalisation has one, and it has learned nothing
 TRIES = 5  # a running trainer may prune a checkpoint before it is read
 
@@ -49,7 +48,7 @@ def _whole(checkpoint: StoredSnapshot) -> Files:
 
 
 def _local_tensors(checkpoint: StoredSnapshot) -> Files:
-    tensors = tensors_in(checkpoint.path, LOCAL)
+    tensors = tensors_in(checkpoint.path, LOCAL_PREFIX)
     if all(name.endswith(COUNTER) for name in tensors):
         return {}
     return {PERSONAL_FILE: b"".join(TensorFile(tensors).pieces())}
