@@ -21,6 +21,8 @@ from peer.admission import statements
 from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import derive_discovery_key
 from peer.admission.register import MemberDocument, RegisterInputs, members_of, names_of, register_of
+from peer.admission.restored import RestoredStatements
+from peer.admission.revision_copies import publish_copies
 from peer.admission.seats import Seats
 from peer.admission.settings import LiveSettings
 from peer.admission.tickets import (
@@ -55,7 +57,7 @@ from peer.core.admission.messages import (
     MemberAddress,
 )
 from peer.core.admission.policy import AdmissionPolicy, JoinHandler, Statements
-from peer.core.admission.revisions import DatedRevision
+from peer.core.admission.revisions import DatedRevision, Revision
 from peer.core.admission.ticket import SHORT_ID, TicketError, read_ticket, ticket_text
 from peer.core.hybrid_clock import LOGICAL_BITS, unix_ms
 from peer.core.messages import Grant, Grants, PeerId, PeerRecord, PublicKey
@@ -112,8 +114,10 @@ class AdmissionService:
         tickets: TicketBook,
         discovery: DiscoverySettings | None = None,
         frozen: FrozenDocuments | None = None,
+        restored: RestoredStatements | None = None,
     ) -> None:
         self._frozen = frozen or FrozenDocuments()
+        self._restored = restored or RestoredStatements()
         self._swarm = swarm
         self._identity = identity
         self.policy = policy
@@ -156,10 +160,18 @@ class AdmissionService:
         recorded = self._statements_of(self._identity.public_key).elected
         if elected := {peer: at for peer, at in self.policy.elected.items() if peer not in recorded}:
             self._documents.put(statements.record_elections(elected))
+        documents = self._documents.entries_by_author()
+        if self._restored.of and (
+            lost := self._restored.settle(documents, self._identity.peer_id, self.policy.offices)
+        ):
+            self._documents.put(lost)
+        copies = {one: self._revisions_of(one) for one in self.policy.deposed if one in self._frozen.of}
+        if changes := publish_copies(self._entries(self._identity.peer_id), copies):
+            self._documents.put(changes)
 
     def _documents_to_read(self) -> dict[PublicKey, Entries]:
         """Return the members' documents. That of a founder whom this device has deposed is the one from before."""
-        documents = dict(self._documents.entries_by_author())
+        documents = self._restored.completed(self._documents.entries_by_author(), self._identity.peer_id)
         deposed = statements.statements_in(documents.get(self._identity.public_key, {})).deposed
         self._frozen.keep_only(deposed)
         for peer in deposed:
@@ -191,8 +203,29 @@ class AdmissionService:
         return [
             DatedRevision(at, founder, revision)
             for founder in self.policy.offices
-            for at, revision in self._statements_of(public_key_of(founder)).revisions.items()
+            for at, revision in self._revisions_of(founder).items()
         ]
+
+    def _revisions_of(self, founder: PeerId) -> Mapping[int, Revision]:
+        """Return a founder's revisions. Those of a deposed one are a copy (`peer.admission.revision_copies`)."""
+        if founder in self.policy.deposed:
+            for member in (*self.policy.founders, self._identity.peer_id):
+                copy = self._statements_of(public_key_of(member)).copied.get(founder)
+                if copy is not None:
+                    return copy
+        return self._statements_of(public_key_of(founder)).revisions
+
+    def disputed_settings(self) -> dict[str, list[str]]:
+        """Return the settings in which copies of a deposed founder's revisions differ, with the members' names."""
+        found: dict[str, set[str]] = {}
+        for founder in self.policy.deposed.intersection(self.policy.offices):
+            sources, own = self._sources(), self._revisions_of(founder)
+            names = names_of(sources.documents)
+            for peer in (PeerId(row.peer) for row in members_of(sources) if row.peer != self._identity.peer_id):
+                copy = self._statements_of(public_key_of(peer)).copied.get(founder, own)
+                for path in self.settings.differing_with(founder, copy) if copy != own else ():
+                    found.setdefault(path, set()).add(names.get(peer) or short_id(peer))
+        return {path: sorted(found[path]) for path in sorted(found)}
 
     def timestamp(self) -> int:
         """Return the time of the hybrid clock."""
