@@ -39,7 +39,8 @@ class SampleCounter:
         self._sizes: list[int] = []
 
     def start(self) -> None:
-        if self._hook is None:
+        is_compiled_in_place = getattr(self._model, "_compiled_call_impl", None) is not None  # no hook sees its calls
+        if self._hook is None and not is_compiled_in_place:
             warnings.filterwarnings("ignore", r"Using `torch\.compile\(module\)` when there are global hooks")
             self._sizes = []
             self._wait_for_call()

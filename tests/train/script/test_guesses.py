@@ -142,3 +142,10 @@ def test_a_compiled_model_is_counted_and_compiled_once(is_wrapper_given):
         compiled(torch.ones(5, 20)).sum().backward()
     assert len(graphs) == 1
     assert not module._has_any_global_hook()
+
+
+def test_a_model_that_is_compiled_in_place_gets_no_hook():
+    model = network()
+    model.compile(backend="eager")
+    SampleCounter(model).start()
+    assert not module._has_any_global_hook()
