@@ -99,7 +99,7 @@ class LossGraph:
             return "from 1"
         whole = [one for one in self.classes if len(one) == len(labels_N)]
         known_N = labels_N >= 0  # a loss may give the others any class, and the weight 0
-        if len(labels_N[known_N].unique()) > 1 and any(one[known_N].equal(labels_N[known_N]) for one in whole):
+        if len(set(labels_N[known_N].tolist())) > 1 and any(one[known_N].equal(labels_N[known_N]) for one in whole):
             return ""
         return "other" if whole else None
 
