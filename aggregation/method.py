@@ -23,7 +23,7 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
 from aggregation.algorithms.shared_squares import ADDED, SHARED, SharedSquares
 from aggregation.algorithms.unknown import unknown
-from aggregation.codecs import changes
+from aggregation.codecs import deltas
 from aggregation.errors import ConditionError, ShapeError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import registry as mixers
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 # B nodes, K slots, D entries of the model
 
 RESTING = frozenset(
-    {best_model.ITERATE, best_model.MEAN, round_momentum.LAST_MEAN, SHARED, ADDED, changes.BASE, changes.ERROR}
+    {best_model.ITERATE, best_model.MEAN, round_momentum.LAST_MEAN, SHARED, ADDED, deltas.BASE, deltas.ERROR}
 )
 """The state that components get from `Store.resting`."""
 
@@ -87,7 +87,7 @@ class Method:
     mean_rounds: int = 1
     """With `keeps_best`, the memory of the running mean of a model without votes."""
     sends_changes: bool = False
-    """Whether models are rounded so that their changes take four bits (`aggregation.codecs.changes`)."""
+    """Whether models are rounded so that their changes take four bits (`aggregation.codecs.deltas`)."""
 
     def init(self, st: Store, ctx: Ctx) -> None:
         """Create the state of new nodes. `st["x"]` must exist."""
@@ -103,9 +103,9 @@ class Method:
         elif self.keeps_best:
             best_model.begin(st, space)
         if self.sends_changes:
-            changes.begin(st)
+            deltas.begin(st)
         else:
-            changes.forget(st)
+            deltas.forget(st)
 
     def _keeps_mean(self, space: ParamSpace) -> bool:
         return self.keeps_best and self.mean_rounds > 1 and not best_model.has_votes(space)
@@ -117,7 +117,7 @@ class Method:
         ctx = before_mix(ctx)
         if self.keeps_best:
             best_model.resume(st)
-        changes.begin_steps(st)
+        deltas.begin_steps(st)
         if self.ledger is not None:
             self.ledger.begin(st)
         scales_progress = any(site.progress < 1 for site in ctx.sites)
@@ -188,7 +188,7 @@ class Method:
         if self.sends_changes and not catching_up:
             mixes_B = usable_BK.any(dim=1)
             has_other_base_B = torch.zeros_like(mixes_B) if inbox.has_other_base is None else inbox.has_other_base
-            changes.take_rounded(st, mixes_B, has_other_base_B, ctx.space)
+            deltas.take_rounded(st, mixes_B, has_other_base_B, ctx.space)
         inbox = replace(inbox, meta=replace(inbox.meta, ok=usable_BK))
         if self.ledger is not None and not catching_up:
             self.ledger.update(st, inbox, ctx)
@@ -221,9 +221,9 @@ class Method:
         elif self.keeps_best:
             best_model.keep(st, ctx)
         if self.sends_changes:
-            changes.begin_round(st)
+            deltas.begin_round(st)
         else:
-            changes.forget(st)
+            deltas.forget(st)
 
     def _outer_step(self, st: Store, ctx: Ctx, *, catching_up: bool) -> None:
         assert self.outer is not None

@@ -288,7 +288,7 @@ class Inbox:
     shares: Tensor | None = None
     """float64 [B, K]: replaces the mixing weights, if the slots are sums of several members' models."""
     has_other_base: Tensor | None = None
-    """bool [B]: a slot could not be fetched as a change (`aggregation.codecs.changes`). None: all could."""
+    """bool [B]: a slot could not be fetched as a change (`aggregation.codecs.deltas`). None: all could."""
     kept: Tensor | None = None
     """float64 [B, K]: the share of its weight that each slot keeps (`aggregation.weights.outliers`)."""
 

@@ -129,7 +129,7 @@ def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> Settings:
         slots = [slot_of(one, place, rows[place], step) for place, one in enumerate(written)]
         for place, (trainer, site) in enumerate(zip(trainers, sites, strict=True)):
             mixed = trainer.mix(step, step + 1, len(slots) - 1, slots[:place] + slots[place + 1 :], site)
-            changes += mixed.changes.values()
+            changes += mixed.outliers.values()
     model = trainers[0].do(WriteModel(None))
     return {
         "accuracy": evaluated(founder, folder / f"test{suffix}", "--snapshot", str(model.path)),

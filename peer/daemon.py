@@ -554,7 +554,7 @@ class Daemon:
 
     def members(self) -> PeerList:
         metric, weights = self.reporting.metric, self.reporting.weights()
-        changes = self._parts.changes.typical()
+        changes = self._parts.outliers.typical()
         return peer_rows(
             self.node.membership, self.state, self._transport.path, self._started, metric, weights, changes
         )

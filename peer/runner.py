@@ -184,7 +184,7 @@ class CurrentLearning:
         now = trio.current_time()
         self._round_s, self._round_ended_at = now - self._round_ended_at, now
         if self.learning is not None and (mixed := self.learning.progress.mixed) is not None:
-            self._parts.changes.note(mixed.changes)
+            self._parts.outliers.note(mixed.outliers)
         self._on_round()
         self.look()
 

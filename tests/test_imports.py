@@ -79,7 +79,7 @@ KERNEL = (
 )
 PARTS = (
     "peer.core.merge",
-    "peer.core.rounds.changes",
+    "peer.core.rounds.deltas",
     "peer.core.rounds.pace",
     "peer.core.rounds.partners",
     "peer.core.rounds.stream",

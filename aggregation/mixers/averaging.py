@@ -39,7 +39,7 @@ class ExactMean(Mixer):
     """The mean of `Linear` for models in half precision, with the same bits in any order and on any processor.
 
     The weights are rounded to multiples of 2^−24, and so are all float16 numbers. So float64 has the exact sum of
-    entries up to 32. `method.changes` needs this (`aggregation.codecs.changes`).
+    entries up to 32. `method.changes` needs this (`aggregation.codecs.deltas`).
     """
 
     def __call__(self, h: Neighbourhood, ctx: Ctx, st: Store | None = None) -> Tensor:

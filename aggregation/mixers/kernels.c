@@ -230,7 +230,7 @@ int32_t exact_mean(const neighbourhood *h) {
     return in_threads(h, exact_mean_job, NULL);
 }
 
-/* The changes of `codecs.changes`. The compiler vectorizes the loops over one block ------------------------------------- */
+/* The changes of `codecs.deltas`. The compiler vectorizes the loops over one block ------------------------------------- */
 
 enum { CHANGE_BLOCK = 64, LEVELS = 7, MAX_HALF = 0x477fe000, MIN_NORMAL_HALF = 113 << 23, SIGN = INT32_MIN };
 

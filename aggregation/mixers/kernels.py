@@ -54,7 +54,7 @@ def exact_mean(h: Neighbourhood, counts_BM: Tensor) -> Tensor | None:
 def round_change(
     x_C: Tensor, error_C: Tensor, base_C: Tensor | None, results: Sequence[Tensor], *, adds_error: bool
 ) -> bool:
-    """Do `codecs.changes._round_in_torch`. `results` are the contiguous values, scales and levels, as far as wanted."""
+    """Do `codecs.deltas._round_in_torch`. `results` are the contiguous values, scales and levels, as far as wanted."""
     if _library is None or not all(_is_plain(one) for one in (x_C, error_C, base_C) if one is not None):
         return False
     outputs = (*(one.data_ptr() for one in results), 0, 0, 0)[:3]
@@ -63,7 +63,7 @@ def round_change(
 
 
 def add_change(base_C: Tensor, scale_M: Tensor, levels: Tensor, out_C: Tensor) -> bool:
-    """Write the result of `codecs.changes._add_change_in_torch` to `out_C`."""
+    """Write the result of `codecs.deltas._add_change_in_torch` to `out_C`."""
     if _library is None or not all(map(_is_plain, (base_C, scale_M, out_C))) or not levels.is_contiguous():
         return False
     pointers = out_C.data_ptr(), 0, base_C.data_ptr(), 0, scale_M.data_ptr(), levels.data_ptr()

@@ -145,7 +145,7 @@ def why_no_hops(settings: SharedSettings, sampler: ComponentSpec) -> str:
 
 
 def sends_changes(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> bool:
-    """Return whether members send changes in four bits (`aggregation.codecs.changes`), instead of whole models."""
+    """Return whether members send changes in four bits (`aggregation.codecs.deltas`), instead of whole models."""
     return settings.method.changes and not why_no_changes(settings, topology, sampler)
 
 

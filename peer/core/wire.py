@@ -23,7 +23,7 @@ from peer.core.modest.messages import ModestMessage
 from peer.core.pairs.messages import PairMessage
 from peer.core.push_sum import MassMessage
 from peer.core.replication.chains import ReplicationMessage
-from peer.core.rounds.changes import ChangeOffer
+from peer.core.rounds.deltas import ChangeOffer
 from peer.core.rounds.stream import DeltaOffer
 
 SwimMessage = ProbeMessage | Records | Suspicions

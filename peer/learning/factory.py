@@ -36,7 +36,7 @@ from peer.core.step_throttle import StepThrottle
 from peer.core.timers import Backoff, UnitTime
 from peer.errors import ConfigError
 from peer.identity import is_authentic, peer_id_of, signed
-from peer.learning.parts.changes import ChangeFiles
+from peer.learning.parts.deltas import ChangeFiles
 from peer.learning.parts.endings import FinalModel, Freeze, GroupMerge, SecretMerge
 from peer.learning.parts.flower_app import AppEnding, AppServer, AppTurn
 from peer.learning.parts.newest_model import Adoption, NewestModel

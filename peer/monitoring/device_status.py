@@ -32,10 +32,10 @@ from peer.learning.protocols.events import EventLearning
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import LearningProgress
-from peer.monitoring.change_notices import note_changes
 from peer.monitoring.gradient_notices import note_gradients
 from peer.monitoring.metrics_history import LOOK_S
 from peer.monitoring.notice_texts import note_labels, notices_of_data, why_labels_are_unchecked
+from peer.monitoring.outlier_notices import note_outliers
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
 from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
@@ -173,7 +173,7 @@ class StatusReporter:
         self._transport = parts.transport
         self._learning, self._executor = learning, executor
         self.metrics = DaemonMetrics()
-        self._changes = parts.changes
+        self._outliers = parts.outliers
         self._version = version
         self._common, self._site_gain = common, site_gain
         consent = consent_needed(peer, swarm)
@@ -204,7 +204,7 @@ class StatusReporter:
         self._num_by_deadline += not progress.ready.met_quorum
         if progress.ready.next_gossip_step % self._gossip_steps == 0:
             self.metrics.round_seconds.observe(progress.round_s)
-        self._note_changes()
+        self._note_outliers()
         note_labels(self._notices, progress.mixed.label_doubts, self._name)
         for slot in progress.ready.slots:
             self.metrics.mixed_age_seconds.observe(slot.age_s)
@@ -215,7 +215,7 @@ class StatusReporter:
             await trio.sleep(LOOK_S)
             if self._learning is not None:
                 sites, state = self._learning.sites, self._node.state
-                outliers = self._note_changes()
+                outliers = self._note_outliers()
                 recent = {peer: one for peer, one in self._recent().items() if peer not in outliers}
                 recent = self._invalid_senders() | recent
                 note_weights(self._notices, self._swarm, recent, self._rounds_without_mix, self._name)
@@ -223,12 +223,12 @@ class StatusReporter:
                 note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
             note_gradients(self._notices, self._published_gradients() | {self._peer_id: self.gradients}, self._name)
 
-    def _note_changes(self) -> set[PeerId]:
+    def _note_outliers(self) -> set[PeerId]:
         """Update the notice about online members whose models change far too much, and return them."""
         bound = max_change(self._swarm, self._swarm.sampler)
         is_judged = is_trusting(self._swarm.method)  # a robust rule has its own notice
-        outliers = self._changes.outliers(self._node.membership.learners()) if is_judged else set()
-        note_changes(self._notices, outliers, self._name, is_bounded=bound > 0)
+        outliers = self._outliers.named(self._node.membership.learners()) if is_judged else set()
+        note_outliers(self._notices, outliers, self._name, is_bounded=bound > 0)
         return outliers
 
     @property

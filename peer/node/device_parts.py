@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from peer.config.peer_file import PeerFile
 from peer.core.messages import PeerId
-from peer.core.rounds.recent_changes import RecentChanges
+from peer.core.rounds.outliers import RecentOutliers
 from peer.core.timers import UniformSource
 from peer.identity import Identity
 from peer.net.transport import Transport
@@ -28,8 +28,8 @@ class DeviceParts:
     incarnation: Incarnation
     notices: Notices
     rng: UniformSource
-    changes: RecentChanges = field(default_factory=RecentChanges)
+    outliers: RecentOutliers = field(default_factory=RecentOutliers)
 
     def looks_broken(self, peer: PeerId) -> bool | None:
         """Return whether a member's recent models were invalid, far or reversed. None: this device has seen none."""
-        return self.node.has_sent_invalid_model(peer) or self.changes.looks_broken(peer)
+        return self.node.has_sent_invalid_model(peer) or self.outliers.looks_broken(peer)

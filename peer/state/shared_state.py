@@ -191,7 +191,7 @@ class SharedState:
     ) -> None:
         self._notices = notices or Notices()
         self.values = KeyValues()
-        self.documents = DocumentStore(self._note_changes)
+        self.documents = DocumentStore(self._note_outliers)
         self.clock = HybridClock(
             wall_clock.now_ms, steady_ms=lambda: int(trio.current_time() * 1000), is_set=wall_clock.is_synced
         )
@@ -402,7 +402,7 @@ class SharedState:
         else:
             self._punish(peer_id_of(author), "equivocation")
 
-    def _note_changes(self, author: PublicKey, changes: Changes) -> None:
+    def _note_outliers(self, author: PublicKey, changes: Changes) -> None:
         for (root, key), text in changes.items():
             if root == "kv":
                 self.values.write(author, key, None if text is None else read(root, key, text))

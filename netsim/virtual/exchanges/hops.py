@@ -19,7 +19,7 @@ from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Rounds
 from peer.config.sites import pace_of, site_rule
 from peer.core.messages import FileHeader, FileRequest, Message, PeerId, Working
-from peer.core.rounds.changes import base_is_coming
+from peer.core.rounds.deltas import base_is_coming
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.pace import Pace, SpeedMeter, Tempo, is_mostly_relayed

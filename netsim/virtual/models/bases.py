@@ -1,4 +1,4 @@
-"""Knows which peers have the same base (`aggregation.codecs.changes`), without computing a model.
+"""Knows which peers have the same base (`aggregation.codecs.deltas`), without computing a model.
 
 A daemon names its base by a hash of the values. The simulator needs the size of a transfer before it has any values. So
 it names each model by the names of the models that it was mixed from.
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple
 
-from aggregation.codecs.changes import OWN_MODEL, SUM, SUM_OF_OTHER_BASES
+from aggregation.codecs.deltas import OWN_MODEL, SUM, SUM_OF_OTHER_BASES
 from netsim.virtual.model_interface import ReceivedSlot, Version
 
 NO_BASE = -1

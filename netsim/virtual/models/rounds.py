@@ -26,7 +26,7 @@ from aggregation.algorithms.base import PublicCopies
 from aggregation.algorithms.gossip import Gossip
 from aggregation.attacks.base import Attack, AttackView
 from aggregation.best_model import BEST, CANDIDATE, ITERATE, MEAN
-from aggregation.codecs import Codec, changes
+from aggregation.codecs import Codec, deltas
 from aggregation.codecs.models import ModelCodec
 from aggregation.method import Method, SlotWeights
 from aggregation.mixers.averaging import Linear
@@ -50,12 +50,12 @@ from netsim.virtual.sites import SiteSizes
 from netsim.virtual.tally import WeightTally
 from peer.train.tensors import check_message, mean_of, norm, packet_layout
 from peer.train.trainer.mixing import VIEW
-from peer.train.trainer.parts.changes import message_layouts
+from peer.train.trainer.parts.deltas import message_layouts
 from peer.train.trainer.snapshots import MultiChannelFormat, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
 # No local step uses these:
-MIXING_STATE = {shared_squares.SHARED, shared_squares.ADDED, LAST_MEAN, MEAN, CANDIDATE, BEST, changes.ERROR}
+MIXING_STATE = {shared_squares.SHARED, shared_squares.ADDED, LAST_MEAN, MEAN, CANDIDATE, BEST, deltas.ERROR}
 
 
 class StepCounts:
@@ -284,7 +284,7 @@ class PlannedRounds(DeferredModels):
         """Return the state that a message or a hop needs besides the model, or None for all. Copying it is slow."""
         if not self._is_plain:
             return None
-        of_changes = () if self.bases is None else changes.STATE
+        of_changes = () if self.bases is None else deltas.STATE
         if is_bare or self._squares is None:
             return of_changes
         have_sums = shared_squares.SUMMED_FOR in self._state and shared_squares.has_sum(self._state)[peers].all()
@@ -561,7 +561,7 @@ class PlannedRounds(DeferredModels):
         packet = self._codec.encode(sub, x_BD, ctx)
         for row, round in enumerate(ctx.t.tolist()) if self.bases is not None else ():
             if not self._is_final(round) and "values" in packet.fields:  # all tensors may be exact
-                packet.fields["values"][row] = changes.rounded_model(sub, row, self._cohort.space).values
+                packet.fields["values"][row] = deltas.rounded_model(sub, row, self._cohort.space).values
         return self._codec.decode(packet)
 
     def _mix(self, work: Sequence[Mixing]) -> None:

@@ -272,5 +272,5 @@ def _followed_by(earlier: Mixed, last: Mixed) -> Mixed:
         num_mixed=earlier.num_mixed + last.num_mixed,
         disagreement=max(earlier.disagreement, last.disagreement),
         weights=earlier.weights | last.weights,
-        changes=earlier.changes | last.changes,
+        outliers=earlier.outliers | last.outliers,
     )

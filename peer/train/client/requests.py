@@ -145,7 +145,7 @@ class Mixed(msgspec.Struct, frozen=True):
     weights: dict[PeerId, ModelWeight] = {}  # of the models that the mixing rule has seen
     rounds_without_progress: int | None = None  # by the held-out loss of all sites; None: no best model is kept
     base: bytes = b""  # names the model from which the next local steps start, if the swarm sends changes
-    changes: dict[PeerId, ModelChange] = {}  # of single models, and not of sums
+    outliers: dict[PeerId, ModelChange] = {}  # how far each single model is from being one; sums are not listed
 
 
 class Train(TrainerRequest[SnapshotWritten], frozen=True, tag=True):

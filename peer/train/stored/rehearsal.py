@@ -31,7 +31,7 @@ from peer.train.local_task import LocalTask
 from peer.train.stored.model import as_local
 from peer.train.stored.records import MIN_INPUTS, RecordSearch, Trace
 from peer.train.trainer.kinds import new_trainer
-from peer.train.trainer.parts.changes import ChangeFormat
+from peer.train.trainer.parts.deltas import ChangeFormat
 from peer.train.trainer.setup import share_of_public_set, task_setup
 from topology.registry import ComponentSpec
 

@@ -17,8 +17,8 @@ from peer.train.trainer.merges.figures import VersionFigures
 from peer.train.trainer.merges.masking import MaskedFiles
 from peer.train.trainer.merges.versions import VersionFiles
 from peer.train.trainer.part import LocalSteps, Part
-from peer.train.trainer.parts.changes import ChangeFormat, ChangeWriter, has_change_format
 from peer.train.trainer.parts.data import DataRequests
+from peer.train.trainer.parts.deltas import ChangeFormat, ChangeWriter, has_change_format
 from peer.train.trainer.parts.half_precision import HalfPrecisionWatch
 from peer.train.trainer.parts.overlap import OverlappingSteps
 from peer.train.trainer.parts.pairs import PairRequests, pair_format

@@ -39,7 +39,7 @@ class Mixing:
         self._steps = steps
         self._labels = _label_check(learner)
         self._watch = ChangeWatch(1, learner.judged, has_own_optimizers=steps.has_own_optimizer)
-        self.changes: dict[PeerId, ModelChange] = {}  # of the single models in the last mix
+        self.outliers: dict[PeerId, ModelChange] = {}  # of the single models in the last mix
 
     @property
     def label_suspects(self) -> LabelSuspects:
@@ -95,7 +95,7 @@ class Mixing:
         """Measure the changes, if the method keeps the model that the round began with. Return the bounded inbox."""
         learner = self._learner
         store = learner.state.store
-        self.changes = {}
+        self.outliers = {}
         if ITERATE not in store or mix.catching_up or inbox.cov or learner.is_over(mix.gossip_step):
             return inbox
         around = inbox.neighbourhood("x", store["x"])
@@ -106,7 +106,7 @@ class Mixing:
         changes = map(ModelChange, found.ratio[0].clamp_max(MAX_RATIO).tolist(), found.is_outlier[0].tolist())
         for author, slot, change in zip(authors, mix.slots, changes, strict=True):
             if not (slot.is_sum or slot.age_rounds or math.isnan(change.ratio)):
-                self.changes[author] = change
+                self.outliers[author] = change
         return replace(inbox, kept=found.kept) if learner.config.max_change else inbox
 
     def reputations(self, slots: Sequence[Slot]) -> dict[PeerId, float]:

@@ -408,13 +408,16 @@ class Trainer:
         if slots and heard_enough:
             self._is_behind = False
             learner.state.is_alone = False
+        outliers = self._mixing.outliers
         if has_more_hops:
             self._num_hops += 1
             self.saver.writer.keep_sums(self._num_hops)
-            return Mixed(gossip_step, len(slots), math.nan, disagreement, weights=weights, changes=self._mixing.changes)
+            return Mixed(
+                gossip_step, len(slots), math.nan, disagreement, weights=weights, outliers=outliers
+            )
         self.begin(next_step)
         mixed = self._finish_mix(slots, disagreement, heard_enough=heard_enough)
-        return msgspec.structs.replace(mixed, weights=weights, changes=self._mixing.changes)
+        return msgspec.structs.replace(mixed, weights=weights, outliers=outliers)
 
     def adopt(self, path: Path, gossip_step: int) -> Mixed:
         """Replace the model with the one in `path`, start `gossip_step`, and write a checkpoint.

@@ -325,5 +325,5 @@ def test_a_script_with_a_far_too_high_rate_is_an_outlier_and_the_bound_leaves_it
     broken.optimizer.param_groups[0]["lr"] = 0.5
     play(sites, swarm, rounds=1)
     for one in honest:
-        assert [change.is_outlier for change in one.mixed.changes.values()] == [False, False, True]
+        assert [change.is_outlier for change in one.mixed.outliers.values()] == [False, False, True]
         assert [weight.got > 0 for weight in one.mixed.weights.values()] == [True, True, not bound]

@@ -13,7 +13,7 @@ def are_all_kept(sites, rounds=2):
     for _ in range(rounds):
         play(sites, SWARM, 1)
         for one in sites:
-            is_named = any(change.is_outlier for change in one.mixed.changes.values())
+            is_named = any(change.is_outlier for change in one.mixed.outliers.values())
             if is_named or any(weight.got < weight.planned for weight in one.mixed.weights.values()):
                 return False
     return True
@@ -55,4 +55,4 @@ def test_a_script_that_shares_no_squares_still_names_a_far_too_high_rate(tmp_pat
     sites = [site(tmp_path, swarm, rows, optimizer=torch.optim.Adam) for rows in (100, 101, 102, 103)]
     sites[-1].optimizer.param_groups[0]["lr"] = 0.5
     play(sites, swarm, 1)
-    assert [change.is_outlier for change in sites[0].mixed.changes.values()] == [False, False, True]
+    assert [change.is_outlier for change in sites[0].mixed.outliers.values()] == [False, False, True]

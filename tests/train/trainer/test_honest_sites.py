@@ -56,7 +56,7 @@ def play(trainers, rounds, *, is_weighted=True):
             others = [i for i in numbers if i != own]
             mixed = trainer.mix(round, round + 1, len(others), [slots[i] for i in others], sites[own])
             for i, (peer, weight) in zip(others, mixed.weights.items(), strict=True):
-                if weight.got < 0.99 * weight.planned or (peer in mixed.changes and mixed.changes[peer].is_outlier):
+                if weight.got < 0.99 * weight.planned or (peer in mixed.outliers and mixed.outliers[peer].is_outlier):
                     accused.add(i)
     return accused
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 from torch import Tensor
 
-from aggregation.codecs.changes import MAX_HALF
+from aggregation.codecs.deltas import MAX_HALF
 from aggregation.codecs.exact_tensors import is_small, largest_in
 from aggregation.param_space import Segment
 from peer.config.sites import HALF

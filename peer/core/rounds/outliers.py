@@ -12,7 +12,7 @@ from peer.core.rounds.influence import MAX_MEMBERS, ModelChange
 RECENT_MIXES, MIN_MIXES = 10, 6  # an honest member may be far for a few rounds, after it has reconnected
 
 
-class RecentChanges:
+class RecentOutliers:
     """How each neighbour's models have changed in its recent mixes. It outlasts a learning loop."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class RecentChanges:
         """Return each member's median ratio to the usual change."""
         return {peer: median_low(one.ratio for one in recent) for peer, recent in self._recent.items()}
 
-    def outliers(self, members: Collection[PeerId]) -> set[PeerId]:
+    def named(self, members: Collection[PeerId]) -> set[PeerId]:
         """Return those `members` whose models have looked broken for long enough to name them."""
         return {peer for peer in members if self._num_broken(peer) >= MIN_MIXES}
 

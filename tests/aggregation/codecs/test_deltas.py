@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from aggregation.codecs import changes
+from aggregation.codecs import deltas
 from aggregation.codecs import registry as codecs
 from aggregation.method import Composition
 from aggregation.mixers import kernels
@@ -44,18 +44,18 @@ def member(seed=0):
 
 def sent(st):
     v = st["x"].clone()
-    v[0, PARAMETERS] = changes.rounded_model(st, 0, SPACE).values.float()
+    v[0, PARAMETERS] = deltas.rounded_model(st, 0, SPACE).values.float()
     return v
 
 
 def base(st):
-    return changes.base_name(changes.base_of(st)[0], SPACE)
+    return deltas.base_name(deltas.base_of(st)[0], SPACE)
 
 
 def hop(members, groups, round, *, last):
     """Let each member take the mean of its group."""
     models = [sent(st) for st in members]
-    offered = [base(st) if changes.rounded_model(st, 0, SPACE).change else None for st in members]
+    offered = [base(st) if deltas.rounded_model(st, 0, SPACE).change else None for st in members]
     for group in groups:
         for own in group:
             others = [other for other in group if other != own]
@@ -77,9 +77,9 @@ def play_round(members, round, size=0.01):
 def test_a_change_gives_the_values_of_the_snapshot(passes, columns):
     st = member()
     st["x"] += noise(1, 0.01)
-    rounded = changes.rounded_model(st, 0, SPACE)
+    rounded = deltas.rounded_model(st, 0, SPACE)
     found = torch.empty(columns.stop - columns.start)
-    changes.changed_parameters(changes.base_of(st)[0], rounded.change, SPACE, columns, found)
+    deltas.changed_parameters(deltas.base_of(st)[0], rounded.change, SPACE, columns, found)
     assert torch.equal(found, rounded.values[columns].float())
     assert sum(tensor.nbytes for tensor in rounded.change) < 0.29 * rounded.values.nbytes
 
@@ -87,9 +87,9 @@ def test_a_change_gives_the_values_of_the_snapshot(passes, columns):
 def test_a_change_is_a_packet_of_block_quant(passes):
     st = member()
     st["x"] += noise(1, 0.01)
-    exact = (st["x"] - changes.base_of(st))[:, PARAMETERS]
+    exact = (st["x"] - deltas.base_of(st))[:, PARAMETERS]
     packet = codecs.build("block-quant", {"bits": 4, "block": 64}).encode(exact, context())
-    change = changes.rounded_model(st, 0, SPACE).change
+    change = deltas.rounded_model(st, 0, SPACE).change
     assert torch.equal(change.scale, packet.fields["scale"][0])
     assert torch.equal(change.levels[: packet.fields["levels"].shape[1]], packet.fields["levels"][0])
 
@@ -106,8 +106,8 @@ def test_c_and_torch_give_the_same_bits(monkeypatch, size):
             METHOD.init(st, context())
         for round in range(3):
             play_round(members, round, size / 10)
-        rounded = changes.rounded_model(members[0], 0, SPACE)
-        tensors = members[0]["x"], members[0][changes.ERROR], rounded.values, *rounded.change
+        rounded = deltas.rounded_model(members[0], 0, SPACE)
+        tensors = members[0]["x"], members[0][deltas.ERROR], rounded.values, *rounded.change
         results.append([tensor.numpy().tobytes() for tensor in tensors])
     assert results[0] == results[1]
 
@@ -129,7 +129,7 @@ def test_no_error_accumulates(passes, size):
         exact += torch.stack(steps).double().mean(dim=0)
         hop(members, [(0, 1, 2), (3, 4, 5)], 0, last=False)  # round 0 has no momentum
         hop(members, [(0, 3), (1, 4), (2, 5)], 0, last=True)
-    errors = torch.stack([st[changes.ERROR] for st in members]).mean(dim=0)
+    errors = torch.stack([st[deltas.ERROR] for st in members]).mean(dim=0)
     assert (members[0]["x"] + errors - exact).abs().max() < 1e-5
     assert errors.abs().max() < size + 2**-8
     assert (members[0]["x"] - exact)[:, BUFFERS].abs().max() < 1e-5
@@ -146,6 +146,6 @@ def test_a_device_without_neighbours_keeps_its_exact_model():
 def test_a_swarm_that_switches_changes_on_again_first_sends_whole_models():
     st, plain = member(), Composition().build()
     plain.mix(st, Inbox(Meta.single([1]), {"x": Dense(noise(1)[None])}), context())
-    rounded = changes.rounded_model(st, 0, SPACE)
+    rounded = deltas.rounded_model(st, 0, SPACE)
     assert rounded.change is None
     assert torch.equal(rounded.values, st["x"][0, PARAMETERS].half())

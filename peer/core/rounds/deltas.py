@@ -1,4 +1,4 @@
-"""Decides whether a device fetches a snapshot whole, or only its change (`aggregation.codecs.changes`).
+"""Decides whether a device fetches a snapshot whole, or only its change (`aggregation.codecs.deltas`).
 
     author ──ChangeOffer──▶ receiver      just before each `Offer` or `SumOffer` of a snapshot that has a change
 

@@ -1,11 +1,11 @@
-"""Fetches only the change of a snapshot if this device has its base (`peer.core.rounds.changes`)."""
+"""Fetches only the change of a snapshot if this device has its base (`peer.core.rounds.deltas`)."""
 
 from __future__ import annotations
 
 import trio
 
 from peer.core.messages import Digest, FileRequest, Message, Offer, PeerId, SumOffer
-from peer.core.rounds.changes import ChangeOffer, ChangeOffers, base_is_coming
+from peer.core.rounds.deltas import ChangeOffer, ChangeOffers, base_is_coming
 from peer.core.rounds.hops import HopCore
 from peer.learning.protocols.snapshot_files import WholeFiles
 from peer.learning.trainer_supervisor import TrainerSupervisor

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from aggregation.algorithms.shared_squares import SharedSquares
-from aggregation.codecs import changes
+from aggregation.codecs import deltas
 from aggregation.codecs.base import Field, Packet
 from aggregation.codecs.composite import overlaps
 from aggregation.codecs.models import ModelCodec
@@ -76,8 +76,8 @@ class _File:
         return bytes(self.tensors[BASE.name][0].tolist()) if BASE.name in self.tensors else None
 
     @property
-    def change(self) -> changes.Change:
-        return changes.Change(self.tensors["scale"][0], self.tensors["levels"][0])
+    def change(self) -> deltas.Change:
+        return deltas.Change(self.tensors["scale"][0], self.tensors["levels"][0])
 
 
 class _Messages:
@@ -134,7 +134,7 @@ class _Messages:
             fields = {field.name: file.tensors[field.name] for field in self._codec.fields}
             return self._codec.piece(Packet(self._space.width, fields), columns)
         values_1C = torch.empty(1, columns.stop - columns.start)
-        changes.changed_parameters(self._base_D, file.change, self._space, columns, values_1C[0])
+        deltas.changed_parameters(self._base_D, file.change, self._space, columns, values_1C[0])
         for begin, end, place in overlaps(self._space.in_half.buffers, columns):
             values_1C[:, begin:end] = file.tensors["buffers"][:, place : place + end - begin]
         return values_1C
@@ -173,11 +173,11 @@ class ChangeFormat(SnapshotFormat):
     def base(self) -> bytes:
         """The name of the base, or b"" while this device reads no changes."""
         learner = self._learner
-        base_1D = changes.base_of(learner.state.store) if learner.method.sends_changes else None
+        base_1D = deltas.base_of(learner.state.store) if learner.method.sends_changes else None
         if base_1D is None:
             return b""
         if self._name is None or self._name.of() is not base_1D or self._name.version != base_1D._version:
-            self._name = _Name(weakref.ref(base_1D), base_1D._version, changes.base_name(base_1D[0], learner.space))
+            self._name = _Name(weakref.ref(base_1D), base_1D._version, deltas.base_name(base_1D[0], learner.space))
         return self._name.value
 
     def message(self, st: Store, packed: Callable[[], Tensor]) -> Tensor:  # noqa: ARG002  `written` adds the squares
@@ -192,7 +192,7 @@ class ChangeFormat(SnapshotFormat):
         others = self._squares(st)
         if exact := learner.space.in_half.buffers:
             others["buffers"] = torch.cat([x[0, span] for span in exact])
-        rounded = changes.rounded_model(st, 0, learner.space)
+        rounded = deltas.rounded_model(st, 0, learner.space)
         if rounded.change is not None:
             base = torch.tensor(list(self.base), dtype=torch.uint8)
             self.change = tensor_file({BASE.name: base, **rounded.change._asdict(), **others})
@@ -239,7 +239,7 @@ class ChangeFormat(SnapshotFormat):
 
     def _messages(self, files: Sequence[_File]) -> _Messages:
         learner = self._learner
-        base_1D = changes.base_of(learner.state.store)
+        base_1D = deltas.base_of(learner.state.store)
         return _Messages(files, learner.x if base_1D is None else base_1D[0], self._codec, learner)
 
     def _opened(self, path: Path) -> tuple[_File | None, str]:
@@ -265,7 +265,7 @@ def message_layouts(codec: ModelCodec, space: ParamSpace, *, has_squares: bool) 
     """Return the tensors of snapshots and those of changes, each first without the squares."""
     squares: list[Fields] = [(), (Field("s", "uint8", (space.width,)),)] if has_squares else [()]
     buffers = tuple(field for field in codec.fields if field.name == "buffers")
-    change = (BASE, *changes.change_fields(space), *buffers)
+    change = (BASE, *deltas.change_fields(space), *buffers)
     return [codec.fields + more for more in squares], [change + more for more in squares]
 
 

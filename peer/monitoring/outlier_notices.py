@@ -11,7 +11,7 @@ from peer.status.notices import Notices
 TOPIC = "unusual change"
 
 
-def note_changes(
+def note_outliers(
     notices: Notices, outliers: Collection[PeerId], name: Callable[[PeerId], str], *, is_bounded: bool
 ) -> None:
     """Show a notice while there are outliers. `is_bounded`: the swarm gives their models little or no weight."""
