@@ -1,9 +1,11 @@
 """A learning method as a composition of components, and the order in which they run.
 
-    train     advance → local steps along direction(gradient) → the site's share of the progress → local_done
+    train     stages → local steps along direction(gradient) → the site's share of the progress → local_done
     outbox    the tensor to send on each channel
-    mix       rounding → score → weights → rule of each channel; after the last gossip step: finish → outer optimizer
-              → momentum → the best model, or the running mean
+    mix       stages → score → weights → rule of each channel
+              after the last gossip step: finish → outer optimizer → stages
+
+The stages (`aggregation.stages`) add the bound, the momentum, the running mean and the rounding of changes.
 
 The daemon calls a method with one row, and the simulator with all rows that act at one instant. Both get the same
 results. Sending bytes, timing and the choice of receivers are left to them.
@@ -13,27 +15,28 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import PurePath
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from aggregation import best_model
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
-from aggregation.algorithms.shared_squares import ADDED, SHARED, SharedSquares
+from aggregation.algorithms.shared_squares import SharedSquares
 from aggregation.algorithms.unknown import unknown
-from aggregation.codecs import deltas
 from aggregation.errors import ConditionError, ShapeError
+from aggregation.features import PLAIN_GOSSIP, Features
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import registry as mixers
 from aggregation.mixers.averaging import ExactMean
 from aggregation.mixers.base import Mixer
-from aggregation.neighbourhood import Ctx, Inbox, Meta
+from aggregation.neighbourhood import Ctx, Inbox, Meta, Outliers
 from aggregation.outer import registry as outer
-from aggregation.outer import round_momentum
 from aggregation.outer.base import Outer
 from aggregation.param_space import ParamSpace
+from aggregation.stages import STAGES
+from aggregation.stages.base import Stage
 from aggregation.step_counts import registry as step_counts
 from aggregation.step_counts.base import StepCount
 from aggregation.steps import registry as steps
@@ -42,8 +45,7 @@ from aggregation.steps.gradient_step import LocalStep, Oracle
 from aggregation.steps.optimizers import Adam
 from aggregation.store import ANCHOR, Channel, Delivery, Store, model_alone
 from aggregation.weights import registry as weights
-from aggregation.weights.base import Weights, weigh
-from aggregation.weights.outliers import with_kept_shares
+from aggregation.weights.base import Weights, weigh, with_kept_shares
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
 from topology.traits import Trait, declared_traits
@@ -54,17 +56,13 @@ if TYPE_CHECKING:
 
 # B nodes, K slots, D entries of the model
 
-RESTING = frozenset(
-    {best_model.ITERATE, best_model.MEAN, round_momentum.LAST_MEAN, SHARED, ADDED, deltas.BASE, deltas.ERROR}
-)
-"""The state that components get from `Store.resting`."""
-
 
 class SlotWeights(NamedTuple):
     """The weights of the slots in one mix, float64 [B, K]: by the mixing weights, and after the mixing rule."""
 
     planned: Tensor
     got: Tensor
+    outliers: Outliers | None = None
 
 
 @dataclass(frozen=True)
@@ -82,42 +80,28 @@ class Method:
     """Q: number of exchanges between two phases of local steps."""
     ledger: Ledger | None = None
     """Scores the neighbours' models before they are weighed."""
-    keeps_best: bool = False
-    """Whether x is the best model so far between two rounds (`aggregation.best_model`)."""
-    mean_rounds: int = 1
-    """With `keeps_best`, the memory of the running mean of a model without votes."""
-    sends_changes: bool = False
-    """Whether models are rounded so that their changes take four bits (`aggregation.codecs.deltas`)."""
+    features: Features = PLAIN_GOSSIP
+
+    @cached_property
+    def stages(self) -> list[Stage]:
+        """The stages that the features need."""
+        return [stage for kind in STAGES if (stage := kind(self.features)).is_on]
 
     def init(self, st: Store, ctx: Ctx) -> None:
         """Create the state of new nodes. `st["x"]` must exist."""
         self.algorithm.init(st, before_mix(ctx))
         if self.outer is not None:
             st[ANCHOR] = st["x"].clone()
-        self._forget_models(st, ctx.space)
-
-    def _forget_models(self, st: Store, space: ParamSpace) -> None:
-        round_momentum.forget(st)
-        if self._keeps_mean(space):
-            best_model.begin_mean(st)
-        elif self.keeps_best:
-            best_model.begin(st, space)
-        if self.sends_changes:
-            deltas.begin(st)
-        else:
-            deltas.forget(st)
-
-    def _keeps_mean(self, space: ParamSpace) -> bool:
-        return self.keeps_best and self.mean_rounds > 1 and not best_model.has_votes(space)
+        for stage in self.stages:
+            stage.restart(st, ctx)
 
     def train(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx) -> Tensor:
         """Do `H` [B] int64 local steps on `st["x"]`, in place; return the mean loss over them, float64 [B]."""
         if self.algorithm.embeds:
             return H.new_zeros(H.shape).double()
         ctx = before_mix(ctx)
-        if self.keeps_best:
-            best_model.resume(st)
-        deltas.begin_steps(st)
+        for stage in self.stages:
+            stage.before_steps(st)
         if self.ledger is not None:
             self.ledger.begin(st)
         scales_progress = any(site.progress < 1 for site in ctx.sites)
@@ -182,13 +166,10 @@ class Method:
         A node with too few models (`has_enough_models`) keeps its local model. `last` marks the last gossip step, which
         finishes the round. `catching_up` is explained at `weigh`.
         """
+        inbox = replace(inbox, is_catching_up=catching_up)
+        for stage in self.stages:
+            inbox = stage.before_mix(st, inbox, ctx)
         usable_BK = inbox.meta.ok & self.has_enough_models(inbox.meta)[:, None]
-        if self.sends_changes:
-            usable_BK &= inbox.meta.age == 0  # the base of a late change is gone
-        if self.sends_changes and not catching_up:
-            mixes_B = usable_BK.any(dim=1)
-            has_other_base_B = torch.zeros_like(mixes_B) if inbox.has_other_base is None else inbox.has_other_base
-            deltas.take_rounded(st, mixes_B, has_other_base_B, ctx.space)
         inbox = replace(inbox, meta=replace(inbox.meta, ok=usable_BK))
         if self.ledger is not None and not catching_up:
             self.ledger.update(st, inbox, ctx)
@@ -204,7 +185,7 @@ class Method:
         mix(st, replace(inbox, meta=weighed), self.mixers, replace(ctx, on_weights=reported.append))
         if last or catching_up:  # catching up ends the round
             self._finish(st, ctx, catching_up=catching_up)
-        return SlotWeights(planned_BK, _first_fitting(reported, weighed))
+        return SlotWeights(planned_BK, _first_fitting(reported, weighed), inbox.outliers)
 
     def _finish(self, st: Store, ctx: Ctx, *, catching_up: bool) -> None:
         self.algorithm.finish(st, ctx)
@@ -212,18 +193,11 @@ class Method:
             self.algorithm.on_view(st, ctx)
         if self.outer is not None:
             self._outer_step(st, ctx, catching_up=catching_up)
-        if catching_up:
-            self._forget_models(st, ctx.space)
-            return
-        round_momentum.extrapolate(st, ctx, is_portable=self.sends_changes)
-        if self._keeps_mean(ctx.space):
-            best_model.keep_mean(st, self.mean_rounds)
-        elif self.keeps_best:
-            best_model.keep(st, ctx)
-        if self.sends_changes:
-            deltas.begin_round(st)
-        else:
-            deltas.forget(st)
+        for stage in self.stages:
+            if catching_up:
+                stage.restart(st, ctx)
+            else:
+                stage.after_round(st, ctx)
 
     def _outer_step(self, st: Store, ctx: Ctx, *, catching_up: bool) -> None:
         assert self.outer is not None
@@ -319,25 +293,15 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
     gossip_steps: int = 1
 
     def build(
-        self,
-        total_rounds: int = 0,
-        *,
-        may_keep_best: bool = False,
-        mean_rounds: int = 1,
-        squares_every: int = 0,
-        squares_packed: bool = False,
-        sends_changes: bool = False,
+        self, total_rounds: int = 0, features: Features = PLAIN_GOSSIP, *, squares_packed: bool = False
     ) -> Method:
         """Return the method. `total_rounds` is the default length of the learning rate's schedule.
 
-        `may_keep_best` means that steps and mixing take turns, and that held-out losses may leave a device.
-        With `squares_every`, `SharedSquares` replaces the algorithm, which must be plain gossip. `sends_changes`
-        needs plain gossip too, and the plain mean.
+        If messages contain squares, `SharedSquares` replaces the algorithm. Changes replace the mixing rule.
 
         Raises `ComponentError` for unknown names, parameters, and rules for unknown channels.
         """
         algorithm = algorithms.build(self.algorithm.name, self.algorithm.params)
-        is_gossip = Trait.PLAIN in declared_traits(type(algorithm))
         count = self.step_count
         rules = {channel.name: self.mixers.get(channel.name, self.mixer) for channel in algorithm.channels}
         if strange := sorted(set(self.mixers) - set(rules)):
@@ -345,20 +309,20 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
                 f"algorithm {self.algorithm.name!r} has no channel {strange[0]!r} (channels: {', '.join(rules)})"
             )
         step = steps.build(self.step.name, scheduled(self.step, total_rounds).params)
-        if squares_every:
+        if features.squares_every:
             is_plain = Trait.LINEAR in declared_traits(mixers.piece(rules["x"].name))
             beta2 = step.config.beta2 if is_plain and isinstance(step, Adam) else None
-            algorithm = SharedSquares(squares_every, beta2, squares_packed, total_rounds)
+            algorithm = SharedSquares(features.squares_every, beta2, squares_packed, total_rounds)
+            if beta2 is None:
+                features = features.without("squares", because=f"step {self.step.name!r} is not Adam")
         built = {name: mixers.build(rule.name, rule.params) for name, rule in rules.items()}
         return Method(
             algorithm=algorithm,
             step=step,
             weights=weights.build(self.weights.name, self.weights.params),
-            mixers={"x": ExactMean()} if sends_changes else built,
+            mixers={"x": ExactMean()} if features.changes else built,
             outer=None if self.outer is None else outer.build(self.outer.name, self.outer.params),
             step_count=None if count is None else step_counts.build(count.name, count.params),
             gossip_steps=self.gossip_steps,
-            keeps_best=may_keep_best and is_gossip and self.outer is None,
-            mean_rounds=mean_rounds,
-            sends_changes=sends_changes,
+            features=features,
         )

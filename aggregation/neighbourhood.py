@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from aggregation.errors import NotFiniteError, ShapeError
 from aggregation.lazy_torch import Tensor, torch
@@ -278,6 +278,20 @@ def pieces(h: Neighbourhood, entries: int) -> Iterator[tuple[slice, slice]]:
             yield slice(top, min(top + rows, b)), slice(left, min(left + columns, w))
 
 
+class Reach(NamedTuple):
+    """How far an honest member can move each weight in one round (`aggregation.stages.reach`)."""
+
+    of_slots: Tensor  # float64 [B, K]
+    is_local: bool = False  # it rests on the local optimizer, and other members may have other ones
+
+
+class Outliers(NamedTuple):
+    """Each slot's change as a multiple of the usual one, and whether its model looks broken. Both are [B, K]."""
+
+    ratio: Tensor  # NaN if the slot is empty, or if no model has changed
+    is_outlier: Tensor
+
+
 @dataclass(frozen=True)
 class Inbox:
     """All channels of one mixing event."""
@@ -289,8 +303,14 @@ class Inbox:
     """float64 [B, K]: replaces the mixing weights, if the slots are sums of several members' models."""
     has_other_base: Tensor | None = None
     """bool [B]: a slot could not be fetched as a change (`aggregation.codecs.deltas`). None: all could."""
+    reach: Callable[[], Reach] | None = None
+    """None: the models are not judged."""
+    is_catching_up: bool = False
+    """The received models replace the local one. See `aggregation.weights.base.weigh`."""
     kept: Tensor | None = None
-    """float64 [B, K]: the share of its weight that each slot keeps (`aggregation.weights.outliers`)."""
+    """float64 [B, K]: the share of its weight that a stage leaves to each slot."""
+    outliers: Outliers | None = None
+    """The findings of `aggregation.stages.bound`."""
 
     def first(self, name: str) -> Tensor:
         """Return the first entry of channel `name` in each slot, [B, K]; NaN where the message came without it."""

@@ -32,8 +32,9 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from aggregation.step_counts.pacing import Pacing
+
 MIN_STEPS = 10  # a small site never shortens its round below this
-PROBE_STEPS = 4
 MAX_STEPS = 1000  # another site's size causes no more steps than this, because a member can claim any size
 
 Way = Literal["mix", "progress", "gradient", "equal"]
@@ -49,17 +50,13 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     gradient: float = 1.0  # the factor of its gradients
     stretch: float = 1.0  # c: each of its steps may replace this many
     smallness: float = 1.0  # n_mean / n_i, if that is above 1
-    momentum: float = 0.0  # μ of `aggregation.outer.round_momentum`
-    filling: int = 0  # the steps that take as long as an exchange (`peer.core.rounds.pace`)
-    growth: float = 1.0  # epochs grow towards `filling`, at most by this factor
-    slowness: float = 1.0  # each step of this slow device may replace this many
-    affordable: int = 0  # steps of this slow device that delay no other
-    is_probe: bool = False  # this device does only a few steps, because its speed is unknown
+    has_one_mean: bool = False  # the round ends with the same mean at all sites
+    pacing: Pacing = Pacing()
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
         """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""
         steps = min(max(own, MAX_STEPS), epochs * -(-self.typical // batch_size)) or own
-        return max(steps, min(self.filling, int(self.growth * steps), MAX_STEPS))
+        return max(steps, min(self.pacing.grown(steps), MAX_STEPS))
 
     def share_of(self, steps: int, rows: int) -> int:
         """Return the steps that cover the same part of `rows` as `steps` cover of the typical size."""
@@ -67,11 +64,9 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
 
     def shortened(self, steps: int) -> tuple[int, float]:
         """Return the number of steps that replace `steps`, and the factor of their learning rate."""
-        if self.is_probe:
-            return min(steps, PROBE_STEPS), 1.0
         fewer = max(min(steps, MIN_STEPS), math.ceil(steps / self.stretch))
-        fewer = min(fewer, max(self.affordable, math.ceil(steps / self.slowness)))
-        return fewer, steps / fewer if fewer else 1.0
+        fewer = min(fewer, self.pacing.most_of(steps))
+        return fewer, steps / fewer if fewer and not self.pacing.is_probe else 1.0
 
     def counted(self, rows: int) -> float:
         """Return the weight in a mean of a model that was trained on `rows`. Only ratios of weights matter."""
@@ -101,7 +96,6 @@ class SiteRule(NamedTuple):
     way: Way
     max_share: float = 1.0
     max_stretch: float = 1.0
-    momentum: float = 0.0  # needs a complete graph too, because it amplifies the differences between members
 
     def sizes(self, rows: Iterable[int]) -> Sizes:
         """Summarise the rows of all sites. Sites without rows do not count."""
@@ -114,9 +108,8 @@ class SiteRule(NamedTuple):
 
     def weighting(self, rows: int, sizes: Sizes, *, is_complete: bool) -> Weighting:
         """Return how a site with `rows` counts. `is_complete`: all members get the same mean."""
-        momentum = self.momentum if is_complete else 0.0
         if self.way == "equal" or not sizes.typical:
-            return Weighting(typical=sizes.typical, momentum=momentum)
+            return Weighting(typical=sizes.typical, has_one_mean=is_complete)
         counted = min(rows, sizes.cap)
         smallness = max(1.0, sizes.mean / counted) if counted else 1.0
         stretch = min(self.max_stretch, smallness)
@@ -124,7 +117,7 @@ class SiteRule(NamedTuple):
             return Weighting(typical=sizes.typical, gradient=counted / sizes.cap)
         if self.way == "mix" and is_complete:
             return Weighting(
-                typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch, smallness=smallness, momentum=momentum
+                typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch, smallness=smallness, has_one_mean=True
             )
         longer = round(sizes.typical * sizes.cap / sizes.mean)
         return Weighting(typical=longer, progress=counted / sizes.cap, stretch=stretch, smallness=smallness)

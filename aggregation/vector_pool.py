@@ -79,8 +79,8 @@ def resting(vector: Tensor) -> Tensor:
 
 
 def is_in_file(vector: Tensor) -> bool:
-    """Return whether `vector` is a resting one in a file."""
-    return vector.is_cpu and vector.data_ptr() in _files
+    """Return whether `vector` is a resting one in a file, or a span of it."""
+    return vector.is_cpu and vector.untyped_storage().data_ptr() in _files
 
 
 def release_files() -> None:

@@ -17,7 +17,7 @@ from typing import Any
 
 from rich.console import Console
 
-from aggregation.weights.outliers import OUTLIER_RATIO
+from aggregation.stages.bound import OUTLIER_RATIO
 from benchmarks.comparison import FAULTS, write_scenario
 from netsim.experiments.campaign import load_scenario, run_specs
 from netsim.experiments.running import run_with_progress

@@ -120,7 +120,7 @@ def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> Settings:
     names = ["all"] if way == "one-place" else [f"site-{site}" for site in range(SITES)]
     trainers = [trainer_for(name) for name in names]
     rows = [trainer.learner.oracle.num_samples for trainer in trainers]
-    rule = site_rule(swarm, swarm.sampler)
+    rule = site_rule(swarm)
     assert rule is not None
     sites = [rule.weighting(count, rule.sizes(rows), is_complete=True) for count in rows]
     changes: list[ModelChange] = []

@@ -17,7 +17,6 @@ from peer.admission.settings import LiveSettings, RoundPace, median_round
 from peer.config.changes import differing
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.config.unused import warnings_of_swarm
 from peer.core.layouts import ModelLayout
 from peer.errors import StoreError
 from peer.learning.factory import LearningFactory
@@ -32,6 +31,7 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.monitoring.notice_texts import end_column_notices, note_graph
 from peer.node.device_parts import DeviceParts
 from peer.node.net_options import membership_config
+from peer.planning.unused import warnings_of_swarm
 from peer.state.shared_state import SharedState
 from peer.status.waiting import Wait
 from peer.train.client.requests import Executor

@@ -28,6 +28,7 @@ SHARED = "squares.shared"  # the result of the last mix, which depends only on c
 ADDED = "squares.added"  # by the last `finish` to Adam's mean of the local squares, [B, D]
 MIXED_AT = "squares.mixed-at"  # Adam's number of steps at that time, int64 [B]
 SUMMED_FOR = "squares.summed-for"  # between `mix` and `finish`: the number of Adam's next step; otherwise 0
+RESTING = (SHARED, ADDED)  # no local step uses them
 SUM_STATE = (STEPS, SHARED, MIXED_AT, SUMMED_FOR)  # all that `outbox` and `mix` use besides x, if a node `has_sum`
 STATE = (*SUM_STATE, SQUARES, ADDED)  # the same for any node
 PRECISION = 1e-5  # of a difference between two float32 means

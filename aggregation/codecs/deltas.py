@@ -22,13 +22,13 @@ import hashlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from aggregation.best_model import ITERATE
 from aggregation.codecs.base import Field
 from aggregation.codecs.packing import cut_blocks, num_blocks
 from aggregation.codecs.quantizers import block_values, converted, paired, scaled_blocks, unpaired
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
 from aggregation.param_space import ParamSpace
+from aggregation.stages.base import ITERATE
 from aggregation.store import Store
 from aggregation.vector_pool import in_pieces, release_files
 
@@ -43,7 +43,6 @@ BASE = "changes.base"  # only if the state has no `ITERATE`, which is the same v
 ERROR = "changes.error"
 STAGE = "changes.stage"  # of x in this round, int64 [B]
 OWN_MODEL, SUM, SUM_OF_OTHER_BASES = range(3)
-STATE = (ITERATE, BASE, ERROR, STAGE)
 
 
 class Change(NamedTuple):
@@ -96,34 +95,6 @@ def base_name(base_D: Tensor, space: ParamSpace) -> bytes:
         bits_1Mn = cut_blocks(base_D[None, piece].view(torch.int32), NAME_ENTRIES)
         digest.update(bits_1Mn.sum(dim=2, dtype=torch.int32).numpy().data)
     return digest.digest()
-
-
-def begin_round(st: Store) -> None:
-    """Record x as the base of the next round."""
-    if ITERATE not in st:
-        st.resting(BASE).copy_(st["x"])
-        release_files()
-    st[STAGE] = torch.zeros(st.num_nodes, dtype=torch.int64)
-
-
-def begin_steps(st: Store) -> None:
-    """Forget the hops of a round that a crash has ended."""
-    if STAGE in st:
-        st[STAGE].zero_()
-
-
-def begin(st: Store) -> None:
-    """Start from x, which has replaced the model. The error of the earlier model is dropped."""
-    if ERROR in st:
-        st[ERROR].zero_()
-        release_files()
-    begin_round(st)
-
-
-def forget(st: Store) -> None:
-    """Drop all state, because the swarm sends whole models."""
-    for name in (BASE, ERROR, STAGE):
-        st.pop(name, None)
 
 
 def rounded_model(st: Store, row: int, space: ParamSpace) -> RoundedModel:

@@ -58,3 +58,15 @@ def _by_rows(w_BK: Tensor, meta: Meta, ctx: Ctx) -> Tensor:
     own_weight_B1 = (1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0)
     total_B1 = own_weight_B1 * own_B1 + counted_BK.sum(dim=1, keepdim=True)
     return (counted_BK / total_B1).where(total_B1 > 0, w_BK)
+
+
+def with_kept_shares(w_BK: Tensor, kept_BK: Tensor) -> Tensor:
+    """Return the weights after each slot has kept its share. All models of the mix divide the rest.
+
+    A mix in which the local model has no weight stays as it is, because there is nothing to return to.
+    """
+    kept_w_BK = w_BK * kept_BK
+    own_B1 = 1.0 - w_BK.sum(dim=1, keepdim=True)
+    scaled_BK = kept_w_BK / (own_B1 + kept_w_BK.sum(dim=1, keepdim=True))
+    is_changed_B1 = (kept_BK < 1).any(dim=1, keepdim=True) & (own_B1 > 1e-9)
+    return scaled_BK.where(is_changed_B1, w_BK)

@@ -19,6 +19,7 @@ from netsim.scenario.scenario_file import Scenario
 from netsim.scenario.upkeep import Upkeep
 from netsim.virtual.population import Population, distribution, population_of
 from netsim.virtual.workload import passes_of
+from peer.config.features import hops_of
 from peer.config.net_settings import NetSettings
 from peer.config.peer_file import (
     AttackerSettings,
@@ -29,7 +30,6 @@ from peer.config.peer_file import (
     SwarmSettings,
     TrainSettings,
 )
-from peer.config.sites import hops_of
 from peer.config.swarm_file import SwarmFile
 from peer.identity import Identity
 from peer.train.team.modules import hashes_of, modules_beside
@@ -87,7 +87,7 @@ class LivePopulation:
         self.index_of = {identity.peer_id: peer for peer, identity in enumerate(self.identities)}
         topology = scenario.topology
         self.upkeep = Upkeep(topology, self.names, seed, is_physical=is_physical(scenario))
-        self.has_hops = hops_of(scenario, topology.method_graph, topology.sampler) is not None
+        self.has_hops = hops_of(scenario) is not None
         self.whole = self.upkeep.whole
         self.data_paths: dict[int, Path | None] = {}
         """The data file of each device that reads only one file of the scenario's set."""

@@ -53,7 +53,6 @@ from peer.config.protocols import (
     traits_of,
     unused_setting,
 )
-from peer.config.unused import warnings_of_unused
 from peer.core.merge.messages import MAX_GROUP
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
@@ -65,6 +64,7 @@ from peer.planning.checks import (
     check_privacy,
     check_selector,
 )
+from peer.planning.unused import warnings_of_unused
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
 from peer.train.team.task_files import task_files
@@ -248,7 +248,7 @@ def _check_area(event: ComponentSpec, scenario: Scenario, first: _FirstSeed) -> 
 
 def _warn_about_unused(scenario: Scenario) -> None:
     if not scenario.variant:  # variants share settings that only some of them use
-        for line in warnings_of_unused(scenario, scenario.topology.method_graph, scenario.topology.sampler):
+        for line in warnings_of_unused(scenario):
             warn_once(line)
     if scenario.swarm:
         warn_once(f"{scenario.name}: tickets, pauses by rounds.patience, and versions after the first are not played")

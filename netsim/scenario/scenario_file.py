@@ -622,6 +622,14 @@ class Scenario(Section, frozen=True, kw_only=True):
     measure: MeasureSettings = MeasureSettings()
 
     @property
+    def method_graph(self) -> ComponentSpec:
+        return self.topology.method_graph
+
+    @property
+    def sampler(self) -> ComponentSpec:
+        return self.topology.sampler
+
+    @property
     def strikes_hubs(self) -> bool:
         """Whether an event chooses its victims by their edges."""
         events = [entry.event for entry in self.timeline]

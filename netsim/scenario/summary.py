@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from netsim.scenario.scenario_file import ALONE, BASELINES, Scenario
+from peer.config.features import hops_of
 from peer.config.protocols import traits_of
-from peer.config.sites import hops_of
 from peer.config.toml_text import toml_value
 from topology.registry import ComponentSpec
 
@@ -24,7 +24,7 @@ def _exchange(scenario: Scenario) -> str:
     traits = traits_of(scenario.protocol.name)
     if not traits.all_members_train:
         return f"a sample of the members trains in each round{network}"
-    if topology.method_graph.name == "hops" and hops_of(scenario, topology.method_graph, topology.sampler):
+    if hops_of(scenario):
         return f"the exact mean of all models in each round, added up in hops{network}"
     graph = f"graph {_named(topology.method_graph)}{network}"
     if topology.sampler != type(topology)().sampler:

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from aggregation.attacks import registry as attacks
 from aggregation.attacks.base import AttackView
-from aggregation.best_model import FLAT
+from aggregation.stages.best_model import FLAT
 from aggregation.store import Store
 from netsim.distributions import uniform_of
 from netsim.virtual.models.work import DeferredModels, Evaluation
@@ -39,7 +39,7 @@ class FirstVersion:
         scenario = world.scenario
         self._world = world
         self._learning = learning
-        rule = site_rule(scenario, scenario.topology.sampler)
+        rule = site_rule(scenario)
         self._rule = rule if counts_rows(rule) else None
         self._is_robust = not is_trusting(scenario.method)
         patience = 0 if scenario.rounds.total else scenario.rounds.version_patience

@@ -14,8 +14,8 @@ from netsim.virtual.native.plans import why_none
 from netsim.virtual.native.pushes import NativePushes
 from netsim.virtual.native.rounds import NativeRounds, why_not
 from netsim.virtual.world_access import ExchangeProtocol, WorldAccess
+from peer.config.features import hops_of, pace_of
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, protocols
-from peer.config.sites import hops_of, pace_of
 from topology.registry import ComponentSpec
 
 
@@ -24,11 +24,10 @@ def build_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
     protocol = protocols.build(spec.name, spec.params)
     match protocol:
         case Rounds():
-            topology = world.scenario.topology
-            hops = hops_of(world.scenario, topology.method_graph, topology.sampler)
+            hops = hops_of(world.scenario)
             if hops is not None:
                 return HopProtocol(world, protocol, hops)
-            pace = pace_of(world.scenario, topology.method_graph, topology.sampler)
+            pace = pace_of(world.scenario)
             return RoundProtocol(world, protocol) if pace is None else PacedProtocol(world, protocol, pace)
         case Modest():
             from netsim.virtual.exchanges.modest import ModestProtocol  # late, because it loads the daemon's libraries

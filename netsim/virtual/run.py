@@ -19,9 +19,8 @@ from aggregation.algorithms.push_sum import PushSum
 from aggregation.attacks import registry as attacks
 from aggregation.attacks.base import Attack
 from aggregation.codecs import registry as codecs
-from aggregation.contribution import with_scoring
 from aggregation.errors import AggregationError
-from aggregation.method import Composition, Method
+from aggregation.method import Method
 from aggregation.outer import registry as outer
 from aggregation.privacy import GaussianMechanism
 from aggregation.steps import registry as steps
@@ -65,12 +64,13 @@ from netsim.virtual.protocols import build_fast_protocol, why_slow
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.workload import counts_work
 from netsim.virtual.world import World
+from peer.config.features import features_of
 from peer.config.protocols import Pairs, protocols, traits_of
-from peer.config.sites import counts_rows, hops_of, max_change, sends_changes, site_rule, squares_every
+from peer.config.sites import counts_rows, site_rule
 from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
-from peer.planning.checks import has_plain_rounds, overlap_of
+from peer.planning.checks import overlap_of
 from peer.release import VERSION
 from peer.system.atomic import atomic_path
 from peer.system.native import keep_freed_memory, speed_up_mixing
@@ -79,6 +79,7 @@ from peer.train.data.seeding import all_seeded
 from peer.train.failures import describe_error, user_place, user_traceback
 from peer.train.tensors import learned_values
 from peer.train.trainer.optimizer_state import mean_moments, moments_of, start_moments
+from peer.train.trainer.setup import build_method
 from topology.errors import TopologyError
 from topology.graph import Graph
 from topology.registry import ComponentSpec, plug_in_points
@@ -428,23 +429,9 @@ def _new_learning(world: World, threads: int) -> RoundModels:
     if isinstance(world.sampler, Affinity):  # all peers know all profiles from the start
         world.sampler.profiles = dict(zip(world.names, map(profile_of, cohort.label_counts), strict=False))
     method = scenario.method
-    composition = Composition(
-        algorithm=fitted_to_graph(method.algorithm, world),
-        step=method.step,
-        mixer=method.mixer,
-        weights=filled_weights(method.weights, graph_file(scenario), world.names),
-        outer=method.outer,
-        step_count=method.step_count,
-        gossip_steps=method.gossip_steps,
-    ).build(
-        scenario.rounds.total,
-        may_keep_best=has_plain_rounds(scenario.protocol) and not scenario.privacy.is_on,
-        mean_rounds=method.mean_rounds,
-        squares_every=squares_every(scenario),
-        squares_packed=method.squares_packed,
-        sends_changes=sends_changes(scenario, scenario.topology.method_graph, scenario.topology.sampler),
-    )
-    composition = with_scoring(composition, method.contribution, method.contribution_every)
+    weights = filled_weights(method.weights, graph_file(scenario), world.names)
+    fitted = msgspec.structs.replace(method, algorithm=fitted_to_graph(method.algorithm, world), weights=weights)
+    composition = build_method(fitted, features_of(scenario), scenario.rounds.total)
     by_events = traits_of(scenario.protocol.name).is_asynchronous
     if scenario.world.backend != "torch":
         why_not = _why_not_native(scenario, cohort, composition)
@@ -466,7 +453,6 @@ def _new_learning(world: World, threads: int) -> RoundModels:
         return _by_events(world, cohort, composition, attack)
     effects = RoundEffects(
         norm_cap_factor=scenario.limits.norm_cap_factor,
-        max_change=max_change(scenario, scenario.topology.sampler),
         step_counts=_step_counts(world, composition),
         overlap=overlap_of(scenario.protocol),
         noise=GaussianMechanism(scenario.privacy.clip, scenario.privacy.noise) if scenario.privacy.is_on else None,
@@ -489,7 +475,7 @@ def _new_learning(world: World, threads: int) -> RoundModels:
 
 
 def _site_sizes(world: World) -> SiteSizes | None:
-    rule = site_rule(world.scenario, world.scenario.topology.sampler)
+    rule = site_rule(world.scenario)
     return None if rule is None else SiteSizes(world, rule, world.online)
 
 
@@ -499,9 +485,9 @@ def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
         return "models are encoded, hidden in noise or attacked"
     if scenario.method.site_weights != "off":
         return "sites count by their sizes"
-    if hops_of(scenario, scenario.topology.method_graph, scenario.topology.sampler) is not None:
+    if method.features.hops:
         return "models are added up in hops"
-    if method.mean_rounds > 1 or squares_every(scenario):
+    if scenario.method.mean_rounds > 1 or method.features.squares_every:
         return "a running mean is kept, or squares are shared"
     if overlap_of(scenario.protocol):
         return "local steps go on while models travel"
@@ -574,7 +560,7 @@ def peer_records(scenario: Scenario, population: Population, cohort: Cohort, sam
 
 def _with_weights(world: World, peers: list[RunPeer]) -> list[RunPeer]:
     """Add each peer's share in the model."""
-    rule = site_rule(world.scenario, world.scenario.topology.sampler)
+    rule = site_rule(world.scenario)
     cap = rule.sizes(peer.samples for peer in peers).cap if rule is not None and counts_rows(rule) else 0.0
     counted = [min(peer.samples, cap) if cap else 1.0 for peer in peers]
     total, steps = sum(counted), world.scenario.method.gossip_steps

@@ -18,8 +18,7 @@ class SiteSizes:
         self.rule = rule
         self._world = world
         self._online = online
-        topology = world.scenario.topology
-        self._has_one_mean = has_one_mean(world.scenario, topology.method_graph, topology.sampler)
+        self._has_one_mean = has_one_mean(world.scenario)
         self._sizes = Sizes(0, 0.0, 0.0)
         self._counted_at: list[int | None] = []
         self._known: dict[tuple[int, bool], Weighting] = {}  # by peer, and whether its graph is complete

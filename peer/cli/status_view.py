@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from aggregation.features import Feature
 from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, seconds, share
 from peer.control.calls import HISTORY, STATUS, VIEW, Call, Empty
@@ -305,6 +306,10 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
     return parts
 
 
+def _with_value(feature: Feature) -> str:
+    return feature.name if feature.asked is True else f"{feature.name} {feature.asked:g}"
+
+
 def _rows(status: Status) -> list[tuple[str, str]]:
     return [
         ("device", status.name),
@@ -326,6 +331,8 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("neighbours", f"{status.num_neighbours_linked} of {status.num_neighbours} linked"),
         ("round time", round_time_line(status, {})),
         ("sites count", "" if status.state == "relay" else status.sites_count),
+        ("in effect", ", ".join(_with_value(feature) for feature in status.features if feature)),
+        *(("off", f"{feature.name}, because {feature.why_off}") for feature in status.features if not feature),
         ("settings", "; ".join(status.turned_off)),
         ("swarm size", f"{status.num_members} members, {status.num_links} links"),
         ("shared state", _shared(status.shared)),

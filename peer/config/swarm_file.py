@@ -768,6 +768,11 @@ class SwarmFile(Section, frozen=True, kw_only=True):
     membership: MembershipSettings = MembershipSettings()
     privacy: Annotated[PrivacySettings, setting(since="0.2.0")] = PrivacySettings()
 
+    @property
+    def method_graph(self) -> ComponentSpec:
+        """The graph, under the name that a scenario has too."""
+        return self.topology
+
 
 def canonical(swarm: SwarmFile) -> bytes:
     """Return the canonical form of `swarm`: sorted JSON without defaults, with `2.0` written as `2`.

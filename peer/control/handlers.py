@@ -26,7 +26,6 @@ from peer.config.changes import differing
 from peer.config.components import end_of_join
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
-from peer.config.unused import warnings_of_swarm
 from peer.control import calls
 from peer.control.calls import (
     Changed,
@@ -52,6 +51,7 @@ from peer.core.hybrid_clock import MAX_SKEW_MS, unix_ms
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import peer_id_of
+from peer.planning.unused import warnings_of_swarm
 from peer.state.key_values import CurrentValue
 from peer.state.member_report import needed_capabilities
 from peer.state.shared_state import SharedState

@@ -4,8 +4,8 @@
     each device  the curves of all online sites ─▶ their mean, weighted as in the mix ─▶ rounds since its last record
 
 A version is due when that mean has had no clear record for `patience` rounds. Under a robust rule, the median replaces
-the mean. A table's network sends its held-out loss with the model (`aggregation.best_model`), so its trainer already
-knows these rounds. New data or members restart the count, but only for `MAX_POSTPONED` times the patience.
+the mean. A table's network sends its held-out loss with the model (`aggregation.stages.best_model`), so its trainer
+already knows these rounds. New data or members restart the count, but only for `MAX_POSTPONED` times the patience.
 
 If no version can end the training, the detectors in `peer.core.rounds.early_stopping` space out the rounds instead.
 """

@@ -13,9 +13,10 @@ import trio
 
 from peer.config.components import SCRIPT_TASK, codec_name, has_flower_app
 from peer.config.disclosure import Disclosure
+from peer.config.features import hops_of, pace_of
 from peer.config.peer_file import store_for
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
-from peer.config.sites import counts_rows, has_one_mean, hops_of, pace_of, site_rule
+from peer.config.sites import counts_rows, has_one_mean, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import traits_in
 from peer.core.merge.group import GroupConfig
@@ -127,9 +128,9 @@ class LearningFactory:
         self._model: TrainerOpened | None = None
         self._restart = Backoff(peer.train.restart_backoff_s, peer.train.restart_backoff_max_s)
         self._num_published = 0
-        self._hops = hops_of(swarm, swarm.topology, swarm.sampler)
+        self._hops = hops_of(swarm)
         self._sites = self._make_sites()
-        pace = pace_of(swarm, swarm.topology, swarm.sampler)
+        pace = pace_of(swarm)
         self._pacer = None if pace is None else Pacer(self._node, pace)
         committed(peer.store.folder / "snapshots")
         self._show_quarantined()
@@ -157,10 +158,10 @@ class LearningFactory:
         by_exchanges = Influence(own_id, least=MIN_EXCHANGES, kept=2 * MIN_EXCHANGES)
         return Sites(
             self._node,
-            site_rule(swarm, swarm.sampler),
+            site_rule(swarm),
             is_hidden=not Disclosure.for_swarm(swarm).allows(Source.SIZE),
             all_report=swarm.method.site_weights != "off",
-            has_one_mean=has_one_mean(swarm, swarm.topology, swarm.sampler),
+            has_one_mean=has_one_mean(swarm),
             influence=by_exchanges if traits_of(swarm.protocol.name).is_asynchronous else None,
         )
 

@@ -64,7 +64,7 @@ class HeldOutMetric:
         """Restart with these settings."""
         self.disclosure = Disclosure.for_swarm(swarm)
         self.progress = PlateauDetector(swarm.rounds.patience)
-        self._rule = site_rule(swarm, swarm.sampler)
+        self._rule = site_rule(swarm)
 
     @property
     def shares_histograms(self) -> bool:

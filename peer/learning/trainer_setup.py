@@ -9,8 +9,8 @@ from msgspec.structs import asdict, replace
 
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.disclosure import Disclosure
+from peer.config.features import features_of
 from peer.config.peer_file import PeerFile, store_for
-from peer.config.sites import max_change, sends_changes, squares_every
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
 from peer.learning.protocols.round_partners import kept_snapshots
@@ -18,7 +18,7 @@ from peer.planning.checks import overlap_of
 from peer.store.snapshots import committed
 from peer.system.atomic import atomic_write
 from peer.train.client.requests import SavedCheckpoint
-from peer.train.client.settings import TrainConfig
+from peer.train.client.settings import DERIVED_FIELDS, TrainConfig
 from peer.train.team.task_files import with_absolute_paths
 
 SNAPSHOTS = "snapshots"
@@ -27,7 +27,7 @@ SNAPSHOTS = "snapshots"
 MEAN_FILE = "secret-mean"
 """The file in the state directory that names the checkpoint with the mean of a secret merge."""
 
-SWARM_FIELDS = (*MethodSettings.__struct_fields__, "total_rounds", "norm_cap_factor", "max_members", "train")
+SWARM_FIELDS = (*MethodSettings.__struct_fields__, *DERIVED_FIELDS, "train")
 """Fields of `TrainConfig` that follow the swarm's settings when these change while it runs."""
 
 
@@ -42,9 +42,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
     if swarm.privacy.is_on or has_flower_app(swarm):
         train = replace(train, checkpoint_every_s=0.0)
     return TrainConfig(
-        **asdict(
-            replace(swarm.method, squares_every=squares_every(swarm), max_change=max_change(swarm, swarm.sampler))
-        ),
+        **asdict(swarm.method),
         train=train,
         swarm=swarm_id(swarm),
         seed=swarm.seed,
@@ -62,7 +60,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         max_members=swarm.limits.max_members,
         privacy=swarm.privacy.at_most(peer.train.max_epsilon),
         has_secret_merge=policy.has_secret_merge,
-        sends_changes=sends_changes(swarm, swarm.topology, swarm.sampler),
+        swarm_features=features_of(swarm),
         has_versions=swarm.rounds.versions,
         grows_store=grows_store(peer, swarm),
         secret=identity.secret_for("noise") if swarm.privacy.noise else b"",

@@ -13,9 +13,10 @@ import structlog
 import trio
 
 from aggregation.contribution import median_reputations
-from peer.config.sites import is_trusting, max_change
+from aggregation.features import Features
+from peer.config.features import features_of
+from peer.config.sites import is_trusting
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.config.unused import warnings_of_swarm
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId, PeerRecord, PublicKey
 from peer.core.rounds.exchange import ExchangeCore
@@ -41,6 +42,7 @@ from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
 from peer.node.device_parts import DeviceParts
 from peer.node.discovery import Discovery
+from peer.planning.unused import warnings_of_swarm
 from peer.quoting import short_id
 from peer.release import AGENT, version_in
 from peer.state.held_out import sums_in
@@ -225,11 +227,17 @@ class StatusReporter:
 
     def _note_outliers(self) -> set[PeerId]:
         """Update the notice about online members whose models change far too much, and return them."""
-        bound = max_change(self._swarm, self._swarm.sampler)
         is_judged = is_trusting(self._swarm.method)  # a robust rule has its own notice
         outliers = self._outliers.named(self._node.membership.learners()) if is_judged else set()
-        note_outliers(self._notices, outliers, self._name, is_bounded=bound > 0)
+        note_outliers(self._notices, outliers, self._name, is_bounded=bool(self._features.bound))
         return outliers
+
+    @property
+    def _features(self) -> Features:
+        """The features in effect, as the trainer has last reported them."""
+        progress = self._learning.progress if self._learning is not None else self._relay
+        reported = progress.trained or progress.opened
+        return (reported and reported.features) or features_of(self._swarm)
 
     @property
     def gradients(self) -> GradientHealth:
@@ -336,7 +344,8 @@ class StatusReporter:
             gain=None if members_apart else self._common.gain or site_gain,
             members_apart=int(members_apart),
             sites_count=how_sites_count(self._swarm),
-            turned_off=() if self._learning is None else tuple(warnings_of_swarm(self._swarm)),
+            turned_off=() if self._learning is None else tuple(warnings_of_swarm(self._swarm, self._features)),
+            features=() if progress.opened is None else tuple(self._features.asked()),
             weights=self.weights(),
             rounds_without_mix=self._rounds_without_mix,
             round_time=progress.round_time,

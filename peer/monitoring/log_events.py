@@ -67,6 +67,7 @@ _TRAINING = {
     "start_kept": "The script keeps its first weights, which seem to be trained. Other sites may have different ones.",
     "start_not_fetched": "No member has sent the swarm's first weights, so the script begins with its own.",
     "script_fitted": "The rounds follow the training script.",
+    "script_turns_off": "This script does not get a feature that the swarm has asked for.",
     "script_changed": "The training script has changed, so it begins at step 0 with the saved model.",
     "script_not_resumed": "The saved state of the training script is unusable, so the script begins at step 0.",
 }

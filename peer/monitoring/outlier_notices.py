@@ -1,4 +1,4 @@
-"""Names the members whose models change more than training can explain (`aggregation.weights.outliers`)."""
+"""Names the members whose models change more than training can explain (`aggregation.stages.bound`)."""
 
 from __future__ import annotations
 

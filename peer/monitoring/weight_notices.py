@@ -12,8 +12,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 
+from peer.config.features import features_of
 from peer.config.protocols import traits_of
-from peer.config.sites import why_not_by_rows
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import toml_value
 from peer.config.traits import traits_in
@@ -65,7 +65,7 @@ def note_weights(
 def note_sizes(notices: Notices, swarm: SwarmFile, rows: Collection[int], *, is_founder: bool) -> None:
     """Show a founder a notice if the sites differ much in size, and could count by their rows but do not."""
     sizes = [size for size in rows if size]
-    could_count = swarm.method.site_weights == "off" and not why_not_by_rows(swarm)
+    could_count = swarm.method.site_weights == "off" and not features_of(swarm).rows.why_off
     if not (is_founder and could_count and sizes and max(sizes) >= UNEQUAL * min(sizes)):
         notices.end(SIZES)
         return
@@ -84,7 +84,7 @@ def how_sites_count(swarm: SwarmFile) -> str:
         return "regardless of size"
     if method.site_weights == "equal":
         return "equally"
-    if reason := why_not_by_rows(swarm):
+    if reason := features_of(swarm).rows.why_off:
         return f"equally, because {reason}"
     return "by their rows" + (f", each at most {100 * method.max_share:g} %" if method.max_share < 1 else "")
 

@@ -135,11 +135,6 @@ def overlap_of(protocol: ComponentSpec) -> float:
     return float(protocol.params.get("overlap", 0.0)) if traits_of(protocol.name).mixes_in_rounds else 0.0
 
 
-def has_plain_rounds(protocol: ComponentSpec) -> bool:
-    """Return whether local steps and the mixing of visible models take turns."""
-    return traits_of(protocol.name).mixes_in_rounds and not (overlap_of(protocol) or protocol.params.get("secret"))
-
-
 def check_overlap(
     task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings, privacy: PrivacySettings
 ) -> None:

@@ -7,26 +7,21 @@ Both steps are pure functions. They never change a default, because defaults are
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import msgspec
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.step_counts.rules import Between
 from peer.config.components import SCRIPT_TASK
+from peer.config.features import features_of
 from peer.config.protocols import traits_of
 from peer.config.reading import settings_of
 from peer.config.recipes import DEFAULT, IN_SWARM, PLAIN
-from peer.config.sites import hops_of
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
-from peer.errors import ConfigError
-from peer.planning.checks import check_components
 from peer.planning.hop_fits import (
     CHANGE_SHARE,
-    LARGE_MODEL,
     for_model_size,
-    for_task,
     with_fewer_bytes,
+    with_profile,
     with_small_tensors_exact,
     without_hops,
 )
@@ -36,6 +31,7 @@ from peer.planning.script_fits import for_script
 from peer.planning.site_fits import BOUNDED, counted_by_rows, with_every_site
 from peer.train.client.trial import MIN_STEPS, Trial, batch_size_for
 from peer.train.local_task import LocalTask
+from peer.train.profiles import LARGE_MODEL, kind_of
 from peer.train.task import task_traits, tasks
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
@@ -50,15 +46,15 @@ BETWEEN, UNBOUNDED = "between", 1_000_000  # the step count of new swarms, and i
 ONE_NEIGHBOUR = ComponentSpec("graph-matching")
 
 SLOWER = 3.0  # the deadline allows for devices that are this much slower than the founder's
-LINE_BYTES_PER_S = 1e6
+SLOW_LINE_BYTES_PER_S = 1e6
 MIN_DEADLINE_S = 10.0
 MIB = 1024**2
 
 
 def draft_settings(recipe: str, task: ComponentSpec) -> SwarmFile:
     """Return the settings of a new swarm, as far as recipe and task determine them. Raises `ConfigError`."""
-    swarm = counted_by_rows(adapt_defaults(with_method(recipe, task), task))
-    return for_script(for_task(swarm) if recipe == DEFAULT else swarm, recipe)
+    swarm = for_script(counted_by_rows(adapt_defaults(with_method(recipe, task), task)), recipe)
+    return with_profile(swarm, kind_of(task)) if recipe == DEFAULT else swarm
 
 
 def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
@@ -131,7 +127,7 @@ def settings_after(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     replace = msgspec.structs.replace
     swarm = _for_large_models(swarm, trial)
     method = _for_few_samples(swarm.method, trial) if may_fit_batches(swarm) else swarm.method
-    sending_s = 4 * trial.model_bytes / LINE_BYTES_PER_S
+    sending_s = 4 * trial.model_bytes / SLOW_LINE_BYTES_PER_S
     usual_s = CHANGE_SHARE * sending_s if swarm.recipe == DEFAULT else sending_s
     method = _for_slow_steps(_for_long_sending(method, trial, usual_s), trial)
     swarm = replace(swarm, method=method)
@@ -167,22 +163,14 @@ def with_size_limit(swarm: SwarmFile, trial: Trial) -> SwarmFile:
 
 
 def _for_large_models(swarm: SwarmFile, trial: Trial) -> SwarmFile:
-    """Send a large model in half precision, and under plain gossip to one neighbour, unless the founder has chosen."""
+    """Send a large model under plain gossip to one neighbour, unless the founder has chosen."""
     if trial.trained < LARGE_MODEL:
         return swarm
-    replace = msgspec.structs.replace
-    if swarm.recipe == DEFAULT and hops_of(swarm, swarm.topology, swarm.sampler) is None:
+    if swarm.recipe == DEFAULT and not features_of(swarm).hops:
         swarm = without_hops(swarm)
     if swarm.recipe in ("", PLAIN) and _exchange(swarm) == _exchange(SwarmFile(name=swarm.name, task=swarm.task)):
-        swarm = replace(swarm, sampler=ONE_NEIGHBOUR)
-    if swarm.method.codec is not None or trial.has_huge_tensors:
-        return swarm
-    halved = replace(swarm, method=replace(swarm.method, codec=ComponentSpec("half")))
-    try:
-        check_components(halved, Path())
-    except ConfigError:
-        return swarm
-    return halved
+        return msgspec.structs.replace(swarm, sampler=ONE_NEIGHBOUR)
+    return swarm
 
 
 def _exchange(swarm: SwarmFile) -> tuple[ComponentSpec, ...]:

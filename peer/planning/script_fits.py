@@ -10,14 +10,9 @@ from msgspec.structs import replace
 
 from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.protocols import traits_of
-from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import MethodSettings, SwarmFile
-from peer.planning.hop_fits import MAX_GROWTH, SQUARES_EVERY
 from peer.planning.method_fits import METHOD_FITS, steps_of_fit
 from topology.registry import ComponentSpec
-
-MOMENTUM = 0.8
-MEAN_ROUNDS = 8
 
 
 def for_script(swarm: SwarmFile, recipe: str) -> SwarmFile:
@@ -26,10 +21,7 @@ def for_script(swarm: SwarmFile, recipe: str) -> SwarmFile:
         return swarm
     plain = MethodSettings()
     method = replace(swarm.method, script_fit="automatic", script_rounds="counted", max_growth=plain.max_growth)
-    if recipe == DEFAULT:
-        method = replace(method, squares_every=SQUARES_EVERY, squares_packed=True, script_momentum=MOMENTUM)
-        method = replace(method, mean_rounds=MEAN_ROUNDS, changes=True, max_growth=MAX_GROWTH)
-    if method.step == plain.step:  # the recipe has worked with scripts before, and keeps its steps
+    if method.step == plain.step:  # a recipe without a step of its own keeps its rounds
         return replace(swarm, method=method)
     method = replace(method, step=_step_for_script(method.step), batch_size=plain.batch_size)
     if recipe in METHOD_FITS:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from aggregation.algorithms import registry as algorithms
+from peer.config.features import features_of
 from peer.config.protocols import traits_of
-from peer.config.sites import is_trusting, site_rule, why_no_stretch, why_not_by_rows
+from peer.config.sites import is_trusting, site_rule
 from peer.config.swarm_file import RoundSettings, SiteWeights, SwarmFile
 from peer.errors import ConfigError
 from peer.train.task import task_traits
@@ -27,7 +28,8 @@ COMPLETE_BYTES = 16e6  # that a device may send in one round of a complete graph
 def counted_by_rows(swarm: SwarmFile) -> SwarmFile:
     """Return the settings with sites that count by their rows. The trial does not depend on these."""
     method = replace(swarm.method, site_weights="rows", evaluate_local_every=EVALUATE_LOCAL_EVERY)
-    if task_traits(swarm.task.name).trains_from_scratch and not why_no_stretch(replace(swarm, method=method)):
+    may_stretch = not features_of(replace(swarm, method=method)).stretch.why_off
+    if task_traits(swarm.task.name).trains_from_scratch and may_stretch:
         method = replace(method, max_stretch=MAX_STRETCH)
     if _has_unbounded_steps(swarm):
         method = replace(method, step_count=BOUNDED)
@@ -58,7 +60,7 @@ def with_choice(swarm: SwarmFile, weights: SiteWeights | None, max_share: float 
         return swarm
     if weights == "equal" and max_share is not None:
         raise ConfigError("--max-share caps a site that counts by its rows; leave it out, or use --site-weights rows")
-    if weights != "equal" and (reason := why_not_by_rows(swarm)):
+    if weights != "equal" and (reason := features_of(swarm).rows.why_off):
         raise ConfigError(f"sites cannot count by their rows, because {reason}; leave out --site-weights, --max-share")
     if swarm.method.site_weights == "off":
         swarm = with_every_site(counted_by_rows(swarm), swarm.limits.model_max_bytes // 2)
@@ -67,7 +69,7 @@ def with_choice(swarm: SwarmFile, weights: SiteWeights | None, max_share: float 
 
 def with_every_site(swarm: SwarmFile, model_bytes: int | None) -> SwarmFile:
     """Return the settings with a complete graph for few members, and with rounds that wait for slow ones."""
-    rule, usual = site_rule(swarm, swarm.sampler), SwarmFile(name=swarm.name, task=swarm.task).topology
+    rule, usual = site_rule(swarm), SwarmFile(name=swarm.name, task=swarm.task).topology
     most = UNTRIED_COMPLETE if model_bytes is None else min(MAX_COMPLETE, 1 + int(COMPLETE_BYTES / model_bytes))
     is_mixed_by_rows = rule is not None and rule.way == "mix" and traits_of(swarm.protocol.name).mixes_in_rounds
     if is_mixed_by_rows and swarm.topology == usual and most > usual.params["degree"] + 1:

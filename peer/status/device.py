@@ -13,6 +13,7 @@ from typing import Literal
 
 import msgspec
 
+from aggregation.features import Feature
 from peer.core.rounds.round_time import RoundTime
 from peer.core.routing.reachability import ReachStatus
 from peer.evaluation.histograms import RankingMetrics
@@ -205,6 +206,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     members_apart: int = 0  # above 0: this many have models unlike the others', so `common` and `gain` are None
     sites_count: str = ""  # how sites of unequal size count, in words
     turned_off: tuple[str, ...] = ()  # a line for each setting that keeps other settings from having an effect
+    features: tuple[Feature, ...] = ()  # that the swarm has asked for, as the trainer reports them
     weights: tuple[WeightRow, ...] = ()  # of this device and its recent neighbours, the largest due first
     rounds_without_mix: int = 0  # in a row, although this device had neighbours
     round_time: RoundTime | None = None  # of the last round; None: the protocol has no common rounds, or none yet

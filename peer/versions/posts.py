@@ -16,7 +16,8 @@ from peer.admission.register import JOINED, NAME
 from peer.admission.service import AdmissionService
 from peer.config.declarations import Section, declared_settings
 from peer.config.disclosure import Disclosure
-from peer.config.sites import counts_rows, is_trusting, max_change, site_rule
+from peer.config.features import features_of
+from peer.config.sites import counts_rows, is_trusting, site_rule
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.core.messages import PeerId, PublicKey
 from peer.core.progress import LossCurve
@@ -137,7 +138,7 @@ class PostBoard:
         if self._stamps is None or self._stamps[0] != coming:
             self._stamps = (coming, settings_stamp(coming), _spelled_stamp(coming))
         _, stamp, spelled = self._stamps
-        rule = site_rule(coming, coming.sampler)
+        rule = site_rule(coming)
         kept = self._admission.policy.kept_in_model - self.log.banned
         return Survey(
             log=self.log,
@@ -153,7 +154,7 @@ class PostBoard:
             spelled_settings=spelled,
             banned=self._admission.policy.voted_out - kept,
             kept_in_model=kept,
-            is_bounded=max_change(coming, coming.sampler) > 0,
+            is_bounded=features_of(coming).bound.value > 0,
         )
 
     def _posts_in(self, author: PublicKey, entries: Entries) -> MemberPosts:

@@ -16,7 +16,8 @@ from peer.system.atomic import atomic_write
 from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.stored.records import recognised
 from peer.train.trainer.snapshots import MultiChannelFormat
-from tests.aggregation.test_round_momentum import ADAM, Member
+from tests.aggregation.stages import features
+from tests.aggregation.stages.test_momentum import ADAM, Member
 
 RECORDS = {
     "pixels": lambda: torch.rand(20, 48),
@@ -26,7 +27,7 @@ RECORDS = {
 
 
 def members(count):
-    return [Member(Composition(step=ADAM).build(squares_every=1)) for _ in range(count)]
+    return [Member(Composition(step=ADAM).build(features=features(squares_every=1))) for _ in range(count)]
 
 
 @pytest.mark.parametrize("as_bytes", [False, True])
@@ -131,7 +132,7 @@ def test_only_corrected_data_restarts_adam_and_ends_the_wrong_scale(slope, steps
 
 
 def test_a_member_of_0_5_0_that_averages_withheld_squares_as_zeros_reaches_the_same_minimum(monkeypatch):
-    monkeypatch.setattr("tests.aggregation.test_round_momentum.SPACE", ParamSpace.from_module(nn.Linear(2, 1, False)))
+    monkeypatch.setattr("tests.aggregation.stages.test_momentum.SPACE", ParamSpace.from_module(nn.Linear(2, 1, False)))
     (new,), old = members(1), Member(Composition(step=ADAM).build())
     slopes = torch.tensor([1.0, 0.01])
     for round in range(200):

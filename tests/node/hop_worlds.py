@@ -17,7 +17,7 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
-from aggregation.outer.round_momentum import LAST_MEAN
+from aggregation.stages.momentum import LAST_MEAN
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.store.snapshots import SnapshotStore

@@ -108,9 +108,9 @@ def decisions_about(swarm):
     variants.append(replace(swarm, task=ComponentSpec("digits-mlp"), privacy=PrivacySettings(noise=1.0)))
     return (
         [is_accepted(variant) for variant in variants],
-        site_rule(swarm, swarm.sampler),
+        site_rule(swarm),
         trainer_kind(config),
-        config.may_keep_best,
+        config.features.keeps_best,
         can_reconfigure(config, config),
     )
 

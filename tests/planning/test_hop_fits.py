@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from peer.config.changes import changed
-from peer.config.sites import hops_of, pace_of, site_rule, squares_every
+from peer.config.features import features_of, pace_of
 from peer.planning.choices import with_own_settings
 from peer.planning.fitting import draft_settings, fit_settings
 from peer.planning.hop_fits import for_model_size, with_fewer_bytes
@@ -15,8 +15,8 @@ NEW = draft_settings("hops", ComponentSpec("file"))
 
 
 def in_effect(swarm):
-    rule = site_rule(swarm, swarm.sampler)
-    return hops_of(swarm, swarm.topology, swarm.sampler) is not None, rule.momentum if rule else 0, squares_every(swarm)
+    features = features_of(swarm)
+    return bool(features.hops), features.momentum.value, features.squares_every
 
 
 @pytest.mark.parametrize(
@@ -127,4 +127,4 @@ def test_steps_that_the_founder_has_chosen_do_not_follow_the_speeds(chosen):
 def test_speeds_stay_on_the_device_with_older_scripts_and_under_noise():
     script = changed(draft_settings("hops", ComponentSpec("script")), {"method.max_growth": 0.0})
     noisy = changed(NEW, {"privacy.noise": 1.0})
-    assert [pace_of(one, one.topology, one.sampler) is None for one in (NEW, script, noisy)] == [False, True, True]
+    assert [pace_of(one) is None for one in (NEW, script, noisy)] == [False, True, True]

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from aggregation.steps import registry as steps
+from peer.config.features import hops_of
 from peer.config.reading import read_swarm_file
-from peer.config.sites import hops_of
 from peer.config.template import swarm_toml
 from peer.errors import ConfigError
 from peer.planning.fitting import draft_settings
@@ -36,7 +36,7 @@ def test_the_file_keeps_the_fitted_settings_and_the_swarm_still_learns_after_a_y
 
 def test_dfedsam_mgs_takes_as_many_gossip_steps_as_the_mean_needs():
     swarm = planned(method="dfedsam-mgs").swarm
-    hops = hops_of(swarm, swarm.topology, swarm.sampler)
+    hops = hops_of(swarm)
     assert [swarm.method.gossip_steps * len(hops.plan(range(n), 1, 0).hops) for n in (4, 16, 24)] == [1, 3, 4]
 
 

@@ -105,7 +105,7 @@ def test_a_smaller_ridge_needs_a_smaller_mu(tmp_path: Path) -> None:
 
 def test_dadao_scales_no_gradients_because_that_would_lower_mu(tmp_path: Path) -> None:
     swarm = created(["--method", "dadao"], tmp_path)
-    rule = site_rule(swarm, swarm.sampler)
+    rule = site_rule(swarm)
     assert rule is not None
     assert rule.way == "equal"
 

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from peer.config.changes import effective_settings, flat_settings
-from peer.config.unused import warnings_of_swarm
 from peer.errors import ConfigError
 from peer.planning.hop_fits import for_model_size
 from peer.planning.plan import SwarmRequest, choose_task, draft_plan, plan_swarm, proposal
+from peer.planning.unused import warnings_of_swarm
 from peer.train.client.trial import Trial
 from tests.admission.house import FOUNDER
 from tests.released.swarm_set import RECORDED, kinds_of_swarms, swarm_set

@@ -25,8 +25,8 @@ from aggregation.neighbourhood import Ctx, Embedded, Evaluator, Public
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng
 from aggregation.sites import UNWEIGHTED, Weighting
+from aggregation.stages.reach import RoundLength
 from aggregation.store import Store
-from aggregation.weights.reach import RoundLength
 from netsim.scenario.reading import entries
 from netsim.scenario.scenario_file import MeasureSettings, Site, SplitSettings
 from netsim.virtual.cohorts.user_metrics import UserMetrics

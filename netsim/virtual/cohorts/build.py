@@ -20,7 +20,7 @@ from aggregation.codecs.exact_tensors import with_exact_tensors
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed
 from aggregation.selectors import registry as selectors
-from aggregation.weights.reach import RoundLength
+from aggregation.stages.reach import RoundLength
 from netsim.scenario.data_by_node import files_by_name, partition_of, samples_of_sites
 from netsim.scenario.reading import warn_once
 from netsim.scenario.scenario_file import ONE_PLACE, MeasureSettings, Scenario, SplitSettings

@@ -27,8 +27,8 @@ from aggregation.method import Method
 from aggregation.neighbourhood import Ctx, Evaluator, HeldOutEvaluator, Public
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng
+from aggregation.stages.reach import RoundLength
 from aggregation.store import Store
-from aggregation.weights.reach import RoundLength
 from netsim.local_swarm import die_with_parent
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.stacked.training import finite_rows

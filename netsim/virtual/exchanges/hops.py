@@ -16,8 +16,9 @@ from netsim.virtual.models.bases import BaseNames
 from netsim.virtual.models.rounds import PlannedRounds
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world_access import WorldAccess
+from peer.config.features import pace_of
 from peer.config.protocols import Rounds
-from peer.config.sites import pace_of, site_rule
+from peer.config.sites import site_rule
 from peer.core.messages import FileHeader, FileRequest, Message, PeerId, Working
 from peer.core.rounds.deltas import base_is_coming
 from peer.core.rounds.exchange import ExchangeCore, Phase
@@ -162,9 +163,9 @@ class HopProtocol(RoundProtocol):
     def __init__(self, world: WorldAccess, protocol: Rounds, family: Hops) -> None:
         super().__init__(world, protocol)
         self.family = family
-        self.pace = pace_of(world.scenario, world.scenario.topology.method_graph, world.scenario.topology.sampler)
+        self.pace = pace_of(world.scenario)
         world.watch.in_step = True
-        rule = site_rule(world.scenario, world.scenario.topology.sampler)
+        rule = site_rule(world.scenario)
         self._sites = None if rule is None else SiteSizes(world, rule, self._online)
         world.directory.view_changed = self._view_changed
 

@@ -562,7 +562,7 @@ def config_of(world: WorldAccess, protocol: Rounds) -> ExchangeConfig:
         exchanges=protocol.schedule.exchanges,
         merge_steps=protocol.config.merge,
         quorum=scenario.rounds.quorum,
-        counts_rows=counts_rows(site_rule(scenario, scenario.topology.sampler)),
+        counts_rows=counts_rows(site_rule(scenario)),
         deadline_s=scenario.rounds.deadline_s,
         max_wait_s=scenario.rounds.max_wait_s,
         max_age_rounds=scenario.rounds.max_age_rounds,

@@ -25,21 +25,19 @@ from aggregation.algorithms import Algorithm, shared_squares
 from aggregation.algorithms.base import PublicCopies
 from aggregation.algorithms.gossip import Gossip
 from aggregation.attacks.base import Attack, AttackView
-from aggregation.best_model import BEST, CANDIDATE, ITERATE, MEAN
 from aggregation.codecs import Codec, deltas
 from aggregation.codecs.models import ModelCodec
 from aggregation.method import Method, SlotWeights
 from aggregation.mixers.averaging import Linear
 from aggregation.mixers.base import combine
-from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbourhood, Values
-from aggregation.outer.round_momentum import LAST_MEAN
+from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbourhood, Reach, Values
 from aggregation.privacy import GaussianMechanism
 from aggregation.seeding import derived_seed, peer_number
 from aggregation.sites import UNWEIGHTED, Weighting
+from aggregation.stages.base import ITERATE
+from aggregation.stages.reach import Sender, reach_of
 from aggregation.step_counts.base import StepCount
 from aggregation.store import MessageLayout, Store, model_channel
-from aggregation.weights.outliers import ChangeWatch, with_kept_shares
-from aggregation.weights.reach import Sender, reach_of
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
 from netsim.virtual.models.bases import BaseNames
@@ -54,8 +52,6 @@ from peer.train.trainer.parts.deltas import message_layouts
 from peer.train.trainer.snapshots import MultiChannelFormat, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
-# No local step uses these:
-MIXING_STATE = {shared_squares.SHARED, shared_squares.ADDED, LAST_MEAN, MEAN, CANDIDATE, BEST, deltas.ERROR}
 
 
 class StepCounts:
@@ -96,7 +92,6 @@ class RoundEffects:
     """What shapes a round besides the method: unequal steps, noise, compression and attacks."""
 
     norm_cap_factor: float
-    max_change: float = 0.0
     step_counts: StepCounts | None = None
     overlap: float = 0.0
     noise: GaussianMechanism | None = None
@@ -132,8 +127,8 @@ class PlannedRounds(DeferredModels):
         self._tally = tally or WeightTally(n)
         self._numbers = [peer_number(name) for name in names]
         self._norm_cap = effects.norm_cap_factor
-        self._max_change = effects.max_change
-        self._changes = ChangeWatch(n, cohort.space)
+        self._hop_stages = [stage for stage in method.stages if stage.alters_mixes]
+        self._resting = {*shared_squares.RESTING, *(name for stage in method.stages for name in stage.resting)}
         self._codec = None if effects.codec is None else ModelCodec(effects.codec, cohort.space)
         self._noise = effects.noise
         self._attack = effects.attack
@@ -168,7 +163,7 @@ class PlannedRounds(DeferredModels):
         self.difference_bytes = 0 if self._public is None else self._difference_bytes(self._public)
         self.bases: BaseNames | None = None
         self._change_bytes: list[int] = []  # without and with the squares
-        if method.sends_changes:
+        if method.features.changes:
             assert self._codec is not None
             first_BD = self._rows.matrix[self._row_of[:2]]
             self.bases = BaseNames(n, start_alike=torch.equal(first_BD[0], first_BD[-1]))
@@ -284,11 +279,14 @@ class PlannedRounds(DeferredModels):
         """Return the state that a message or a hop needs besides the model, or None for all. Copying it is slow."""
         if not self._is_plain:
             return None
-        of_changes = () if self.bases is None else deltas.STATE
+        of_stages: tuple[str, ...] = ()
+        if self._hop_stages:
+            counters = [name for name, tensor in self._state.items() if tensor.ndim == 1]
+            of_stages = (ITERATE, *counters, *(name for stage in self._hop_stages for name in stage.resting))
         if is_bare or self._squares is None:
-            return of_changes
+            return of_stages
         have_sums = shared_squares.SUMMED_FOR in self._state and shared_squares.has_sum(self._state)[peers].all()
-        return (*of_changes, *(shared_squares.SUM_STATE if have_sums else shared_squares.STATE))
+        return (*of_stages, *(shared_squares.SUM_STATE if have_sums else shared_squares.STATE))
 
     def _size(self, exchange: int) -> int:
         return self._sizes_bytes[self._level(exchange)]
@@ -374,7 +372,7 @@ class PlannedRounds(DeferredModels):
         level = self._next_level(level)
         sent = self._moved.pop(peer, -1)
         is_inner_hop = has_shares and not last and not catching_up
-        needs_only_shares = is_inner_hop and self._is_plain and not self._max_change
+        needs_only_shares = is_inner_hop and self._is_plain and not self._hop_stages
         site = UNWEIGHTED if needs_only_shares else self._site_of(peer)
         mixing = Mixing(
             peer,
@@ -394,7 +392,7 @@ class PlannedRounds(DeferredModels):
         if self.bases is not None and catching_up:
             self.bases.replace(peer)
         elif self.bases is not None and last:
-            self.bases.finish(peer, round, has_momentum=site.momentum > 0)
+            self.bases.finish(peer, round, has_momentum=site.has_one_mean and bool(self._method.features.momentum))
         self._add_work(level, Mixing, mixing)
         self._last_mix[peer] = level
         self._ready[peer] = level
@@ -501,7 +499,7 @@ class PlannedRounds(DeferredModels):
 
     def _train(self, work: Sequence[Training]) -> None:
         peers, rounds = [one.peer for one in work], [one.round for one in work]
-        used = self._state.keys() - MIXING_STATE if self._is_plain else None
+        used = self._state.keys() - self._resting if self._is_plain else None
         sub = self._take(peers, [one.row for one in work], used)
         ctx = self._round_ctx(peers, rounds, [0] * len(work))
         ahead = [b for b, one in enumerate(work) if one.start >= 0]
@@ -589,8 +587,8 @@ class PlannedRounds(DeferredModels):
         if first.has_shares:
             shares = [[header.share for _, header in one.slots] + [0.0] * (most - len(one.slots)) for one in work]
             inbox = replace(inbox, shares=torch.tensor(shares, dtype=torch.float64))
-        if self._max_change and not first.catching_up:
-            inbox = replace(inbox, kept=self._kept(work, inbox.neighbourhood("x", sub["x"])))
+        if self._method.features.bound:
+            inbox = replace(inbox, reach=partial(self._reach, work, most))
         if self._codec is not None:
             self._codec.note_sent(sub, sub["x"], ctx)
         if self._public is not None:
@@ -612,29 +610,20 @@ class PlannedRounds(DeferredModels):
         ok_BK = self._admitted(work, is_slot_BK, x_BD)
         sums = self._channels(torch.from_numpy(ids_BK), is_bare=work[0].is_bare)["x"]
         around = Neighbourhood(x_BD, sums, Meta.of(ok_BK))
-        w_BK = torch.from_numpy(share_BK)
-        kept_BK = ok_BK.double()
-        if self._max_change:
-            kept_BK *= self._kept(work, around)
-            w_BK = with_kept_shares(w_BK * ok_BK, kept_BK.where(ok_BK, 1.0))
-        mean_BD = combine(around, w_BK, Linear.chunk_entries)
+        mean_BD = combine(around, torch.from_numpy(share_BK), Linear.chunk_entries)
         put_rows(self._rows.matrix, torch.tensor([one.into for one in work]), mean_BD)
         authors = np.array([header.author for _, header in slots])
-        self._tally.note_weights(authors, kept_BK.numpy()[is_slot_BK], np.zeros(len(slots), np.bool_))
+        self._tally.note_weights(authors, ok_BK.double().numpy()[is_slot_BK], np.zeros(len(slots), np.bool_))
 
-    def _kept(self, work: Sequence[Mixing], around: Neighbourhood) -> Tensor:
-        """Return the share of its weight that each slot keeps under `method.max_change`, [B, K]."""
-        peers_B = torch.tensor([one.peer for one in work])
+    def _reach(self, work: Sequence[Mixing], num_slots: int) -> Reach:
         round_B = torch.tensor([one.round for one in work])
-        start_BD = self._state[ITERATE][peers_B]
-        reach_BK = np.full(around.meta.shape, np.inf)
+        reach_BK = np.full((len(work), num_slots), np.inf)
         step, count = self._method.step, self._method.step_count
         for b, (one, rate) in enumerate(zip(work, step.rate(round_B).tolist(), strict=True)):
             for k, (_, header) in enumerate(one.slots):
                 sender = Sender(header.samples, header.steps / (one.round + 1), one.has_shares)
                 reach_BK[b, k] = reach_of(sender, step, count, self._cohort.each_round, one.site, rate)
-        found = self._changes.judge(peers_B, round_B, around, start_BD, torch.from_numpy(reach_BK), self._max_change)
-        return found.kept
+        return Reach(torch.from_numpy(reach_BK))
 
     def _channels(self, ids: Tensor, *, is_bare: bool) -> dict[str, Values]:
         """Return the channels of the snapshots in the rows `ids` [B, K]."""

@@ -20,8 +20,8 @@ from netsim.virtual.native.exchange import NativeExchange, Numbers, needs_cores
 from netsim.virtual.native.plans import LONG, Plan, why_none
 from netsim.virtual.wire import Wire, size_of
 from netsim.virtual.world_access import WorldAccess
+from peer.config.features import features_of, hops_of
 from peer.config.protocols import Rounds
-from peer.config.sites import hops_of, squares_every
 from peer.core.messages import FileRefused, FileRequest, Manifest, Message, Offer, OfferAck
 from peer.core.rounds.snapshots import ExchangeCounts
 from peer.core.rounds.stream import DeltaOffer, StreamDelta
@@ -48,8 +48,8 @@ def why_not(world: WorldAccess, protocol: Rounds) -> str:
     reasons = {
         "local steps go on while models travel": protocol.config.overlap > 0,
         "partners are drawn in each round": topology.sampler.name != "static",
-        "models are added up in hops": hops_of(scenario, topology.method_graph, topology.sampler) is not None,
-        "squares are shared": squares_every(scenario) > 0,
+        "models are added up in hops": hops_of(scenario) is not None,
+        "squares are shared": features_of(scenario).squares_every > 0,
         "the graph changes with its members": topology.upkeep != "static" or topology.follows_members,
         "rounds end with an exchange of all": protocol.config.group,
         "a schedule has no end": not scenario.rounds.total and protocol.config.schedule["name"] != "always",

@@ -103,7 +103,7 @@ def _search_records(device: ModelSource, seconds: float) -> RecordTest:
 
     if device.swarm.task.name == SCRIPT_TASK:
         return RecordTest(why_not=ONLY_SCRIPT)
-    rule = site_rule(device.swarm, device.swarm.sampler)
+    rule = site_rule(device.swarm)
     with tempfile.TemporaryDirectory(prefix="murmuration-") as state, progress(is_shown=sys.stderr.isatty()) as on_step:
         open_ledger(Path(state))  # these rounds send nothing, so they must not spend the device's budget
         empty = Path(state, "snapshots")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from peer.config.components import PRETRAINED_TASKS, has_flower_app, shares_app_metrics
-from peer.config.sites import squares_every
+from peer.config.features import features_of
 from peer.config.swarm_file import SwarmFile
 
 WITHOUT_SQUARES = "        `swarm new --set method.squares_every=0` makes a swarm without them."
@@ -13,13 +13,13 @@ WITHOUT_SQUARES = "        `swarm new --set method.squares_every=0` makes a swar
 
 def show_disclosures(swarm: SwarmFile) -> None:
     """Name Adam's squares of a script or a pretrained model, and the metrics of a ClientApp."""
-    if swarm.method.script_fit != "off" and squares_every(swarm):
+    if swarm.method.script_fit != "off" and features_of(swarm).squares_every:
         click.echo(
             "shares  If the script trains with Adam, members also get its coarse squared gradients.\n"
             f"        `murmuration audit` cannot search a script's messages for records.\n{WITHOUT_SQUARES}",
             err=True,
         )
-    elif swarm.task.name in PRETRAINED_TASKS and squares_every(swarm):
+    elif swarm.task.name in PRETRAINED_TASKS and features_of(swarm).squares_every:
         click.echo(
             f"shares  Members also get the coarse squared gradients of the trained weights.\n{WITHOUT_SQUARES}",
             err=True,

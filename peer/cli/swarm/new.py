@@ -45,7 +45,6 @@ from peer.config.components import SCRIPT_TASK, run_command
 from peer.config.peer_file import FlowerSettings
 from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile
-from peer.config.unused import warnings_of_swarm
 from peer.errors import ConfigError, need_to_train
 from peer.identity import Identity
 from peer.planning.checks import min_members
@@ -62,6 +61,7 @@ from peer.planning.plan import (
 from peer.planning.private_fits import change_to_recipe
 from peer.planning.recipe_fits import limits_of
 from peer.planning.trial import wants_trial
+from peer.planning.unused import warnings_of_swarm
 from peer.train.task import tasks
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec

@@ -12,9 +12,9 @@ import msgspec
 from peer.cli.brief import is_brief
 from peer.cli.formatting import bytes_, seconds
 from peer.cli.init import relative_path
+from peer.config.features import features_of
 from peer.config.peer_file import DEVICES, PeerFile, TrainSettings
 from peer.config.protocols import traits_of
-from peer.config.sites import sends_changes
 from peer.config.swarm_file import SwarmFile
 from peer.errors import need_to_train
 from peer.planning.fitting import ONE_NEIGHBOUR, only_embeds, steps_in
@@ -106,7 +106,7 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
     receivers = "one" if swarm.sampler == ONE_NEIGHBOUR else "each"
     usual_bytes = trial.mean_bytes[-1][1] if trial.mean_bytes else trial.model_bytes
     sent = f"{bytes_(usual_bytes)} to {receivers} neighbour in each round"
-    if sends_changes(swarm, swarm.topology, swarm.sampler):
+    if features_of(swarm).changes:
         sent += f", or only its change of {bytes_(round(_change_share(swarm, trial) * usual_bytes))}"
     elif usual_bytes < trial.model_bytes:
         sent += f" on average; {bytes_(trial.model_bytes)} at most"
@@ -165,7 +165,7 @@ def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
         packed = 0.5 if swarm.method.codec == ComponentSpec("half") else 0.25
         of_model = packed if swarm.method.squares_packed else 1.0
         squares = of_model / swarm.method.squares_every if swarm.method.squares_every else 0.0
-        of_whole = _change_share(swarm, trial) if sends_changes(swarm, swarm.topology, swarm.sampler) else 1.0
+        of_whole = _change_share(swarm, trial) if features_of(swarm).changes else 1.0
         return bytes_(round(2 * (of_whole + squares) * trial.bytes_in(swarm.method.gossip_steps * count)))
 
     each = "" if swarm.sampler == ONE_NEIGHBOUR else " for each neighbour"

@@ -45,7 +45,7 @@ class ModelWeight(NamedTuple):
 
 
 class ModelChange(NamedTuple):
-    """How a received model has changed in its round (`aggregation.weights.outliers`)."""
+    """How a received model has changed in its round (`aggregation.stages.bound`)."""
 
     ratio: float  # to the usual change
     is_outlier: bool  # it is far or reversed

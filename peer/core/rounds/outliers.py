@@ -1,4 +1,4 @@
-"""Remembers whose models have looked broken in recent mixes (`aggregation.weights.outliers`)."""
+"""Remembers whose models have looked broken in recent mixes (`aggregation.stages.bound`)."""
 
 from __future__ import annotations
 

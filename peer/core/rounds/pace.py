@@ -19,6 +19,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from aggregation.sites import Weighting
+from aggregation.step_counts.pacing import Pacing
 from peer.core.messages import PeerId
 from peer.core.sources import Source
 from topology.families.hops import Hops
@@ -183,18 +184,18 @@ class Pace:
         """
         counts_by_rows = site.rows if site.cap else site.typical
         if self._max_growth == 1 and self._has_strides and not step_s:  # else all might wait long for this device
-            return msgspec.structs.replace(site, is_probe=True)
+            return msgspec.structs.replace(site, pacing=Pacing(is_probe=True))
         if not self._max_growth or not tempo.step_s or not counts_by_rows:
             return site
+        pacing = Pacing()
         if tempo.exchange_s > max(SHORT_EXCHANGE_S, tempo.slowest_step_s):
-            filling = math.ceil(tempo.exchange_s / tempo.step_s)
-            site = msgspec.structs.replace(site, filling=filling, growth=self._max_growth)
-        if not self._has_strides or step_s <= PATIENCE * tempo.step_s:
-            return site
-        smallness = sum(map(site.counted, rows().values())) / site.counted(site.rows)
-        slowness = max(1.0, min(step_s / (PATIENCE * tempo.step_s), MAX_PULL * smallness, MAX_STRIDE))
-        affordable = int(max(SHORT_S, tempo.exchange_s) / step_s)
-        return msgspec.structs.replace(site, slowness=slowness, affordable=affordable)
+            pacing = Pacing(filling=math.ceil(tempo.exchange_s / tempo.step_s), growth=self._max_growth)
+        if self._has_strides and step_s > PATIENCE * tempo.step_s:
+            smallness = sum(map(site.counted, rows().values())) / site.counted(site.rows)
+            slowness = max(1.0, min(step_s / (PATIENCE * tempo.step_s), MAX_PULL * smallness, MAX_STRIDE))
+            affordable = int(max(SHORT_S, tempo.exchange_s) / step_s)
+            pacing = msgspec.structs.replace(pacing, slowness=slowness, affordable=affordable)
+        return msgspec.structs.replace(site, pacing=pacing)
 
 
 def _line_in(published: Sequence[Speeds], round: int) -> tuple[float, bool]:

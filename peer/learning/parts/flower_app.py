@@ -94,7 +94,7 @@ class AppServer(Observer):
     def needs_no_more_mixing(self) -> bool:
         """Return whether the app's last round leaves one model, which later members get as a version."""
         swarm = self._swarm
-        is_exact = has_one_mean(swarm, swarm.topology, swarm.sampler) or self._node.graph.is_complete()
+        is_exact = has_one_mean(swarm) or self._node.graph.is_complete()
         return is_exact and swarm.rounds.versions
 
     async def advance(self, core: ExchangeCore) -> None:

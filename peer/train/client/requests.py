@@ -20,6 +20,7 @@ from typing import Any, Generic, Protocol, TypeVar, get_args
 
 import msgspec
 
+from aggregation.features import Features
 from aggregation.sites import Weighting
 from peer.core.layouts import ModelLayout
 from peer.core.messages import Digest, Manifest, PeerId
@@ -94,6 +95,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     learning_rate: float | None = None  # of the last local steps; None: unknown
     gradients: GradientHealth = GradientHealth()
     samples: int | None = None  # the weight of a Flower client's model in this round; 0 if the client has failed
+    features: Features | None = None  # of the next mix
 
 
 class SnapshotVerdict(msgspec.Struct, frozen=True):
@@ -252,6 +254,7 @@ class TrainerOpened(msgspec.Struct, frozen=True):
     layout: ModelLayout | None = None  # to compare with that of a member
     has_heartbeats: bool = True  # during the local steps; False: they are one call of a Flower client
     needs_start: bool = False  # a script has drawn its first weights itself, and answers `TakeStart`
+    features: Features | None = None
 
 
 class Executor(Protocol):

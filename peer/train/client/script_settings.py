@@ -6,21 +6,23 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from aggregation.features import Features
 from peer.config.components import check_codec
-from peer.config.sites import HALF
+from peer.config.features import HALF
 from peer.config.swarm_file import LimitSettings, MethodSettings, SwarmFile
+from peer.train.profiles import PROFILES, SCRIPT_KINDS, ModelFacts, codec_for
 from topology.errors import ComponentError
 
 M = TypeVar("M", bound=MethodSettings)
 
-CHANGES_FROM, HALF_FROM = 1_000_000, 10_000_000  # exchanged parameters
 MIB = 1024**2
+FLOWER_CLIENT = "a client of Flower expects the exact result of FedAvg"
 
 
 def with_codec_for(method: M, protocol: str, width: int) -> M:
     """Return `method` with the codec for a script that exchanges `width` parameters."""
-    smallest = CHANGES_FROM if method.changes else HALF_FROM
-    if method.script_fit == "off" or method.codec is not None or width < smallest:
+    sent = codec_for(PROFILES[SCRIPT_KINDS[method.script_fit]], ModelFacts(width), allows_changes=method.changes)
+    if method.codec is not None or sent == "float32":
         return method
     halved = replace(method, codec=HALF)
     try:
@@ -30,11 +32,10 @@ def with_codec_for(method: M, protocol: str, width: int) -> M:
     return halved
 
 
-def for_flower_client(method: M) -> M:
-    """Return `method` without the automatic choices, because a client of Flower expects the exact result of FedAvg."""
-    if method.script_fit == "off":
-        return method
-    return replace(method, squares_every=0, mean_rounds=1)
+def for_flower_client(features: Features) -> Features:
+    """Return the features without the automatic choices."""
+    plain = features.without("squares", "running_mean", "bound", "growth", because=FLOWER_CLIENT, is_expected=True)
+    return replace(plain, squares_every=0)
 
 
 def size_limit(swarm: SwarmFile, size_bytes: int) -> int:

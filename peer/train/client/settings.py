@@ -7,18 +7,20 @@ from typing import Annotated, Final
 
 import msgspec
 
+from aggregation.features import Features
 from peer.config.changes import change_of
 from peer.config.disclosure import Disclosure
+from peer.config.features import features_of
 from peer.config.peer_file import AttackerSettings, DataSettings, TrainSettings
 from peer.config.protocols import traits_of
-from peer.config.swarm_file import MethodSettings, PrivacySettings
-from peer.config.traits import traits_in
+from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.core.messages import Digest
-from peer.core.sources import Source
 from topology.registry import ComponentSpec
-from topology.traits import Trait
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
+
+DERIVED_FIELDS = {"total_rounds", "norm_cap_factor", "max_members", "swarm_features"}
+"""The fields of `TrainConfig` that follow other tables of the swarm than `[method]`, also while it runs."""
 
 
 class TrainConfig(MethodSettings, frozen=True, kw_only=True):
@@ -49,7 +51,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     max_members: Positive = 1000  # also the largest valid push-sum weight, because each member starts with 1
     privacy: PrivacySettings = PrivacySettings()
     has_secret_merge: bool = False
-    sends_changes: bool = False  # `changes` is set, and the other settings allow it
+    swarm_features: Features | None = None  # None: the trainer has no swarm, as in a trial
     has_versions: bool = False
     grows_store: bool = False  # `max_bytes` is no choice of the operator, so a script's large model may raise it
     secret: bytes = b""  # seeds the privacy noise; an attacker with this value can remove the noise
@@ -66,16 +68,19 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
         return traits_of(self.protocol).mixes_in_rounds and not self.overlap
 
     @property
-    def may_keep_best(self) -> bool:
-        """Whether the members can vote on their best model by held-out losses."""
-        is_gossip = Trait.PLAIN in traits_in(self, "algorithm")
-        return is_gossip and self.takes_turns and self.disclosure.allows(Source.VOTES)
+    def features(self) -> Features:
+        """The features in effect. A trainer without a swarm has those of the default graph."""
+        if self.swarm_features is not None:
+            return self.swarm_features
+        protocol = ComponentSpec(self.protocol, {"overlap": self.overlap} if self.overlap else {})
+        swarm = SwarmFile(name=TRIAL, task=self.task, protocol=protocol, method=self, privacy=self.privacy)
+        return features_of(swarm)
 
 
 def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:
     """Return whether an open trainer can switch from the settings `before` to `after` without reopening."""
     different = {name for name in TrainConfig.__struct_fields__ if getattr(before, name) != getattr(after, name)}
-    different -= {"total_rounds", "norm_cap_factor", "max_members", "sends_changes"}  # these follow from other tables
+    different -= DERIVED_FIELDS
     needs_new_trainer = any(change_of(f"method.{name}") in ("never", "with a new trainer") for name in different)
     has_unfinished_work = traits_of(after.protocol).is_asynchronous or after.overlap
     return not needs_new_trainer and not has_unfinished_work
@@ -108,6 +113,9 @@ MISSING_IDEA: Final = "script_lacks_idea"
 
 SCRIPT_FITTED: Final = "script_fitted"
 """Log event with a choice that follows from a training script."""
+
+FEATURE_OFF: Final = "script_turns_off"
+"""Log event for a feature that a script rules out, although the swarm has asked for it."""
 
 MISSED: Final = "client_failed"
 """Event for a call of a Flower client that has failed. It becomes a notice."""

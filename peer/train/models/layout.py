@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from aggregation.codecs.exact_tensors import is_huge, with_exact_tensors
 from aggregation.param_space import ParamSpace, Segment, is_frozen
 from aggregation.selectors import registry as selectors
-from peer.config.sites import HALF
+from peer.config.features import HALF
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
 

@@ -1,4 +1,4 @@
-"""Estimates how far the script of an honest member can move a weight in a round (`aggregation.weights.reach`).
+"""Estimates how far the script of an honest member can move a weight in a round (`aggregation.stages.reach`).
 
 The swarm's settings contain neither a script's optimizer nor its batches. So the estimate takes the learning rate from
 the local optimizer, and the number of steps from each sender's manifest.
@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 
 from aggregation.sites import Weighting
-from aggregation.weights.reach import SURGE
+from aggregation.stages.reach import SURGE
 from peer.core.messages import Manifest, PublicKey
 from peer.core.rounds.influence import MAX_MEMBERS
 from peer.train.client.requests import Slot

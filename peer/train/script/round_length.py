@@ -10,6 +10,7 @@ import math
 
 from msgspec.structs import replace
 
+from aggregation.step_counts.pacing import Pacing
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import MethodSettings
 from peer.train.client.settings import ASSUMED_BATCHES, SCRIPT_FITTED
@@ -82,11 +83,18 @@ class RoundLength:
         return max(1.0, min(site.smallness, fewer))
 
     @property
-    def _is_counted(self) -> bool:
-        """Whether rounds follow the real batches. A setting that determines the length of training prevents that."""
+    def why_not_counted(self) -> str:
+        """Why rounds do not follow the real batches, or "". A setting that determines their length prevents that."""
         config = self._learner.config
-        is_chosen = config.local_steps or config.total_rounds or config.batch_size != MethodSettings().batch_size
-        return config.script_rounds == "counted" and not is_chosen and self._batch_size is not None
+        if config.local_steps or config.total_rounds or config.batch_size != MethodSettings().batch_size:
+            return "method.local_steps, method.batch_size or rounds.total is set"
+        if config.script_rounds != "counted":
+            return f"method.script_rounds is {config.script_rounds!r}"
+        return "the samples of a step are unknown" if self._batch_size is None else ""
+
+    @property
+    def _is_counted(self) -> bool:
+        return not self.why_not_counted
 
     @property
     def _step_size(self) -> int:
@@ -110,10 +118,10 @@ class RoundLength:
         config, rule = self._learner.config, self._learner.method.step_count
         own = config.local_epochs * self._own_epoch
         site = self._learner.site
-        steady = replace(site, growth=1.0)
+        steady = replace(site, pacing=Pacing())
         usual = config.local_steps or steady.common_steps(own, config.local_epochs, self._step_size)
         usual = usual if rule is None else rule.steps(usual, 1.0, 0.0)
-        return max(usual, min(site.filling, int(site.growth * usual))) if self._is_counted else usual
+        return site.pacing.grown(usual) if self._is_counted else usual
 
     @property
     def _follows_rows(self) -> bool:

@@ -16,9 +16,9 @@ from peer.train.client.settings import SCRIPT_FITTED
 from peer.train.script.optimizers import AdamState
 from peer.train.script.process import ScriptProcess
 from peer.train.trainer.learner import Learner
-from topology.traits import Trait, declared_traits
 
 BETA2 = "script.beta2"  # store key: that of the script's Adam, float64 [1]
+NO_ADAM = "the script has taken no step with torch's Adam or AdamW"
 
 
 class ScriptSquares:
@@ -35,16 +35,26 @@ class ScriptSquares:
         algorithm = self._learner.method.algorithm
         return isinstance(algorithm, SharedSquares) and algorithm.beta2 is not None
 
+    @property
+    def why_not_shared(self) -> str:
+        """Why the script's squares stay on this site, or ""."""
+        has_adam = self._steps_seen or BETA2 in self._learner.state.store
+        if not has_adam and self._process.has_whole_optimizers:
+            return self._learner.config.features.squares.why_off or NO_ADAM
+        return self._veto or ("" if self.are_shared else NO_ADAM)
+
     def follow(self) -> None:
         """Give the method the β₂ in the state. Call this whenever the method or the state is new."""
         learner = self._learner
         if BETA2 in learner.state.store and isinstance(algorithm := learner.method.algorithm, SharedSquares):
-            beta2 = float(learner.state.store[BETA2]) if self._may_share else None
+            beta2 = float(learner.state.store[BETA2]) if not self._veto else None
             learner.method = replace(learner.method, algorithm=replace(algorithm, beta2=beta2))
 
     def read(self, store: Store, num_steps: int) -> None:
         """Copy Adam's squares into `store`, after `num_steps` local steps."""
-        if not num_steps or not self._may_share or not (states := self._states_after_steps()):
+        if not num_steps or not self._learner.config.features.squares:
+            return
+        if not (states := self._states_after_steps()) or self._veto:
             return
         if not self.are_shared:
             self._learner.on_notice(SCRIPT_FITTED, "the script trains with Adam, so its coarse squares are shared")
@@ -70,11 +80,16 @@ class ScriptSquares:
         self._process.spread_squares()
 
     @property
-    def _may_share(self) -> bool:
-        config, method = self._learner.config, self._learner.method
-        if config.script_fit == "off" or not isinstance(method.algorithm, SharedSquares):
-            return False
-        return Trait.LINEAR in declared_traits(type(method.mixers["x"])) and self._process.has_whole_optimizers
+    def _veto(self) -> str:
+        """Why even a script with Adam cannot share its squares, or ""."""
+        config = self._learner.config
+        if not config.features.squares:
+            return config.features.squares.why_off or "method.squares_every is 0"
+        if config.script_fit == "off":
+            return "method.script_fit is 'off'"
+        if not self._process.has_whole_optimizers:
+            return "the optimizer's state is split among processes"
+        return "the script sends changes in four bits" if config.features.changes else ""
 
     def _states_after_steps(self) -> list[AdamState]:
         """Return Adam's states. Search again if the script seems to have replaced its optimizer."""

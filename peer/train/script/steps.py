@@ -6,6 +6,7 @@ The trainer cannot call the script, so the script has done its steps before the 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
@@ -13,17 +14,20 @@ import msgspec
 import torch
 from torch import Tensor
 
-from aggregation.best_model import ITERATE
+from aggregation.features import Features
+from aggregation.stages.base import ITERATE
 from aggregation.steps.sam import SAM
 from aggregation.store import Store
 from peer.errors import ConfigError
 from peer.train.client.requests import (
     Handlers,
     SavedCheckpoint,
+    SnapshotWritten,
     TrainerAck,
     TrainerOpened,
 )
-from peer.train.client.settings import MISSING_IDEA, TrainConfig
+from peer.train.client.script_settings import FLOWER_CLIENT
+from peer.train.client.settings import FEATURE_OFF, MISSING_IDEA, TrainConfig
 from peer.train.client.version_requests import SetResult
 from peer.train.models.layout import space_of, unfreezable_parameters, with_huge_tensors
 from peer.train.models.local_state import LocalState
@@ -35,7 +39,7 @@ from peer.train.script.reach import ScriptReach
 from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.sharpness import Ball
-from peer.train.script.squares import ScriptSquares
+from peer.train.script.squares import NO_ADAM, ScriptSquares
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.local_steps import keep_changed, watch_on
@@ -122,15 +126,13 @@ class ScriptSteps(LocalSteps):
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         self.squares.follow()
-        return opened
+        return msgspec.structs.replace(opened, features=self._narrow_features())
+
+    def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:
+        return msgspec.structs.replace(snapshot, features=self._narrow_features())
 
     def before_mix(self, mix: MixInput) -> MixInput:
-        """Turn off the momentum that is only for Adam, and all momentum after the last step."""
-        learner = self._learner
-        config = learner.config
-        has_momentum = config.round_momentum or self.squares.are_shared
-        if not has_momentum or (self.has_loop_ended and config.script_fit != "off"):
-            learner.site = msgspec.structs.replace(learner.site, momentum=0.0)
+        self._narrow_features()
         return mix
 
     def reach(self, mix: MixInput) -> list[float]:
@@ -187,6 +189,22 @@ class ScriptSteps(LocalSteps):
         learner.state.steps = before.steps
         learner.init_method(before.gossip_step)
         return True
+
+    def _narrow_features(self) -> Features:
+        """Turn off the features that this script rules out, and log each unexpected reason once. Return the rest."""
+        learner, config = self._learner, self._learner.config
+        reason = self.squares.why_not_shared
+        needs_squares = not (config.round_momentum or self.squares.are_shared)
+        lost = ("squares", "momentum") if needs_squares else ("squares",)
+        features = config.features.without(*lost, because=reason, is_expected=reason in (NO_ADAM, FLOWER_CLIENT))
+        features = features.without("growth", because=self.length.why_not_counted, is_expected=True)
+        if self.has_loop_ended and config.script_fit != "off":
+            features = features.without("momentum", because="the script has ended", is_expected=True)
+        for warning in features.warnings():
+            if warning not in (*learner.method.features.warnings(), *config.features.warnings()):
+                learner.on_notice(FEATURE_OFF, warning)
+        learner.method = replace(learner.method, features=features)
+        return features
 
     def _set_result(self, path: Path) -> TrainerAck:
         if not check_file(path, self._learner.judged)[0]:

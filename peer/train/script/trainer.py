@@ -38,7 +38,7 @@ from peer.train.client.requests import (
     TrainerRequest,
     TrainFrom,
 )
-from peer.train.client.script_settings import for_flower_client, with_codec_for
+from peer.train.client.script_settings import FLOWER_CLIENT, for_flower_client, with_codec_for
 from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
 from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, with_huge_tensors
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
@@ -249,8 +249,15 @@ def _fitted(config: TrainConfig, script: Script, width: int) -> TrainConfig:
     if config.grows_store:
         room = store_for(STATE_COPIES * snapshot_size(width))
         config = msgspec.structs.replace(config, max_bytes=max(config.max_bytes, room.max_bytes))
-    config = with_codec_for(config, config.protocol, width) if script.client is None else for_flower_client(config)
-    return msgspec.structs.replace(config, sends_changes=config.sends_changes and config.codec is not None)
+    features = config.features
+    if script.client is None:
+        config = with_codec_for(config, config.protocol, width)
+    elif config.script_fit != "off":
+        features = for_flower_client(features)
+    if config.codec is None:
+        reason = f"the model has only {width:,} parameters" if script.client is None else FLOWER_CLIENT
+        features = features.without("half", "changes", because=reason, is_expected=True)
+    return msgspec.structs.replace(config, swarm_features=features)
 
 
 def _script_setup(
@@ -262,7 +269,7 @@ def _script_setup(
     setup = Setup(
         device=next(model.parameters()).device,
         task=None,
-        method=build_method(config),
+        method=build_method(config, config.features, config.total_rounds),
         attacker=build_attacker(config),
         model=model,
         space=space,

@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from aggregation import best_model
 from aggregation.audits import Exposure, Report, registry
 from aggregation.errors import SpaceError
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import rows_rng
+from aggregation.stages import best_model
 from peer.errors import TrainerError
 from peer.evaluation.audits import AttackResult, AuditResult
 from peer.train.client.settings import TrainConfig

@@ -30,8 +30,8 @@ from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.store import MessageLayout
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
+from peer.config.features import features_of
 from peer.config.peer_file import DataSettings, PeerFile
-from peer.config.sites import squares_every
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
 from peer.errors import IntegrityError, TrainerError
@@ -305,7 +305,7 @@ class _WeightLoader:
         codec = None if spec is None else ModelCodec(codecs.build(spec.name, spec.params), self._space)
         algorithm = self._swarm.method.algorithm
         channels = algorithms.build(algorithm.name, algorithm.params).channels
-        if every := squares_every(self._swarm):
+        if every := features_of(self._swarm).squares_every:
             channels = SharedSquares(every, None, self._swarm.method.squares_packed).channels
         return snapshot_form(codec, MessageLayout(channels, self._space))
 

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from aggregation import best_model
 from aggregation.algorithms.shared_squares import SHARED, SharedSquares
 from aggregation.sites import UNWEIGHTED, SiteRule
+from aggregation.stages import best_model
 from peer.config.protocols import traits_of
 from peer.core.messages import Manifest
 from peer.core.sources import Source

@@ -9,7 +9,7 @@ import numpy as np
 from aggregation.algorithms import registry as algorithms
 from peer.config.components import SCRIPT_TASK, shares_app_metrics
 from peer.config.disclosure import MIN_GROUP, MIN_SUMMED, RULES, Disclosure
-from peer.config.sites import pace_of, squares_every
+from peer.config.features import features_of, pace_of
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import traits_in
 from peer.core.sources import Source
@@ -52,14 +52,15 @@ def _figure(source: Source, persons: int | None, policy: Disclosure) -> SharedFi
 def _unused(task: object, swarm: SwarmFile) -> set[Source]:
     table = task.config if isinstance(task, TableTask) else None
     has_numbers = table is not None and bool(table.numbers or table.dates) and not table.scales
+    sends_squares = Trait.SENDS_SQUARES in traits_in(swarm.method, "algorithm")
     is_used = {
         Source.SOLO_MODEL: table is None and isinstance(task, LocalTask),
         Source.VOTES: table is not None and table.with_linear,
         Source.COLUMN_MOMENTS: has_numbers,
         Source.COLUMN_HISTOGRAMS: has_numbers and table is not None and table.embeds,
         Source.HELD_OUT_HISTOGRAMS: table is None or bool(table.classes),
-        Source.SQUARES: squares_every(swarm) > 0 or Trait.SENDS_SQUARES in traits_in(swarm.method, "algorithm"),
-        Source.SPEED: pace_of(swarm, swarm.topology, swarm.sampler) is not None,
+        Source.SQUARES: sends_squares or features_of(swarm).squares_every > 0,
+        Source.SPEED: pace_of(swarm) is not None,
         Source.APP_METRICS: shares_app_metrics(swarm),
         Source.MAIN_CLASSES: swarm.sampler.name == "affinity",
         Source.SCHEMA: table is not None,

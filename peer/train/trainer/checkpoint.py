@@ -27,8 +27,8 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from aggregation import vector_pool
-from aggregation.method import RESTING
+from aggregation import stages, vector_pool
+from aggregation.algorithms import shared_squares
 from aggregation.store import Store
 from peer.errors import StoreError, TrainerError
 from peer.store.content_folder import MAX_BYTES
@@ -77,6 +77,7 @@ MIXED = "trainer.mixed"
 NUM_CHANGES = "trainer.changes"  # a key of the store
 _LOSS = "trainer.loss"
 _ALONE = "trainer.alone"
+RESTING = {*stages.RESTING, *shared_squares.RESTING}
 
 
 @dataclass

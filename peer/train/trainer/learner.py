@@ -171,7 +171,7 @@ class Learner:
 
     def reconfigure(self, config: TrainConfig) -> None:
         self.config = config
-        self.method = self._with_step(build_method(config))
+        self.method = self._with_step(build_method(config, config.features, config.total_rounds))
 
     def init_method(self, gossip_step: int) -> None:
         """Start the state of the method from the current model."""

@@ -8,10 +8,10 @@ import torch
 from torch import nn
 
 from aggregation.algorithms import registry as algorithms
+from aggregation.stages.reach import RoundLength, Sender, reach_of
 from aggregation.steps import registry as step_registry
 from aggregation.steps.gradient_step import LocalStep
 from aggregation.store import Store
-from aggregation.weights.reach import RoundLength, Sender, reach_of
 from peer.train.hardware.devices import has_float64
 from peer.train.hardware.steps import StepsOnGpu
 from peer.train.models.layout import written_names

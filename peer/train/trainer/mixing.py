@@ -5,16 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
 
 from aggregation.algorithms import Algorithm
-from aggregation.best_model import ITERATE
 from aggregation.contribution import slot_reputations
-from aggregation.neighbourhood import Ctx, Inbox, Meta
+from aggregation.neighbourhood import Ctx, Inbox, Meta, Outliers, Reach
 from aggregation.seeding import derived_seed, peer_number
-from aggregation.weights.outliers import LARGEST, ChangeWatch
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import ModelChange, ModelWeight
 from peer.identity import peer_id_of
@@ -38,7 +37,6 @@ class Mixing:
         self._learner = learner
         self._steps = steps
         self._labels = _label_check(learner)
-        self._watch = ChangeWatch(1, learner.judged, has_own_optimizers=steps.has_own_optimizer)
         self.outliers: dict[PeerId, ModelChange] = {}  # of the single models in the last mix
 
     @property
@@ -79,35 +77,22 @@ class Mixing:
         arrived = {} if mix.received.arrived is None else {"x": mix.received.arrived}
         channels = learner.message.unpack(mix.received.models)
         has_other_base_B = torch.tensor([mix.received.has_other_base])
-        inbox = Inbox(meta, channels, arrived, _hop_weights(slots, is_behind), has_other_base_B)
+        reach = None if learner.is_over(mix.gossip_step) else partial(self._reach, mix)
+        inbox = Inbox(meta, channels, arrived, _hop_weights(slots, is_behind), has_other_base_B, reach)
         self._check_labels(inbox, slots, ctx)
-        inbox = self._judge_changes(inbox, mix, authors)
         is_last_step = (mix.gossip_step + 1) % learner.config.gossip_steps == 0
         ends_round = is_last_step and not (learner.is_over(mix.gossip_step) or mix.has_more_hops)
         given = learner.method.mix(
             learner.state.store, inbox, replace(ctx, eval=evaluator), last=ends_round, catching_up=mix.catching_up
         )
+        self.outliers = {} if given.outliers is None else _by_author(given.outliers, authors, slots)
         if not learner.method.has_enough_models(meta).all():
             return {}
         return dict(zip(authors, map(ModelWeight, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
 
-    def _judge_changes(self, inbox: Inbox, mix: MixInput, authors: Sequence[PeerId]) -> Inbox:
-        """Measure the changes, if the method keeps the model that the round began with. Return the bounded inbox."""
-        learner = self._learner
-        store = learner.state.store
-        self.outliers = {}
-        if ITERATE not in store or mix.catching_up or inbox.cov or learner.is_over(mix.gossip_step):
-            return inbox
-        around = inbox.neighbourhood("x", store["x"])
-        node, step = torch.tensor([0]), torch.tensor([mix.gossip_step])
-        self._watch.largest_N = store.state(LARGEST, self._watch.largest_N)  # so it is in the checkpoints
+    def _reach(self, mix: MixInput) -> Reach:
         reach_BK = torch.tensor([self._steps.reach(mix)], dtype=torch.float64)
-        found = self._watch.judge(node, step, around, store[ITERATE], reach_BK, learner.config.max_change)
-        changes = map(ModelChange, found.ratio[0].clamp_max(MAX_RATIO).tolist(), found.is_outlier[0].tolist())
-        for author, slot, change in zip(authors, mix.slots, changes, strict=True):
-            if not (slot.is_sum or slot.age_rounds or math.isnan(change.ratio)):
-                self.outliers[author] = change
-        return replace(inbox, kept=found.kept) if learner.config.max_change else inbox
+        return Reach(reach_BK, is_local=self._steps.has_own_optimizer)
 
     def reputations(self, slots: Sequence[Slot]) -> dict[PeerId, float]:
         """Return the contribution score of each author in `slots` that has one."""
@@ -151,6 +136,16 @@ def _label_check(learner: Learner) -> LabelCheck | None:
     is_rare = any(channel.name == "x" for channel in learner.message.rare)  # NaN in most messages
     has_models = learner.message.has_model and not is_rare and learner.config.disclosure.data_may_steer
     return LabelCheck(oracle) if isinstance(oracle, LocalOracle) and has_models else None
+
+
+def _by_author(outliers: Outliers, authors: Sequence[PeerId], slots: Sequence[Slot]) -> dict[PeerId, ModelChange]:
+    """Return the findings on the single models of this round."""
+    changes = map(ModelChange, outliers.ratio[0].clamp_max(MAX_RATIO).tolist(), outliers.is_outlier[0].tolist())
+    return {
+        author: change
+        for author, slot, change in zip(authors, slots, changes, strict=True)
+        if not (slot.is_sum or slot.age_rounds or math.isnan(change.ratio))
+    }
 
 
 def _meta(authors: Sequence[PeerId], slots: Sequence[Slot]) -> Meta:

@@ -26,9 +26,9 @@ from typing import TypeVar
 import msgspec
 from torch import Tensor
 
-from aggregation.best_model import rounds_without_progress
 from aggregation.neighbourhood import Ctx
 from aggregation.sites import UNWEIGHTED, Weighting
+from aggregation.stages.best_model import rounds_without_progress
 from peer.core.messages import Manifest, PeerId
 from peer.core.rounds.influence import ModelWeight
 from peer.errors import StoreError, TrainerError
@@ -230,6 +230,7 @@ class Trainer:
             saved=writer.status() if resumed and writer.saved != CheckpointId() else None,
             data=learner.data.status,
             layout=described(learner.model, learner.space),
+            features=learner.method.features,
         )
         for part in self._parts:
             opened = part.opened(opened)
@@ -372,6 +373,7 @@ class Trainer:
             is_alone=state.is_alone and learner.can_measure_others and not has_gain,
             learning_rate=self.steps.rate,
             gradients=learner.gradients.health,
+            features=learner.method.features,
         )
         for part in self._parts:
             written = part.written(written)
@@ -412,9 +414,7 @@ class Trainer:
         if has_more_hops:
             self._num_hops += 1
             self.saver.writer.keep_sums(self._num_hops)
-            return Mixed(
-                gossip_step, len(slots), math.nan, disagreement, weights=weights, outliers=outliers
-            )
+            return Mixed(gossip_step, len(slots), math.nan, disagreement, weights=weights, outliers=outliers)
         self.begin(next_step)
         mixed = self._finish_mix(slots, disagreement, heard_enough=heard_enough)
         return msgspec.structs.replace(mixed, weights=weights, outliers=outliers)

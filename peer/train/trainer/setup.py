@@ -13,11 +13,12 @@ from torch import Tensor, nn
 
 from aggregation import vector_pool
 from aggregation.contribution import with_scoring
+from aggregation.features import Features
 from aggregation.method import Composition, Method
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.steps.gradient_step import LocalStep
-from peer.config.components import SCRIPT_TASK
+from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
 from peer.system.native import speed_up_mixing
 from peer.train.client.settings import TrainConfig
@@ -79,7 +80,7 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notic
     task = tasks.build(config.task.name, config.task.params)
     if isinstance(task, LocalTask):
         task.own_columns = config.data.column_map
-    method = build_method(config)
+    method = build_method(config, config.features, config.total_rounds)
     attacker = build_attacker(config)
 
     on_progress("building the model", 0, 0)
@@ -110,27 +111,19 @@ def load_extensions(config: TrainConfig, on_notice: NoticeHook) -> None:
     run_plugins(config.plugins)
 
 
-def build_method(config: TrainConfig) -> Method:
-    """Build the learning method from the names of its components."""
+def build_method(settings: MethodSettings, features: Features, total_rounds: int) -> Method:
+    """Build the learning method from the names of its components, for a trainer or for the simulator."""
     composition = Composition(
-        algorithm=config.algorithm,
-        step=config.step,
-        mixer=config.mixer,
-        weights=config.weights,
-        outer=config.outer,
-        step_count=config.step_count,
-        gossip_steps=config.gossip_steps,
+        algorithm=settings.algorithm,
+        step=settings.step,
+        mixer=settings.mixer,
+        weights=settings.weights,
+        outer=settings.outer,
+        step_count=settings.step_count,
+        gossip_steps=settings.gossip_steps,
     )
-    is_unfitted_script = config.task.name == SCRIPT_TASK and config.script_fit == "off"
-    method = composition.build(
-        config.total_rounds,
-        may_keep_best=config.may_keep_best,
-        mean_rounds=1 if is_unfitted_script else config.mean_rounds,
-        squares_every=config.squares_every,
-        squares_packed=config.squares_packed,
-        sends_changes=config.sends_changes,
-    )
-    return with_scoring(method, config.contribution, config.contribution_every)
+    method = composition.build(total_rounds, features, squares_packed=settings.squares_packed)
+    return with_scoring(method, settings.contribution, settings.contribution_every)
 
 
 def build_attacker(config: TrainConfig) -> Attacker | None:

@@ -13,6 +13,7 @@ import torch
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import PublicCopies
 from aggregation.codecs.exact_tensors import is_huge, is_small
+from aggregation.features import PLAIN_GOSSIP
 from aggregation.store import MessageLayout, Store
 from peer.store.privacy_ledger import PrivacyLedger
 from peer.train.client import protocol
@@ -50,7 +51,7 @@ class TrialTrainer:
         self._has_own_batches = False
         self._step_times: list[float] = []
         self._skipped_gpus: list[str] = []
-        plain = msgspec.structs.replace(config, algorithm=ComponentSpec("gossip"), squares_every=0, mean_rounds=1)
+        plain = msgspec.structs.replace(config, algorithm=ComponentSpec("gossip"), swarm_features=PLAIN_GOSSIP)
         setup = replace(task_setup(plain, self._note, self._notice), load_data=self._load_data)
         self._trainer = Trainer(plain, setup=setup, on_progress=self._note, on_notice=self._notice)
         self.learner = self._trainer.learner

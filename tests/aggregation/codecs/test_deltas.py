@@ -14,10 +14,11 @@ from aggregation.seeding import rows_rng
 from aggregation.sites import Weighting
 from aggregation.store import Store
 from peer.system.native import MIXING
+from tests.aggregation.stages import features
 
 SPACE = ParamSpace.from_module(nn.Sequential(nn.Linear(301, 67), nn.BatchNorm1d(67)))
 (PARAMETERS,), (BUFFERS,) = SPACE.parameters, SPACE.buffers
-METHOD = Composition().build(sends_changes=True)
+METHOD = Composition().build(features=features(changes=True, momentum=0.5))
 
 
 @pytest.fixture(params=["torch", "C"])
@@ -29,7 +30,7 @@ def passes(request, monkeypatch):
 
 def context(round=0):
     rng = rows_rng(1, bytes(32), ["a"], [round])
-    return Ctx.single(t=round, lr=0.1, neighbours=1, space=SPACE, rng=rng, site=Weighting(momentum=0.5))
+    return Ctx.single(t=round, lr=0.1, neighbours=1, space=SPACE, rng=rng, site=Weighting(has_one_mean=True))
 
 
 def noise(seed, size=1.0):

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from aggregation.outer.round_momentum import LAST_MEAN
+from aggregation.stages.momentum import LAST_MEAN
 from netsim.experiments.campaign import load_scenario
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import read_scenario, warn_once, with_settings

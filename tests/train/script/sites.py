@@ -1,13 +1,15 @@
 """Scripts at several sites that mix on a complete graph, in one process and without daemons."""
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
+from peer.config.features import features_of
 from peer.config.peer_file import TrainSettings
-from peer.config.sites import sends_changes, site_rule, squares_every
+from peer.config.sites import site_rule
 from peer.planning.choices import with_own_settings
 from peer.planning.fitting import draft_settings, fit_settings
 from peer.train.client.requests import Mix, Slot, Train
 from peer.train.client.settings import TrainConfig
+from peer.train.profiles import PROFILES, Kind
 from peer.train.script.process import LoopState, ScriptProcess
 from peer.train.script.script import Script
 from peer.train.script.trainer import ScriptTrainer
@@ -21,6 +23,10 @@ def new_swarm(recipe="hops", **settings):
     return with_own_settings(swarm, {f"method.{name}": value for name, value in settings.items()})
 
 
+def lower_thresholds(monkeypatch, **thresholds):
+    monkeypatch.setitem(PROFILES, Kind.SCRIPT, PROFILES[Kind.SCRIPT]._replace(**thresholds))
+
+
 class Site:
     """A script whose `loop` yields the loss after each optimizer step."""
 
@@ -31,13 +37,13 @@ class Site:
         self.process = ScriptProcess(script.model, LoopState())
         self.loop = iter(loop)
         config = TrainConfig(
-            **asdict(replace(swarm.method, squares_every=squares_every(swarm))),
+            **asdict(swarm.method),
             swarm=SWARM,
             seed=1,
             node=folder.name,
             task=swarm.task,
             folder=folder,
-            sends_changes=sends_changes(swarm, swarm.topology, swarm.sampler),
+            swarm_features=features_of(swarm),
             total_rounds=swarm.rounds.total,
             train=TrainSettings(checkpoint_every_s=checkpoint_every_s),
         )
@@ -65,7 +71,7 @@ class Site:
 
 def play(sites, swarm, rounds=None):
     """Train and mix for `rounds`, or until all loops have ended and a round had no steps."""
-    rule = site_rule(swarm, swarm.sampler)
+    rule = site_rule(swarm)
     sizes = rule.sizes([site.opened.samples for site in sites])
     weightings = [rule.weighting(site.opened.samples, sizes, is_complete=True) for site in sites]
     first = step = sites[0].trainer.learner.state.gossip_step

@@ -5,9 +5,8 @@ import torch
 from torch import nn
 
 from peer.planning.plan import SwarmRequest, plan_swarm
-from peer.train.client import script_settings
 from peer.train.client.settings import CUT_VALUES
-from tests.train.script.sites import new_swarm, play
+from tests.train.script.sites import lower_thresholds, new_swarm, play
 from tests.train.script.test_fitted import site
 
 
@@ -32,8 +31,7 @@ FORMS = {"changes": {}, "whole": {"changes": False}}
 
 @pytest.fixture(autouse=True)
 def all_models_are_large(monkeypatch):
-    monkeypatch.setattr(script_settings, "CHANGES_FROM", 100)
-    monkeypatch.setattr(script_settings, "HALF_FROM", 100)
+    lower_thresholds(monkeypatch, changes_from=100, half_from=100)
 
 
 def played(folder, swarm, constants=(1.0,), rate=0.01, width=100):

@@ -9,20 +9,20 @@ from msgspec.structs import replace
 from torch import nn
 
 from aggregation.algorithms.shared_squares import SHARED
-from aggregation.best_model import ITERATE
 from aggregation.sites import Weighting
+from aggregation.stages.best_model import ITERATE
+from aggregation.step_counts.pacing import Pacing
 from aggregation.steps.sam import ascent_point
 from peer.config.changes import changed
-from peer.config.unused import warnings_of_swarm
 from peer.planning.plan import SwarmRequest, plan_swarm
+from peer.planning.unused import warnings_of_swarm
 from peer.status.site_figures import loss_of
-from peer.train.client import script_settings
 from peer.train.client.requests import Train
 from peer.train.client.script_settings import size_limit, with_codec_for
 from peer.train.client.settings import ASSUMED_BATCHES, DOUBTED_SCORE, MISSING_IDEA, UNFITTED_SCRIPT
 from peer.train.client.version_requests import EvaluateModel, TakeStart, WriteModel
 from peer.train.script.script import FlowerClient, Script
-from tests.train.script.sites import Site, new_swarm, play
+from tests.train.script.sites import Site, lower_thresholds, new_swarm, play
 
 
 def network(seed=1):
@@ -105,13 +105,13 @@ def test_a_model_that_is_not_called_needs_the_batch_size(tmp_path, given, steps)
 @pytest.mark.parametrize(("filling", "steps"), [(0, 10), (19, 10), (25, 20), (500, 20)])
 def test_rounds_on_a_slow_line_grow_by_whole_epochs(tmp_path, filling, steps):
     one = site(tmp_path, new_swarm())
-    one.train(Train(0, Weighting(typical=100, filling=filling, growth=2.0)))
+    one.train(Train(0, Weighting(typical=100, pacing=Pacing(filling=filling, growth=2.0))))
     assert one.steps_by_round == [steps]
 
 
 def test_a_large_model_sends_changes_and_all_sites_end_alike(tmp_path, monkeypatch):
     exact = unlike_sites(tmp_path / "exact", new_swarm())  # with SGD, because Adam amplifies any rounding
-    monkeypatch.setattr(script_settings, "CHANGES_FROM", 100)
+    lower_thresholds(monkeypatch, changes_from=100)
     sites = unlike_sites(tmp_path, new_swarm())
     assert sites[0].opened.base
     assert not exact[0].opened.base

@@ -7,9 +7,9 @@ import safetensors.torch
 import torch
 
 from aggregation import param_space, vector_pool
-from aggregation.best_model import ITERATE
 from aggregation.sites import Weighting
-from aggregation.weights.outliers import LARGEST
+from aggregation.stages.best_model import ITERATE
+from aggregation.stages.bound import LARGEST
 from peer.core.messages import Manifest
 from peer.train.client.requests import Slot
 from peer.train.client.version_requests import RestoreModel, WriteModel
@@ -17,24 +17,24 @@ from peer.train.tensors import tensor_file
 from peer.train.trainer import checkpoint
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.snapshots import snapshot_form
+from tests.aggregation.stages import features
 from tests.train.samples import digits
 from topology.registry import ComponentSpec
 
-SITE = Weighting(momentum=0.5)
+SITE = Weighting(has_one_mean=True)
 METHOD = {
     "step": ComponentSpec("adam"),
     "codec": ComponentSpec("half"),
     "squares_every": 2,
     "squares_packed": True,
-    "mean_rounds": 4,
     "changes": True,
-    "sends_changes": True,
 }
 
 
-def trainer_in(folder, name, **changes):
+def trainer_in(folder, name, mean_rounds=4, **changes):
     (folder / name).mkdir(parents=True, exist_ok=True)
-    return new_trainer(digits(folder / name / "snapshots", node=name, **METHOD | changes))
+    in_effect = features(squares_every=2, changes=True, momentum=0.5, running_mean=mean_rounds * (mean_rounds > 1))
+    return new_trainer(digits(folder / name / "snapshots", node=name, swarm_features=in_effect, **METHOD | changes))
 
 
 def slot(written, number, *, is_change):

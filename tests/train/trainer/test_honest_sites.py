@@ -27,8 +27,9 @@ def data(path):
     return TensorDataset(inputs, mean + 0.1 * torch.linspace(-1, 1, rows)[:, None])
 """
 NETWORK = "nn.Sequential(nn.Linear(16, 16), nn.ReLU(), nn.Linear(16, 1))"
-RULE = SiteRule("mix", max_stretch=8.0, momentum=0.8)
+RULE = SiteRule("mix", max_stretch=8.0)
 METHOD = {"squares_every": 4, "mean_rounds": 8, "max_change": 5.0, "batch_size": 128, "checkpoint_every_s": 3600.0}
+METHOD |= {"round_momentum": 0.8, "site_weights": "rows"}
 ADAM, SGD = ComponentSpec("adam"), ComponentSpec("sgd", {"lr": 1e-4})
 
 

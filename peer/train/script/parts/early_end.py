@@ -17,7 +17,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from aggregation.best_model import restart_mean
+from aggregation.stages.best_model import restart_mean
 from aggregation.store import Store
 from peer.core.messages import Manifest
 from peer.train.script.steps import ScriptSteps

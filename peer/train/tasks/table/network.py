@@ -120,7 +120,7 @@ class NetworkBlend(Blend):
 
     starts: Tensor  # the place of each column's missing category; its other categories follow
     is_present: Tensor  # 0 at these places, and 1 at the others
-    held_out_votes: Tensor  # see `aggregation.best_model`
+    held_out_votes: Tensor  # see `aggregation.stages.best_model`
 
     def __init__(
         self,

@@ -9,8 +9,8 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 
+from aggregation.stages.bound import LARGEST
 from aggregation.store import Store
-from aggregation.weights.outliers import LARGEST
 from peer.errors import TrainerError
 from peer.train.client.requests import Handlers, Mixed, OutgoingFile, SnapshotVerdict
 from peer.train.client.version_requests import AdmitModel, MergeModels, RestoreModel, WriteModel

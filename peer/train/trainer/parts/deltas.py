@@ -31,7 +31,7 @@ from aggregation.neighbourhood import Ctx, Dense, Values, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Store
 from aggregation.vector_pool import release_files
-from peer.config.sites import HALF
+from peer.config.features import HALF
 from peer.config.traits import traits_in
 from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
@@ -173,7 +173,7 @@ class ChangeFormat(SnapshotFormat):
     def base(self) -> bytes:
         """The name of the base, or b"" while this device reads no changes."""
         learner = self._learner
-        base_1D = deltas.base_of(learner.state.store) if learner.method.sends_changes else None
+        base_1D = deltas.base_of(learner.state.store) if learner.method.features.changes else None
         if base_1D is None:
             return b""
         if self._name is None or self._name.of() is not base_1D or self._name.version != base_1D._version:
@@ -186,7 +186,7 @@ class ChangeFormat(SnapshotFormat):
     def written(self, st: Store, x: Tensor, ctx: Ctx) -> TensorFile:
         learner, self.change = self._learner, None
         is_for_mix = x is st["x"] and learner.state.trained and not learner.is_over(learner.state.gossip_step)
-        if not (is_for_mix and learner.method.sends_changes):
+        if not (is_for_mix and learner.method.features.changes):
             fields = self._codec.encode(st, x, ctx).fields
             return tensor_file({name: field[0] for name, field in fields.items()} | self._squares(st))
         others = self._squares(st)

@@ -9,7 +9,7 @@ from torch import Tensor
 from aggregation.codecs.deltas import MAX_HALF
 from aggregation.codecs.exact_tensors import is_small, largest_in
 from aggregation.param_space import Segment
-from peer.config.sites import HALF
+from peer.config.features import HALF
 from peer.train.client.requests import SnapshotWritten, TrainerOpened
 from peer.train.client.settings import CUT_VALUES
 from peer.train.models.watch import named
@@ -75,7 +75,7 @@ class HalfPrecisionWatch(Part):
         before = self._last.get(segment.name, values)
         self._last[segment.name] = values
         moved = values != before
-        may_lose = bool(moved.any()) and not self._learner.method.sends_changes  # changes send their error later
+        may_lose = bool(moved.any()) and not self._learner.method.features.changes  # changes send their error later
         is_losing = may_lose and (values.half() == before.half())[moved].float().mean() > LOST
         self._losing[segment.name] = self._losing[segment.name] + 1 if is_losing else 0
         return self._losing[segment.name] >= NUM_ROUNDS

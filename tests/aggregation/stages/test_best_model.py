@@ -3,14 +3,20 @@
 import pytest
 import torch
 
-from aggregation import best_model
-from aggregation.best_model import EVERY, ITERATE, PATIENCE, VOTES
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
+from aggregation.stages import best_model
+from aggregation.stages.best_model import EVERY, ITERATE, PATIENCE, VOTES
 from aggregation.store import Store
+from tests.aggregation.stages import features
 
 SPACE = ParamSpace([Segment("weight", 0, (1,), "bias"), Segment(VOTES, 1, (2,), "buffer")])
+STAGE = best_model.KeptModel(features(running_mean=0))
+
+
+def ctx_of(space):
+    return Ctx.single(t=0, lr=0.0, neighbours=0, space=space, rng=None)
 
 
 class Sites:
@@ -19,7 +25,7 @@ class Sites:
     def __init__(self, optima, weights, rows=1e9):
         self.optima, self.weights, self.rows = torch.tensor(optima), torch.tensor(weights), rows
         self.st, self.round, self.farthest = Store(x=torch.zeros(len(optima), 3)), 0, 0.0
-        best_model.begin(self.st, SPACE)
+        STAGE.restart(self.st, ctx_of(SPACE))
 
     def held_out_losses(self, models):
         losses = (models[:, :, 0] - self.optima[:, None]).square().double()
@@ -28,11 +34,11 @@ class Sites:
     def run(self, rounds, drift=0.01):
         count = len(self.optima)
         for t in range(self.round, self.round + rounds):
-            best_model.resume(self.st)
+            STAGE.before_steps(self.st)
             self.st["x"][:, 0] += drift
             self.st["x"] = (self.weights @ self.st["x"]).repeat(count, 1)
             ts, rng = torch.full((count,), t), rows_rng(1, "test", range(count), [t] * count)
-            best_model.keep(self.st, Ctx(t=ts, now=ts, lr=ts, neighbours=ts, space=SPACE, rng=rng, eval=self))
+            STAGE.after_round(self.st, Ctx(t=ts, now=ts, lr=ts, neighbours=ts, space=SPACE, rng=rng, eval=self))
             self.farthest = max(self.farthest, float(self.st[ITERATE][0, 0]))
         self.round += rounds
         return self.st["x"][:, 0].tolist()
@@ -65,6 +71,6 @@ def test_a_site_without_held_out_rows_abstains():
 
 def test_a_model_without_votes_is_left_alone():
     st = Store(x=torch.ones(1, 1))
-    best_model.begin(st, ParamSpace(SPACE.segments[:1]))
-    best_model.resume(st)
+    STAGE.restart(st, ctx_of(ParamSpace(SPACE.segments[:1])))
+    STAGE.before_steps(st)
     assert (list(st), best_model.rounds_without_progress(st)) == (["x"], None)

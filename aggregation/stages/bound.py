@@ -34,18 +34,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from aggregation.lazy_torch import Tensor, torch
-from aggregation.neighbourhood import Neighbourhood
+from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Outliers, Reach
 from aggregation.param_space import ParamSpace
-from aggregation.weights.reach import SURGE
+from aggregation.stages.base import ITERATE, Stage
+from aggregation.stages.reach import SURGE
+from aggregation.store import Store
 
 # B nodes, K slots, D entries of the model
 
 OUTLIER_RATIO = 5.0  # from here on, a member is named
 LARGE_FACTOR = 1.5  # of the largest local change
-LARGEST = "outliers.largest"  # the store's key for that change, [B]
 REVERSED_COSINE, REVERSED_RATIO = -0.3, 1.5
 ALONG_COSINE = 0.9  # of the local change with s
 LOST_SHARE = 0.3  # a model with less of s has lost it
@@ -53,16 +55,10 @@ MANY_WEIGHTS = 100  # fewer ones may point the opposite way by chance
 PIECE_ENTRIES = 1 << 16
 MAX_PIECES = 32  # of a larger model, evenly spread pieces give an estimate
 
-
-class Changes(NamedTuple):
-    """The ratio of each slot, whether it looks broken, and the share of its weight that it keeps. All are [B, K].
-
-    A ratio is NaN if the slot is empty, or if no model has changed.
-    """
-
-    ratio: Tensor
-    is_outlier: Tensor
-    kept: Tensor
+LARGEST = "outliers.largest"  # the largest local change so far, [B]
+USUAL = "outliers.usual"  # the usual change of this round, float64 [B]
+MOST = "outliers.most"  # most models of this round have changed no more than this, float64 [B]
+NEXT_ROUND = "outliers.round"  # the round after that of `USUAL`, int64 [B]
 
 
 class _Measured(NamedTuple):
@@ -75,80 +71,69 @@ class _Measured(NamedTuple):
     share: Tensor  # of s in v: ⟨v, s⟩ / ‖s‖²
 
 
-class ChangeWatch:
-    """Remembers the usual change of `num_nodes` nodes over the hops of a round, and their largest local change.
+class Bound(Stage):
+    """Judges the trained entries of each received model. Without `max_change`, it only names the outliers."""
 
-    Only the trained entries of `space` count. `has_own_optimizers`: the members need not have the same learning rate.
-    """
+    @property
+    def is_on(self) -> bool:
+        return self.features.keeps_best
 
-    def __init__(self, num_nodes: int, space: ParamSpace, *, has_own_optimizers: bool = False) -> None:
-        self.largest_N = torch.zeros(num_nodes)
-        self._pieces = _pieces(space.trained)
-        self._num_measured = sum(piece.stop - piece.start for piece in self._pieces)
-        self._has_hidden_layers = _has_hidden_layers(space)
-        self._has_own_optimizers = has_own_optimizers
-        self._usual_N = torch.zeros(num_nodes, dtype=torch.float64)
-        self._most_N = torch.zeros(num_nodes, dtype=torch.float64)  # most models have changed no more than this
-        self._round_N = torch.full((num_nodes,), -1)  # in which `_usual_N` was measured
+    @property
+    def alters_mixes(self) -> bool:
+        return bool(self.features.bound)
 
-    def judge(
-        self,
-        nodes_B: Tensor,
-        round_B: Tensor,
-        h: Neighbourhood,
-        start_BD: Tensor,
-        reach_BK: Tensor,
-        max_change: float,
-    ) -> Changes:
-        """Judge the models of one mix.
-
-        `start_BD` is s, and `reach_BK` the reach of one round for each slot. A `max_change` of 0 bounds nothing.
-        """
-        ok_BK = h.meta.ok.cpu()
-        found = _measured(h, start_BD, self._pieces)
-        own_B, change_BK = found.own, found.change.masked_fill(~ok_BK, torch.nan)
-        is_first_B = self._round_N[nodes_B] != round_B
-        lower_B, upper_B = _medians(own_B, change_BK)
-        usual_B = lower_B.maximum(own_B).where(is_first_B, self._usual_N[nodes_B])
-        self._usual_N[nodes_B] = usual_B
-        self._most_N[nodes_B] = upper_B.where(is_first_B, self._most_N[nodes_B])
-        self._round_N[nodes_B] = round_B
-        ratio_BK = change_BK / usual_B.where(usual_B > 0, torch.nan)[:, None]
-        self.largest_N[nodes_B] = self.largest_N[nodes_B].maximum((own_B * is_first_B).nan_to_num(posinf=0.0).float())
-        of_reach_BK = change_BK / (reach_BK * (1 + h.meta.age.cpu()) * math.sqrt(self._num_measured))
-        is_impossible_BK, cannot_turn_BK = self._beyond_training(found, of_reach_BK)
-        is_large_BK = is_impossible_BK & (change_BK > LARGE_FACTOR * self.largest_N[nodes_B, None])
-        if self._has_own_optimizers:
-            is_large_BK &= change_BK > min(max_change or torch.inf, OUTLIER_RATIO) * self._most_N[nodes_B, None]
-        is_far_BK = is_large_BK & (ratio_BK > (max_change or torch.inf))
-        has_majority_B = is_first_B & (2 * is_far_BK.sum(dim=1) < 1 + ok_BK.sum(dim=1))
-        bounded_BK = (1 / ratio_BK).masked_fill(has_majority_B[:, None], 0.0)
-        is_opposite_BK = (found.cosine < REVERSED_COSINE) & (ratio_BK > REVERSED_RATIO)
-        is_reversed_BK = is_opposite_BK & (is_large_BK | cannot_turn_BK)
-        kept_BK = bounded_BK.where(is_far_BK, 1.0).masked_fill(is_reversed_BK & (max_change > 0), 0.0)
-        is_outlier_BK = is_reversed_BK | is_far_BK | (is_large_BK & (ratio_BK > OUTLIER_RATIO))
-        return Changes(ratio_BK, is_outlier_BK, kept_BK)
-
-    def _beyond_training(self, found: _Measured, of_reach_BK: Tensor) -> tuple[Tensor, Tensor]:
-        """Return which changes training cannot make, and which models it cannot have reversed, bool [B, K]."""
-        is_beyond_BK, is_fast_BK = of_reach_BK > 1, of_reach_BK > 1 / SURGE
-        if self._num_measured < MANY_WEIGHTS:
-            return is_beyond_BK, torch.zeros_like(is_beyond_BK)
-        if self._has_hidden_layers:
-            return is_beyond_BK | (is_fast_BK & (found.share < LOST_SHARE)), torch.ones_like(is_beyond_BK)
-        return is_beyond_BK, is_fast_BK & (found.own_cosine.abs() < ALONG_COSINE)[:, None]
+    def before_mix(self, st: Store, inbox: Inbox, ctx: Ctx) -> Inbox:
+        if inbox.reach is None or ITERATE not in st or inbox.is_catching_up or inbox.cov:
+            return inbox
+        around = inbox.neighbourhood("x", st["x"])
+        outliers, kept_BK = _judged(st, around, ctx, inbox.reach(), self.features.bound.value)
+        return replace(inbox, outliers=outliers, kept=kept_BK if self.alters_mixes else inbox.kept)
 
 
-def with_kept_shares(w_BK: Tensor, kept_BK: Tensor) -> Tensor:
-    """Return the weights after each slot has kept its share. All models of the mix divide the rest.
+def _judged(st: Store, h: Neighbourhood, ctx: Ctx, reach: Reach, max_change: float) -> tuple[Outliers, Tensor]:
+    """Return the outliers of one mix, and the share of its weight that each slot keeps, [B, K]."""
+    pieces = _pieces(ctx.space.trained)
+    num_measured = sum(piece.stop - piece.start for piece in pieces)
+    ok_BK = h.meta.ok.cpu()
+    found = _measured(h, st[ITERATE], pieces)
+    change_BK = found.change.masked_fill(~ok_BK, torch.nan)
+    is_first_B = _note_first_mix(st, ctx.t, found.own, change_BK)
+    ratio_BK = change_BK / st[USUAL].where(st[USUAL] > 0, torch.nan)[:, None]
+    of_reach_BK = change_BK / (reach.of_slots * (1 + h.meta.age.cpu()) * math.sqrt(num_measured))
+    is_impossible_BK, cannot_turn_BK = _beyond_training(found, of_reach_BK, ctx.space, num_measured)
+    is_large_BK = is_impossible_BK & (change_BK > LARGE_FACTOR * st[LARGEST][:, None])
+    if reach.is_local:
+        is_large_BK &= change_BK > min(max_change or torch.inf, OUTLIER_RATIO) * st[MOST][:, None]
+    is_far_BK = is_large_BK & (ratio_BK > (max_change or torch.inf))
+    has_majority_B = is_first_B & (2 * is_far_BK.sum(dim=1) < 1 + ok_BK.sum(dim=1))
+    bounded_BK = (1 / ratio_BK).masked_fill(has_majority_B[:, None], 0.0)
+    is_opposite_BK = (found.cosine < REVERSED_COSINE) & (ratio_BK > REVERSED_RATIO)
+    is_reversed_BK = is_opposite_BK & (is_large_BK | cannot_turn_BK)
+    kept_BK = bounded_BK.where(is_far_BK, 1.0).masked_fill(is_reversed_BK, 0.0)
+    is_outlier_BK = is_reversed_BK | is_far_BK | (is_large_BK & (ratio_BK > OUTLIER_RATIO))
+    return Outliers(ratio_BK, is_outlier_BK), kept_BK
 
-    A mix in which the local model has no weight stays as it is, because there is nothing to return to.
-    """
-    kept_w_BK = w_BK * kept_BK
-    own_B1 = 1.0 - w_BK.sum(dim=1, keepdim=True)
-    scaled_BK = kept_w_BK / (own_B1 + kept_w_BK.sum(dim=1, keepdim=True))
-    is_changed_B1 = (kept_BK < 1).any(dim=1, keepdim=True) & (own_B1 > 1e-9)
-    return scaled_BK.where(is_changed_B1, w_BK)
+
+def _note_first_mix(st: Store, round_B: Tensor, own_B: Tensor, change_BK: Tensor) -> Tensor:
+    """Record the changes of the nodes that mix for the first time in their round. Return those nodes, bool [B]."""
+    is_first_B = st.state(NEXT_ROUND, round_B) != round_B + 1
+    lower_B, upper_B = _medians(own_B, change_BK)
+    st[NEXT_ROUND] = round_B + 1
+    st[USUAL] = lower_B.maximum(own_B).where(is_first_B, st.state(USUAL, own_B))
+    st[MOST] = upper_B.where(is_first_B, st.state(MOST, own_B))
+    local_B = (own_B * is_first_B).nan_to_num(posinf=0.0).float()
+    st[LARGEST] = st.state(LARGEST, local_B).maximum(local_B)
+    return is_first_B
+
+
+def _beyond_training(found: _Measured, of_reach_BK: Tensor, space: ParamSpace, size: int) -> tuple[Tensor, Tensor]:
+    """Return which changes of `size` weights training cannot make, and which models it cannot reverse, bool [B, K]."""
+    is_beyond_BK, is_fast_BK = of_reach_BK > 1, of_reach_BK > 1 / SURGE
+    if size < MANY_WEIGHTS:
+        return is_beyond_BK, torch.zeros_like(is_beyond_BK)
+    if _has_hidden_layers(space):
+        return is_beyond_BK | (is_fast_BK & (found.share < LOST_SHARE)), torch.ones_like(is_beyond_BK)
+    return is_beyond_BK, is_fast_BK & (found.own_cosine.abs() < ALONG_COSINE)[:, None]
 
 
 def _has_hidden_layers(space: ParamSpace) -> bool:

@@ -6,9 +6,13 @@ import pytest
 import torch
 from torch import nn
 
-from aggregation.neighbourhood import Meta, Neighbourhood
+from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, Reach
 from aggregation.param_space import ParamSpace
-from aggregation.weights.outliers import ChangeWatch, with_kept_shares
+from aggregation.stages.base import ITERATE
+from aggregation.stages.bound import Bound
+from aggregation.store import Store
+from aggregation.weights.base import with_kept_shares
+from tests.aggregation.stages import features
 
 START = torch.tensor([10.0, 0.0])
 
@@ -17,16 +21,19 @@ def moved(by):
     return START + torch.tensor([0.0, by])
 
 
-def watch_of(model=None, **options):
-    return ChangeWatch(1, ParamSpace.from_module(model or nn.Linear(1, 1)), **options)
+def watch_of(model=None, has_own_optimizers=False):
+    return Store(), ParamSpace.from_module(model or nn.Linear(1, 1)), has_own_optimizers
 
 
 def judged(watch, own, *others, round=0, bound=5.0, reach=0.1, start=START):
-    around = Neighbourhood.single(own, others, Meta.single(range(len(others))))
-    reach_BK = torch.full((1, len(others)), reach)
-    found = watch.judge(torch.tensor([0]), torch.tensor([round]), around, start[None], reach_BK, bound)
-    assert not bound or found.is_outlier.tolist() == (found.kept < 1).tolist()
-    return found.ratio[0].tolist(), found.kept[0].tolist()
+    store, space, has_own_optimizers = watch
+    store.update({"x": own[None], ITERATE: start[None]})
+    reaches = Reach(torch.full((1, len(others)), reach), has_own_optimizers)
+    inbox = Inbox(Meta.single(range(len(others))), {"x": Dense(torch.stack(others)[None])}, reach=lambda: reaches)
+    ctx = Ctx.single(t=round, lr=0.0, neighbours=len(others), space=space, rng=None)
+    found = Bound(features(bound=bound)).before_mix(store, inbox, ctx)
+    assert not bound or found.outliers.is_outlier.tolist() == (found.kept < 1).tolist()
+    return found.outliers.ratio[0].tolist(), None if found.kept is None else found.kept[0].tolist()
 
 
 def test_a_far_model_is_left_out_if_most_are_near():
@@ -34,7 +41,7 @@ def test_a_far_model_is_left_out_if_most_are_near():
 
 
 def test_without_a_bound_it_is_only_measured():
-    assert judged(watch_of(), moved(1), moved(1), -START, bound=0.0) == ([1, 20], [1, 1])
+    assert judged(watch_of(), moved(1), moved(1), -START, bound=0.0) == ([1, 20], None)
 
 
 def test_the_two_halves_of_a_partition_still_meet():

@@ -49,7 +49,7 @@ def reach_of(
     has_unknown_sizes = sender.is_in_hops and not site.typical
     rows = ANY_ROWS if has_unknown_sizes else max(1, sender.rows, site.typical)
     by_epochs = length.epochs * math.ceil(rows / length.batch_size)
-    steps = length.steps or max(by_epochs, min(site.filling, int(site.growth * by_epochs)))
+    steps = length.steps or site.pacing.grown(by_epochs)
     if count is not None:
         steps = count.steps(steps, rate, FASTEST_STEP_S)
     return rate * max(steps, sender.mean_steps) * SURGE

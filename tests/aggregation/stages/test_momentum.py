@@ -9,6 +9,7 @@ from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
 from aggregation.sites import SiteRule, Weighting
 from aggregation.store import Store
+from tests.aggregation.stages import features
 from topology.registry import ComponentSpec
 
 SPACE = ParamSpace([Segment("weight", 0, (1,), "weight"), Segment("running_var", 1, (1,), "buffer")])
@@ -16,12 +17,12 @@ ADAM = ComponentSpec("adam", {"lr": 0.01})
 
 
 class Member:
-    def __init__(self, method, momentum=0.0):
-        self.method, self.momentum, self.store = method, momentum, Store(x=torch.zeros(1, 2))
+    def __init__(self, method):
+        self.method, self.store = method, Store(x=torch.zeros(1, 2))
         method.init(self.store, self.ctx(0))
 
     def ctx(self, round):
-        rng, site = rows_rng(0, "test", ["me"], [round]), Weighting(momentum=self.momentum)
+        rng, site = rows_rng(0, "test", ["me"], [round]), Weighting(has_one_mean=True)
         return Ctx.single(t=round, lr=0.01, neighbours=1, space=SPACE, rng=rng, site=site)
 
     def train(self, round, slope, goal):
@@ -42,14 +43,14 @@ class Member:
 
 
 def test_momentum_is_that_of_a_server_and_spares_running_statistics():
-    ours = Member(Composition().build(), 0.7)
+    ours = Member(Composition().build(features=features(momentum=0.7)))
     server = Member(Composition(outer=ComponentSpec("diloco", {"lr": 1.0, "momentum": 0.7})).build())
     for round, mean in enumerate([0.0, 1.0, 3.0, 2.5]):
         assert ours.take(round, mean) == pytest.approx([server.take(round, mean)[0], mean])
 
 
 def test_a_newcomer_has_the_momentum_after_one_round():
-    old, new = (Member(Composition().build(), 0.7) for _ in range(2))
+    old, new = (Member(Composition().build(features=features(momentum=0.7))) for _ in range(2))
     for round in range(7):
         old.take(round, float(round))
     assert new.take(0, 5.0, catching_up=True) == [5.0, 5.0]
@@ -59,12 +60,15 @@ def test_a_newcomer_has_the_momentum_after_one_round():
 
 @pytest.mark.parametrize("way", ["mix", "equal"])
 def test_a_sparse_graph_has_no_momentum(way):
-    rule = SiteRule(way, momentum=0.7)
-    assert [rule.weighting(5, rule.sizes([5, 9]), is_complete=one).momentum for one in (True, False)] == [0.7, 0.0]
+    rule = SiteRule(way)
+    assert [rule.weighting(5, rule.sizes([5, 9]), is_complete=one).has_one_mean for one in (True, False)] == [
+        True,
+        False,
+    ]
 
 
 def test_the_running_mean_is_steady_and_training_continues_from_the_iterate():
-    member = Member(Composition().build(may_keep_best=True, mean_rounds=8))
+    member = Member(Composition().build(features=features(running_mean=8)))
     shown = [member.take(round, float(round % 2))[0] for round in range(60)]
     assert shown[-4:] == pytest.approx([0.5] * 4, abs=0.04)
     assert member.train(60, 0.0, 0.0)["x"].tolist() == [[1.0, 1.0]]
@@ -72,7 +76,7 @@ def test_the_running_mean_is_steady_and_training_continues_from_the_iterate():
 
 @pytest.mark.parametrize("every", [0, 1])
 def test_only_shared_squares_minimise_the_mean_loss(every):
-    steep, flat = (Member(Composition(step=ADAM).build(squares_every=every)) for _ in range(2))
+    steep, flat = (Member(Composition(step=ADAM).build(features=features(squares_every=every))) for _ in range(2))
     for round in range(400):
         of_steep, of_flat = steep.train(round, 4.0, 1.0), flat.train(round, 1.0, -1.0)
         flat.mix(round, of_steep)
@@ -81,13 +85,13 @@ def test_only_shared_squares_minimise_the_mean_loss(every):
 
 
 def test_negative_squares_cannot_break_a_step():
-    member = Member(Composition(step=ADAM).build(squares_every=1))
+    member = Member(Composition(step=ADAM).build(features=features(squares_every=1)))
     member.mix(0, member.train(0, 1.0, 1.0) | {"s": torch.full((1, 2), -1e9)})
     assert 0 < member.train(1, 1.0, 1.0)["x"][0, 0] < 0.1
 
 
 def test_a_robust_rule_neither_sends_nor_mixes_squares():
-    member = Member(Composition(step=ADAM, mixer=ComponentSpec("median")).build(squares_every=1))
+    member = Member(Composition(step=ADAM, mixer=ComponentSpec("median")).build(features=features(squares_every=1)))
     sent = member.train(0, 1.0, 1.0)
     before = member.store["adam.s"].clone()
     member.mix(0, sent | {"s": torch.full((1, 2), 1e9)})

@@ -31,8 +31,9 @@ from typing import cast
 
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, HeldOutEvaluator
-from aggregation.outer.round_momentum import NEXT_ROUND
 from aggregation.param_space import ParamSpace
+from aggregation.stages.base import ITERATE, Stage
+from aggregation.stages.momentum import NEXT_ROUND
 from aggregation.store import Store
 from aggregation.vector_pool import in_pieces, release_files
 
@@ -46,7 +47,7 @@ MIN_RATE = 0.08  # r
 TOLERANCE = 0.5  # of the summed loss of one site's held-out rows
 MIN_GAIN = 1e-5  # a smaller fall of the loss is no progress
 
-ITERATE, MEAN, CANDIDATE, BEST = "best.iterate", "best.mean", "best.candidate", "best.model"
+MEAN, CANDIDATE, BEST = "best.mean", "best.candidate", "best.model"
 MIXES = "best.mixes"  # k, int64 [B]
 EXCESS = "best.excess"  # float32 [B]
 LOSING = "best.losing"  # rounds since a candidate has won, int64 [B]
@@ -54,15 +55,32 @@ HAS_WON = "best.has-won"  # whether any candidate has won here, bool [B]
 FLAT = "best.flat"  # rounds since the lowest loss, int64 [B]
 
 
-def has_votes(space: ParamSpace) -> bool:
-    """Return whether models of this layout can be chosen by votes."""
-    return _votes_in(space) is not None
+class KeptModel(Stage):
+    """Keeps the best model if the layout has votes, and otherwise the running mean. Votes need the whole model."""
+
+    resting = (MEAN, CANDIDATE, BEST)
+
+    @property
+    def is_on(self) -> bool:
+        return self.features.keeps_best
+
+    def restart(self, st: Store, ctx: Ctx) -> None:
+        if _votes_in(ctx.space):
+            _begin_best(st)
+        elif self.features.running_mean:
+            _begin_mean(st)
+
+    def before_steps(self, st: Store) -> None:
+        resume(st)
+
+    def after_round(self, st: Store, ctx: Ctx) -> None:
+        if votes := _votes_in(ctx.space):
+            _keep_best(st, ctx, votes)
+        elif self.features.running_mean:
+            _keep_mean(st, self.features.running_mean.value)
 
 
-def begin(st: Store, space: ParamSpace) -> None:
-    """Forget all earlier models, and start from x."""
-    if _votes_in(space) is None:
-        return
+def _begin_best(st: Store) -> None:
     x_BD = st["x"]
     for name in (ITERATE, MEAN, CANDIDATE, BEST):
         st[name] = x_BD.clone()
@@ -79,11 +97,8 @@ def resume(st: Store) -> None:
         release_files()
 
 
-def keep(st: Store, ctx: Ctx) -> None:
+def _keep_best(st: Store, ctx: Ctx, votes: slice) -> None:
     """Record the mixed model x as the iterate, and replace it with the kept model."""
-    votes = _votes_in(ctx.space)
-    if votes is None:
-        return
     st[ITERATE].copy_(st["x"])
     rate_B = (2 / (st[MIXES] + 2)).clamp_min(MIN_RATE)
     st[MEAN].lerp_(st[ITERATE], rate_B[:, None])
@@ -99,8 +114,7 @@ def keep(st: Store, ctx: Ctx) -> None:
     st["x"] = torch.where(has_stopped_B[:, None], st[BEST], st[MEAN])
 
 
-def begin_mean(st: Store) -> None:
-    """Start the running mean of a model without votes from x."""
+def _begin_mean(st: Store) -> None:
     for name in (ITERATE, MEAN):
         st.resting(name).copy_(st["x"])
         release_files()
@@ -113,7 +127,7 @@ def restart_mean(st: Store) -> None:
         st[MIXES].zero_()
 
 
-def keep_mean(st: Store, rounds: int) -> None:
+def _keep_mean(st: Store, rounds: float) -> None:
     """Record the mixed model x as the iterate, and replace it with the mean of about `rounds` iterates."""
     x_BD, iterate_BD, mean_BD = st["x"], st.resting(ITERATE), st.resting(MEAN)
     rate_B1 = (WARM_UP / (st[MIXES] + 1)).clamp(1 / rounds, 1.0)[:, None]

@@ -1,0 +1,13 @@
+"""The work around a mix. `base.py` has the interface, and `aggregation.method` calls it for trainer and simulator."""
+
+from aggregation.stages.base import ITERATE, Stage
+from aggregation.stages.best_model import KeptModel
+from aggregation.stages.bound import Bound
+from aggregation.stages.momentum import Momentum
+from aggregation.stages.rounding import Rounding, WholeModels
+
+STAGES: tuple[type[Stage], ...] = (Bound, Momentum, KeptModel, Rounding, WholeModels)
+"""Each hook runs in this order."""
+
+RESTING = frozenset({ITERATE, *(name for stage in STAGES for name in stage.resting)})
+"""The state of all stages that is as large as the model."""

@@ -1,0 +1,57 @@
+"""Nesterov momentum on the mean of all members, as a server's optimizer would apply it.
+
+    x ← y + μ·(y − y⁻)        y is the mean of this round, and y⁻ that of the round before
+
+This equals the outer optimizer `diloco` with lr = 1. In this form the only state is the last mean, which all members
+share. So a device that joins, restarts or catches up has the others' momentum one round later, and none is sent.
+Running statistics are only averaged.
+
+Source: [Hsu, Qi & Brown 2019, Measuring the Effects of Non-Identical Data Distribution for Federated Visual
+Classification].
+"""
+
+from __future__ import annotations
+
+from aggregation.neighbourhood import Ctx
+from aggregation.stages.base import Stage
+from aggregation.store import Store
+from aggregation.vector_pool import in_pieces
+
+# B nodes, D entries of the model, C entries of a piece
+
+LAST_MEAN = "round-momentum.mean"
+NEXT_ROUND = "round-momentum.round"  # the round that may use `LAST_MEAN`, int64 [B]; 0: none
+
+
+class Momentum(Stage):
+    """Acts only at sites that share one mean with all others, because it amplifies the differences between members."""
+
+    resting = (LAST_MEAN,)
+
+    @property
+    def is_on(self) -> bool:
+        return bool(self.features.momentum)
+
+    def restart(self, st: Store, ctx: Ctx) -> None:
+        if NEXT_ROUND in st:
+            st[NEXT_ROUND].zero_()
+
+    def after_round(self, st: Store, ctx: Ctx) -> None:
+        momenta = [self.features.momentum.value * site.has_one_mean for site in ctx.sites]
+        if not any(momenta):
+            return
+        y_BD = st["x"]
+        last_BD, next_B = st.resting(LAST_MEAN), st.state(NEXT_ROUND, ctx.t)
+        follows_B = (next_B == ctx.t) & (next_B > 0)
+        momentum_B1 = (y_BD.new_tensor(momenta) * follows_B.to(y_BD))[:, None]
+        st[NEXT_ROUND] = ctx.t + 1
+        for span in ctx.space.untrained:
+            last_BD[:, span] = y_BD[:, span]
+        for piece in in_pieces(*ctx.space.trained):
+            y_BC, last_BC = y_BD[:, piece], last_BD[:, piece]
+            if self.features.changes:  # all processors must get the same bits
+                moved_BC = (y_BC - last_BC).mul_(momentum_B1).add_(y_BC)
+            else:
+                moved_BC = y_BC.lerp(last_BC, -momentum_B1)
+            last_BC.copy_(y_BC)
+            y_BC.copy_(moved_BC)
