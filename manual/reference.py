@@ -6,6 +6,7 @@ A test fails if a committed page is stale.
 from __future__ import annotations
 
 import inspect
+import math
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
@@ -24,6 +25,7 @@ from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import toml_value
 from peer.status.device import Status
 from peer.status.prometheus import DaemonMetrics
+from peer.train import profiles
 
 HEAD = "<!-- Made by `make reference` from the code: change it there. -->\n"
 
@@ -35,6 +37,11 @@ PREFIX = "murmuration_"
 CONVENTIONS = """\
 A value has the type of its default, and numbers are not negative. Further limits and choices follow the default,
 except very high limits. A *component* is a table such as `{ name = "sgd", lr = 0.1 }`."""
+
+NEW_SWARMS = """\
+With the default method, `swarm new` chooses these settings for each kind of task. The last two columns show when models
+are sent in half precision or [as changes](../training/slow.md#changes-in-four-bits). A script gets its momentum
+(`script_momentum`) and its squares only [with Adam, and without changes](../training/scripts.md#what-a-script-gets)."""
 
 PROTOCOL_MARKS = {"MoDeST: ": "modest", "Pairs: ": "pairs", "Pushes: ": "pushes"}
 """The help text of a counter begins with such a mark if only one protocol uses the counter."""
@@ -58,6 +65,7 @@ def settings_page() -> str:
             "[Components](components.md) lists their names.",
             "",
             *file_tables("swarm.toml", SwarmFile),
+            *_new_swarms(),
             *_protocols(),
             *file_tables("peer.toml", PeerFile),
             *_profiles(),
@@ -203,6 +211,20 @@ def _takes(setting: Setting) -> str:
         "VarTupleType": "list",
     }
     return kinds[type(setting.kind).__name__] if setting.default in (None, msgspec.NODEFAULT) else ""
+
+
+def _new_swarms() -> Iterable[str]:
+    yield from ("## New swarms", "", NEW_SWARMS, "")
+    settings = ("round_momentum", "squares_every", "mean_rounds", "max_growth", "max_change", "rounds.leaves")
+    sizes = (f"sent from {profiles.HALF_BYTES // 1000} kB", "changes from")
+    yield from table_head("task", *(f"`{name}`" for name in settings), *sizes)
+    for kind, row in profiles.PROFILES.items():
+        numbers = (row.momentum, row.squares_every, row.mean_rounds, row.max_growth, row.max_change)
+        cells = [f"{number:g}" if number else "off" for number in numbers]
+        small = row.networks if row.squares_every else "float32"
+        large = f"{row.changes_from / 1e6:g} M parameters" if row.changes_from < math.inf else "never"
+        yield table_row(kind.value, *cells, "yes" if row.leaves else "no", small, large)
+    yield ""
 
 
 def _protocols() -> Iterable[str]:

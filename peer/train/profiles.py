@@ -36,7 +36,7 @@ class Kind(enum.Enum):
     ADAPTERS = "adapters of a classifier"
     LANGUAGE_ADAPTERS = "adapters of a language model"
     SCRIPT = "script"
-    PLAIN = "Flower app, or script with `script_fit` off"
+    PLAIN = "Flower app, which expects the plain mean"
     OTHER = "public data, or a plug-in without Adam"
 
 
