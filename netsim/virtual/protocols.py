@@ -9,9 +9,6 @@ from netsim.virtual.exchanges.paced import PacedProtocol
 from netsim.virtual.exchanges.pairs import PairProtocol
 from netsim.virtual.exchanges.pushes import PushProtocol
 from netsim.virtual.exchanges.rounds import RoundProtocol
-from netsim.virtual.native.exchange import needs_cores
-from netsim.virtual.native.plans import why_none
-from netsim.virtual.native.pushes import NativePushes
 from netsim.virtual.native.rounds import NativeRounds, why_not
 from netsim.virtual.world_access import ExchangeProtocol, WorldAccess
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, protocols
@@ -44,17 +41,12 @@ def build_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
 
 def build_fast_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
     """Build the protocol as `build_protocol` does, but use the C implementation where possible."""
-    protocol = protocols.build(spec.name, spec.params)
     if why_slow(spec, world):
         return build_protocol(spec, world)
-    return (
-        NativePushes(world, protocol) if isinstance(protocol, Pushes) else NativeRounds(world, cast(Rounds, protocol))
-    )
+    return NativeRounds(world, cast(Rounds, protocols.build(spec.name, spec.params)))
 
 
 def why_slow(spec: ComponentSpec, world: WorldAccess) -> str:
     """Return why the C implementation cannot run the protocol in `world`, or "" if it can."""
     protocol = protocols.build(spec.name, spec.params)
-    if isinstance(protocol, Pushes):
-        return needs_cores(world) or why_none()
     return why_not(world, protocol) if isinstance(protocol, Rounds) else f"the protocol is {spec.name}"

@@ -22,8 +22,6 @@ sender never uses a lower number with that receiver again. At most `window` numb
 Durability is as in `pairs/protocol.py`. Before the shell sends messages, it saves the journal, the open shares and the
 state with all events and given shares applied, as one record.
 
-The simulator has a C version of this core, `netsim/virtual/native/pushes.c`. Both must make the same decisions.
-
 Invariants (tests/core/test_mass_properties.py): the sum of all states and of all open, untaken shares is constant. No
 parcel is taken twice, or both taken and refunded. Every parcel settles if messages get through.
 """

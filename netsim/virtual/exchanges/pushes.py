@@ -8,7 +8,7 @@ A peer never waits. After its last round it continues without local steps.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from netsim.virtual.exchanges.event_shell import EventPeer, EventPeers
 from netsim.virtual.model_interface import PushModels, Version, name_of, version_of
@@ -27,16 +27,6 @@ from peer.core.push_sum import (
     ShareRefunded,
 )
 from peer.core.timers import AGREE_UNITS
-
-if TYPE_CHECKING:
-    pass
-
-
-def receivers_of(world: WorldAccess, peer: int, turn: int, budget: ShareBudget) -> Sequence[PeerId]:
-    """Return the peers that are drawn for a share in this turn."""
-    if world.directory.changes_by_round:
-        return world.directory.exchange(peer, turn)[1]
-    return budget.drawn(world.linked_neighbours(peer), turn)
 
 
 class PushPeer(EventPeer[PushSumCore]):
@@ -103,10 +93,16 @@ class PushPeer(EventPeer[PushSumCore]):
 
     # Shares ---------------------------------------------------------------------------------------------------------
 
+    def _drawn(self) -> Sequence[PeerId]:
+        """Return the peers that are drawn for a share in this turn."""
+        if self.world.directory.changes_by_round:
+            return self.world.directory.exchange(self.index, self.turn)[1]
+        return self._budget.drawn(self.world.linked_neighbours(self.index), self.turn)
+
     def _give(self, now: float) -> None:
         core = self.core
         assert core is not None
-        if receivers := self._budget.receivers(receivers_of(self.world, self.index, self.turn, self._budget), core):
+        if receivers := self._budget.receivers(self._drawn(), core):
             self._budget.given(len(receivers))
             shares = self.protocol.learning.give(self.index, self.round, self.at, len(receivers))
             self._given.update(shares)

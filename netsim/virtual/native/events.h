@@ -1,4 +1,4 @@
-/* Events, chance and growing lists, for `exchange.c` and `pushes.c`. Each defines `world`, `event` and `numbers` first. */
+/* Events, chance and growing lists, for `exchange.c`. It defines `world`, `event` and `numbers` first. */
 
 enum { NONE = -1 };
 enum { PLAYED, PLAN_IS_FULL, FAILED };

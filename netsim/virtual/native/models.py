@@ -234,7 +234,8 @@ class Perceptrons:
 
 def _report(probe: Reports, numbers: Plan, entries: npt.NDArray[np.int64], x_RD: Tensor) -> None:
     """Pass on the models that the plan's `entries` have produced. ~entry marks a mixed model of `pushes`."""
-    heads, peers, rounds, lasts, skips = numbers[np.maximum(entries, ~entries) + np.arange(5)[:, None]].tolist()
+    places = np.maximum(entries, ~entries) + np.arange(5)[:, None]
+    heads, peers, rounds, lasts, skips = numbers.take(places, mode="clip").tolist()  # the last entry may be shorter
     ended: list[int | None] = [None] * len(entries)
     trained = []
     for row, entry in enumerate(entries.tolist()):

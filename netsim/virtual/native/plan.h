@@ -18,8 +18,8 @@ enum { PUBLISH_PEER = 1, PUBLISH_ROUND, PUBLISH_SNAPSHOT, PUBLISH_ROW, PUBLISH_S
 enum { DROP_SNAPSHOT = 1, DROP_SIZE };                                    /* it is needed no more */
 enum { MIX_PEER = 1, MIX_ROUND, MIX_IS_LAST, MIX_IS_CATCHING_UP, MIX_DEGREE, MIX_ROW, MIX_INTO, MIX_NUM_SLOTS, MIX_SLOTS };
 
-/* An entry of `pushes`. Its time is a double. The rest is the number of local steps, or the rows of shares. */
-enum { EVENT_PEER = 1, EVENT_ROUND, EVENT_AT, EVENT_REST = EVENT_AT + 2 };
+/* An entry of `pushes`. The rest is the number of local steps, or the rows of shares. */
+enum { EVENT_PEER = 1, EVENT_ROUND, EVENT_REST };
 
 typedef struct { /* what follows a mixing event for each model that was heard */
     int32_t row, snapshot, author, age, steps, degree, samples, seq_high, seq_low;

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import ctypes
-import struct
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Protocol, cast, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
 
-from netsim.virtual.model_interface import PushModels, ReceivedSlot, RoundModels, Version
+from netsim.virtual.model_interface import ReceivedSlot, RoundModels, Version
 from peer.system.native import Library
 
 LIBRARY = Library("native", Path(__file__).parent)
@@ -62,9 +61,9 @@ def publish(peer: int, round: int, row: int) -> tuple[int, ...]:
     return _head(PUBLISH, 5), peer, round, 0, row
 
 
-def event(kind: int, peer: int, round: int, at: float, rest: Sequence[int]) -> tuple[int, ...]:
+def event(kind: int, peer: int, round: int, rest: Sequence[int]) -> tuple[int, ...]:
     """Return an entry of `pushes`. `rest` is the number of local steps, or the rows of shares."""
-    return _head(kind, 5 + len(rest)), peer, round, *struct.unpack("2i", struct.pack("d", at)), *rest
+    return _head(kind, 3 + len(rest)), peer, round, *rest
 
 
 def _head(kind: int, size: int) -> int:
@@ -96,18 +95,16 @@ class PlanRunner(Protocol):
 
 
 class Replay:
-    """Runs plans on any `RoundModels`, with the calls that the shells would make."""
+    """Runs plans of `rounds` on any `RoundModels`, with the calls that the shells would make."""
 
     def __init__(self, learning: RoundModels) -> None:
         self._learning = learning
-        self._versions: dict[int, Version] = {}  # by the number of a snapshot or share in plans
+        self._versions: dict[int, Version] = {}  # by the number of a snapshot in plans
 
     def play(self, plan: Plan) -> None:
         learning, versions = self._learning, self._versions
         for kind, entry in _entries(plan):
-            if kind >= STEPS:
-                self._push(kind, entry)
-            elif kind == TRAIN:
+            if kind == TRAIN:
                 learning.train(entry[0], entry[1])
             elif kind == PUBLISH:
                 versions[entry[2]] = learning.publish(entry[0], entry[1])
@@ -121,23 +118,3 @@ class Replay:
                     seq = (high << 32) + (low & 0xFFFFFFFF)
                     received.append(ReceivedSlot(author, versions[snapshot], age, steps, its_degree, samples, seq))
                 learning.mix(peer, round, degree, received, last=bool(last), catching_up=bool(catching_up))
-
-    def _push(self, kind: int, entry: list[int]) -> None:
-        models, rows = cast(PushModels, self._learning), entry[4:]
-        peer, round, at = entry[0], entry[1], struct.unpack("d", struct.pack("2i", *entry[2:4]))[0]
-        if kind == STEPS:
-            models.steps(peer, round, at)
-        elif kind == GIVE:
-            self._versions.update(zip(rows, models.give(peer, round, at, len(rows)), strict=True))
-        else:
-            shares = [self._versions.pop(row) for row in rows]
-            if kind == ABSORB:
-                models.absorb(peer, round, at, shares)
-            else:
-                models.refund(peer, round, at, shares[0])
-            for share in shares:
-                models.release(share)
-
-    def versions_of(self, rows: Sequence[int]) -> list[Version]:
-        """Return the shares that have these rows in plans."""
-        return [self._versions[row] for row in rows]

@@ -19,12 +19,9 @@ from netsim.virtual.native import plans
 from netsim.virtual.native.models import NativeModels
 from peer.train.tensors import packet_layout
 
-ROWS = 1 << 32
-"""A version modulo this number is its row. So the rows of the C exchange serve as versions too."""
-
 
 class NativeShares(NativeModels):
-    """`PushModels` and `PlanRunner` for a cohort and a method that pass `why_not_native`."""
+    """`PushModels` for a cohort and a method that pass `why_not_native`."""
 
     def __init__(self, cohort: Cohort, method: Method, **settings: Any) -> None:
         super().__init__(cohort, method, **settings)
@@ -36,32 +33,33 @@ class NativeShares(NativeModels):
     def wake(self, peer: int, at: float) -> None:
         """Do nothing, because push-sum does not depend on time."""
 
-    def steps(self, peer: int, round: int, at: float) -> None:
+    def steps(self, peer: int, round: int, at: float) -> None:  # noqa: ARG002  see `wake`
         self._last_round = max(self._last_round, round)
-        self._write(plans.STEPS, peer, round, at, [self._num_steps[peer]])
+        self._write(plans.STEPS, peer, round, [self._num_steps[peer]])
 
-    def give(self, peer: int, round: int, at: float, count: int) -> list[Version]:
+    def give(self, peer: int, round: int, at: float, count: int) -> list[Version]:  # noqa: ARG002  see `wake`
         rows = [self._take() for _ in range(count)]
-        self._write(plans.GIVE, peer, round, at, rows)
-        self._count += 1
-        self._snapshots |= {self._count * ROWS + row: [row, 1] for row in rows}
-        return [self._count * ROWS + row for row in rows]
+        self._write(plans.GIVE, peer, round, rows)
+        return [self._snapshot(row) for row in rows]
 
-    def absorb(self, peer: int, round: int, at: float, shares: Sequence[Version]) -> None:
-        self._write(plans.ABSORB, peer, round, at, [share % ROWS for share in shares])
+    def absorb(self, peer: int, round: int, at: float, shares: Sequence[Version]) -> None:  # noqa: ARG002  see `wake`
+        self._write(plans.ABSORB, peer, round, self._rows_of(shares))
 
-    def refund(self, peer: int, round: int, at: float, share: Version) -> None:
-        self._write(plans.REFUND, peer, round, at, [share % ROWS])
+    def refund(self, peer: int, round: int, at: float, share: Version) -> None:  # noqa: ARG002  see `wake`
+        self._write(plans.REFUND, peer, round, self._rows_of([share]))
 
-    def _write(self, kind: int, peer: int, round: int, at: float, rest: Sequence[int]) -> None:
-        self._plan.extend(plans.event(kind, peer, round, at, rest))
+    def _rows_of(self, shares: Sequence[Version]) -> list[int]:
+        return [self._snapshots[share][0] for share in shares]
+
+    def _write(self, kind: int, peer: int, round: int, rest: Sequence[int]) -> None:
+        self._plan.extend(plans.event(kind, peer, round, rest))
         if len(self._plan) > plans.LONG:
             self.compute()
 
     def imbalance(self, under_way: Sequence[Version]) -> float:
         """Return the drift of the sums of p x and of p, as `PlannedEvents` does."""
         self.compute()
-        total, size = self._rows.conserved([*self._row_of, *(share % ROWS for share in under_way)])
+        total, size = self._rows.conserved([*self._row_of, *self._rows_of(under_way)])
         if self._start is None:
             self._start = total
         off = float((total - self._start).abs().max())

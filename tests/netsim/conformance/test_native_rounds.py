@@ -195,6 +195,18 @@ def test_what_goes_wrong_while_c_asks_comes_out():
 
 
 @needs_library
+def test_ctrl_c_at_the_start_of_a_callback_ends_the_run():
+    def interrupted(*message):
+        raise KeyboardInterrupt
+
+    world = World(scenario(3), 1, Diary, make_exchange=build_fast_protocol)
+    state = world.protocol._state
+    state.ask_size = type(state.ask_size)(interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        world.play()
+
+
+@needs_library
 @pytest.mark.parametrize("total", [0, 25, 1000])
 @pytest.mark.parametrize(
     ("count", "timeline"),
