@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import enum
 import gc
 import io
 import math
@@ -132,6 +133,14 @@ class ScriptSession:
         return isinstance(error, RoundsOver)
 
 
+class Phase(enum.Enum):
+    """How far a script has run. It only moves forward, and may skip `OVER`."""
+
+    LOOP = "loop"  # the script's loop runs, or waits for the daemon
+    OVER = "over"  # the script may run its last lines
+    EXITED = "exited"  # it has run them, and this process only answers the daemon
+
+
 class LeaderSession(ScriptSession):
     """The handle of a script that a daemon has started.
 
@@ -149,16 +158,15 @@ class LeaderSession(ScriptSession):
         fatal = (RuntimeError,) if self._has_ranks else ()
         self._service = CommandServer(self._channel, partial(self._new_trainer, script), fatal, self._resume)
         self._commands = self._channel.commands()
+        self._phase = Phase.LOOP
         self._pending: protocol.Command | None = None  # the command that waits for the current local steps
         self._counts_rounds = False  # the script has read a `round` above 0
-        self._is_over = False  # the script may run its last lines
-        self._has_exited = False  # it has run them
-        self._has_failed = False  # it has exited with an error
+        self._has_failed = False  # its exit code is not 0, in any phase
         self._saved_steps, self._saved_end = 0, ScriptEndRecord()
         self._watch_exit()
         self._channel.progress("joining")
         self._answer()
-        if self._is_over:
+        if self._phase is Phase.OVER:
             self._site.broadcast(RankCommand.START)  # the script runs one step, and that `step` call ends it
 
     @property
@@ -170,7 +178,7 @@ class LeaderSession(ScriptSession):
         if self._pending is not None:
             super().step()
             self._count(self._pending, loss)
-        if self._is_over:
+        if self._phase is not Phase.LOOP:
             self._release()
             raise RoundsOver
 
@@ -249,8 +257,12 @@ class LeaderSession(ScriptSession):
         trainer.end_loop()
         self._channel.send(protocol.LoopEnded(self.steps))
         config = trainer.learner.config
-        has_final_model = traits_of(config.protocol).all_members_train or config.total_rounds or config.has_versions
-        self._is_over = not has_final_model
+        if not (traits_of(config.protocol).all_members_train or config.total_rounds or config.has_versions):
+            self._allow_last_lines()  # no final model will come
+
+    def _allow_last_lines(self) -> None:
+        if self._phase is Phase.LOOP:
+            self._phase = Phase.OVER
 
     def _release(self) -> None:
         """Give all processes of the script the final model, which discards any step since the last round."""
@@ -261,13 +273,13 @@ class LeaderSession(ScriptSession):
     def _answer(self) -> None:
         """Answer the daemon until it requests local steps, or until the script may run its last lines."""
         self._pending = None
-        while self._has_exited or not self._is_over:
+        while self._phase is not Phase.OVER:
             command = next(self._commands, None)
             if command is None or isinstance(command, protocol.Close):
                 self._leave()
             if isinstance(command, protocol.EndTraining):
                 self._checkpoint()
-                self._is_over = True
+                self._allow_last_lines()
                 continue
             if isinstance(command, protocol.RunRequest):
                 begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
@@ -300,7 +312,7 @@ class LeaderSession(ScriptSession):
         error = getattr(sys, "last_value", None)
         self._has_failed |= error is not None
         command = self._pending
-        if not self._is_over and (command is None or self._has_failed or not self.steps):
+        if self._phase is not Phase.OVER and (command is None or self._has_failed or not self.steps):
             if command is not None and not self._has_failed:
                 self._service.attempt(command, partial(self._end_loop, command, is_current=False))  # reports the cause
             elif command is not None and error is not None and not self._has_ranks:
@@ -308,7 +320,7 @@ class LeaderSession(ScriptSession):
             return
         _flush_files()
         is_current = command is not None and self._site.update_alone()
-        self._site, self._has_exited = ScriptProcess(self._site.model, self._state), True
+        self._site, self._phase = ScriptProcess(self._site.model, self._state), Phase.EXITED
         self._trainer.note_exit(can_evaluate=not self._has_ranks)
         if command is None:
             self._checkpoint()
@@ -342,12 +354,12 @@ class LeaderSession(ScriptSession):
         except Exception as error:  # a damaged file, or another optimizer
             notice("script_not_resumed", f"{files.folder}: {describe_error(error)}; the script starts at step 0")
         self._saved_steps, self._saved_end = self.steps, files.read_end(config.total_rounds)
-        self._has_exited = self._saved_end.has_exited
-        if self._has_exited:
+        if self._saved_end.has_exited:
+            self._phase = Phase.EXITED
             self._state.steps = self._saved_end.steps  # the saved state may be older
         if self._saved_end.has_loop_ended:
             self._skip_steps()
-        if self._has_exited:
+        if self._phase is Phase.EXITED:
             self._trainer.end_loop()
             sys.stdout.write(f"This script has finished before. To run it again, change it or delete {files.folder}\n")
 
@@ -360,11 +372,11 @@ class LeaderSession(ScriptSession):
     def _save(self) -> None:
         """Save the script's state beside a checkpoint of the model."""
         trainer = self._trainer
-        has_exited = self._has_exited and not self._has_failed
+        has_exited = self._phase is Phase.EXITED and not self._has_failed
         end = ScriptEndRecord(trainer.has_loop_ended, has_exited, trainer.learner.config.total_rounds, self.steps)
         try:
             with heartbeats(self._channel.progress, "saving"):
-                if self.steps != self._saved_steps and not (self._has_exited or self._is_over):
+                if self.steps != self._saved_steps and self._phase is Phase.LOOP:
                     self._files.write_states(self._site.dump_states())
                     self._saved_steps = self.steps
                 if (end.has_loop_ended or end.has_exited) and end != self._saved_end and not self._saved_end.has_exited:
