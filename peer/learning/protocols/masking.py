@@ -5,8 +5,8 @@
                                   └▶ own   ─▶ the self mask
 
 `half` and `own` have 16 bytes and are secret-shared. Boxes are sealed with ChaCha20-Poly1305. Masks are ChaCha20 keys,
-which `peer.train.trainer.label_check` expands to numbers. All keys are derived by HKDF-SHA-256, with the swarm and the
-merge as salt. A common mask also depends on the group and both peer ids, so a copied public key gives other masks.
+which `peer.train.trainer.merges.masking` expands to numbers. All keys are derived by HKDF-SHA-256, with the swarm and
+the merge as salt. A common mask also depends on the group and both peer ids, so a copied public key gives other masks.
 
 Secret sharing works in GF(2^128), the polynomials modulo 1 + x + x² + x⁷ + x¹²⁸:
 
