@@ -92,6 +92,7 @@ PAIRS = {
     ),
     "sigmoid in the loss": ("logits", 1, "z[:, 0]", "bce(out.sigmoid(), t)"),
     "logistic by hand": ("logits", 1, "z[:, 0]", "(F.softplus(out) - t * out).mean()"),
+    "logistic with log1p": ("logits", 1, "z[:, 0]", "((1 - 2 * t) * out).exp().log1p().mean()"),
     "hinge": ("logits", 1, "z[:, 0]", "(1 - (2 * t - 1) * out).clamp(min=0).mean()"),
     "capped logit": ("logits", 1, "30 * (z[:, 0] / 30).tanh()", "with_logits(out, t)"),
     "error to the signs": ("logits", 1, "z[:, 0]", "F.mse_loss(out, 2 * t - 1)"),

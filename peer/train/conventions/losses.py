@@ -20,7 +20,7 @@ CLASSIFYING = ("NllLoss", "MultiMarginLoss", "BinaryCrossEntropy", "BinaryCrossE
 """Operations that compare scores with classes."""
 RANKING = (*CLASSIFYING, "LogSoftmax", "Softmax", "Logsumexp")
 """Operations for which a larger input means a likelier class."""
-SCORING = (*RANKING, "Sigmoid", "LogSigmoid", "Softplus", "SoftMarginLoss", "Relu", "Clamp", "ClampMin", "Log", "Log1p")
+SCORING = (*RANKING, "Sigmoid", "LogSigmoid", "Softplus", "SoftMarginLoss", "Relu", "Clamp", "ClampMin", "Log", "Log1P")
 """Operations of losses for classes, also of those that are written by hand."""
 ERRORS = ("MseLoss", "SmoothL1Loss", "HuberLoss", "Pow", "Abs", "Mul")
 
