@@ -190,10 +190,6 @@ class DailyCycle:
         self.period_s = period_s
         self._shift = peak - 0.25
 
-    def intensity(self, time_s: float) -> float:
-        """Return λ(t), from 1 − a to 1 + a."""
-        return 1 + self.amplitude * sin(2 * pi * (time_s / self.period_s - self._shift))
-
     def wait_s(self, now_s: float, amount: float) -> float:
         """Return the seconds from now until Λ has grown by `amount`, ≥ 0."""
         periods, rest = divmod(amount / self.period_s, 1.0)

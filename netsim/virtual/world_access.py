@@ -203,9 +203,6 @@ class ExchangeProtocol(Protocol):
     def measured(self, peers: Sequence[int]) -> list[int]:
         """Return the subset of `peers` whose models are measured."""
 
-    def rounds_of(self, peer: int) -> int:
-        """Return a peer's current round."""
-
     def is_done(self, peer: int) -> bool:
         """Return whether a peer has finished its rounds and the exchanges after them."""
 

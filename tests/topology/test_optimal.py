@@ -93,16 +93,11 @@ def test_what_the_solver_does_not_solve_is_an_error():
     with pytest.raises(UnsolvedError, match=r"a program: .*infeasible"):
         optimal.solve(cp.Problem(cp.Minimize(x), [x >= 1, x <= 0]), "a program")
     with pytest.raises(UnsolvedError, match="unbounded"):
-        optimal.solve(cp.Problem(cp.Minimize(x)), "a program", nearly=True)
+        optimal.solve(cp.Problem(cp.Minimize(x)), "a program")
 
 
-@pytest.mark.parametrize("nearly", [False, True])
-def test_almost_solved_is_enough_only_for_callers_who_measure(nearly, monkeypatch):
+def test_almost_solved_is_enough(monkeypatch):
     cp = optimal.import_cvxpy()
     problem = cp.Problem(cp.Minimize(cp.Variable(nonneg=True)))
     monkeypatch.setattr(type(problem), "status", property(lambda _: cp.OPTIMAL_INACCURATE))
-    if nearly:
-        optimal.solve(problem, "a program", nearly=True)
-    else:
-        with pytest.raises(UnsolvedError, match="optimal_inaccurate"):
-            optimal.solve(problem, "a program")
+    optimal.solve(problem, "a program")

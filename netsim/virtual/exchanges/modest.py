@@ -261,10 +261,6 @@ class ModestProtocol(Peers[ModestPeer]):
         )
         return [] if best is None else [best]
 
-    def rounds_of(self, peer: int) -> int:  # noqa: ARG002  the same for all
-        """Return the newest round of any peer. It counts for all, though few of them train."""
-        return self.newest_round
-
     def progress(self, round: int) -> None:
         """Note that a peer has the mean for `round`, so all earlier rounds are done."""
         if round - 1 > self.newest_round:

@@ -252,9 +252,6 @@ class Peers(Generic[P]):
     def measured(self, peers: Sequence[int]) -> list[int]:
         return list(peers)
 
-    def rounds_of(self, peer: int) -> int:
-        return self.peers[peer].round
-
     def is_done(self, peer: int) -> bool:
         return self.peers[peer].is_done
 

@@ -392,9 +392,6 @@ class NativeRounds:
     def measured(self, peers: Sequence[int]) -> list[int]:
         return list(peers)
 
-    def rounds_of(self, peer: int) -> int:
-        return int(self.arrays["rounds"][peer])
-
     def is_done(self, peer: int) -> bool:
         return bool(self._native.is_done(self._where, peer))
 

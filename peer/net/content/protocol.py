@@ -170,10 +170,6 @@ class ContentServer:
         self._fault_log = FaultLog("content_fault")
         self.faults: Counter[str] = self._fault_log.counts
 
-    @property
-    def num_uploads(self) -> int:
-        return self._places.num_active
-
     def register(self, transport: Transport) -> None:
         """Serve the protocol on `transport`. Uploads run in the transport's tasks."""
         transport.set_handler(CONTENT_PROTOCOL, self.handle)

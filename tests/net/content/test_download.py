@@ -29,7 +29,7 @@ async def test_an_object_arrives_whole(autojump_clock, make_stage, size):
     stored = giver.add(DATA[:size])
     assert await asker.get(stored.digest, giver) == DATA[:size]
     await trio.sleep(1)
-    assert (giver.server.num_served, giver.server.num_uploads) == (1, 0)
+    assert (giver.server.num_served, giver.server._places.num_active) == (1, 0)
     assert giver.server.faults == {}
     assert asker.store.info(stored.digest).root == stored.root
 
@@ -227,7 +227,7 @@ async def test_a_fetch_moves_to_a_better_path_with_what_is_left(autojump_clock, 
     assert asker.store.info(stored.digest) is not None
     assert asker.transport.traffic.bytes_in < len(data) + CHUNK
     await trio.sleep(1)
-    assert giver.server.num_uploads == 0
+    assert giver.server._places.num_active == 0
     assert giver.server.faults == {}
 
 

@@ -39,7 +39,7 @@ async def test_who_finds_all_places_taken_waits_in_line_and_is_told_where(autoju
     assert isinstance(answer, FileHeader), "the other one has two places already"
     assert isinstance(await asked[2][1].receive(), Queued), "a sign of life"
     await trio.sleep(200)  # nobody asks for anything: all have to go
-    assert giver.server.num_uploads == 0
+    assert giver.server._places.num_active == 0
     assert giver.server.faults == {}, "who has enough is no offender"
 
 
@@ -99,7 +99,7 @@ async def test_who_does_not_read_loses_the_stream(autojump_clock, make_stage):
     stream, _ = await ask(asker, giver, stored.digest)
     await send_message(stream, ChunkRequest(0, 40))
     await trio.sleep(200)
-    assert giver.server.num_uploads == 0
+    assert giver.server._places.num_active == 0
     assert giver.server.faults == {"stalled": 1}
 
 
@@ -111,7 +111,7 @@ async def test_who_takes_a_byte_at_a_time_loses_the_stream(autojump_clock, make_
     await send_message(stream, ChunkRequest(0, 40))
     taken = 0
     with trio.fail_after(400):
-        while giver.server.num_uploads:
+        while giver.server._places.num_active:
             taken += len(await stream.receive_some(1))
             await trio.sleep(1)
     assert giver.server.faults == {"stalled": 1}

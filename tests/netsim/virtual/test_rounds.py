@@ -178,7 +178,7 @@ def test_gossip_steps_are_exchanges_without_training():
     played.play()
     assert played.learning.accuracy(range(8)).min() == 1.0  # four steps reach the opposite of the ring
     assert played.queue.now == pytest.approx(2 * STEPS_S + 8 * 3 * LATENCY_S)
-    assert {played.protocol.rounds_of(peer) for peer in range(8)} == {2}
+    assert {peer.round for peer in played.protocol.peers} == {2}
 
 
 def test_a_slow_peer_is_left_behind_by_a_quorum():

@@ -106,10 +106,10 @@ async def test_a_receiver_that_does_not_read_costs_the_stream(stage):
         await stage.attacker.dial(stage.victim.address)
         stream = await stage.attacker.open_stream(stage.victim.peer_id, CONTENT_PROTOCOL)
         await stream.send_all(WANT + 50 * encode_frame(ChunkRequest(0, 1)))
-        await until(lambda: stage.victim.server.num_uploads == 1)
+        await until(lambda: stage.victim.server._places.num_active == 1)
         await stage.honest_peer_goes_on()
         await stage.counted("stalled")
-        await until(lambda: stage.victim.server.num_uploads == 0)
+        await until(lambda: stage.victim.server._places.num_active == 0)
 
 
 async def test_one_who_asks_for_the_same_again_and_again_gets_it_so_many_times_only(stage):
@@ -120,7 +120,7 @@ async def test_one_who_asks_for_the_same_again_and_again_gets_it_so_many_times_o
         await stage.honest_peer_goes_on()
         await until_closed(stream)
         await stage.counted("too_many_requests")
-        await until(lambda: stage.victim.server.num_uploads == 0)
+        await until(lambda: stage.victim.server._places.num_active == 0)
     sent_bytes = stage.attacker.traffic.bytes_in
     assert sent_bytes < (2 * 2 + SPARE_CHUNKS + 1) * len(CHUNKS[1])
 

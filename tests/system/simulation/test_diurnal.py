@@ -4,7 +4,6 @@ import math
 from itertools import islice, pairwise
 
 import pytest
-import scipy.integrate
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,13 +37,6 @@ def test_a_wait_is_as_long_as_it_takes_the_intensity_to_sum_up(amplitude, period
 
     assert wait_s >= 0
     assert sum_to(now_s + wait_s) - sum_to(now_s) == pytest.approx(periods * period_s, rel=1e-6, abs=1e-6 * period_s)
-
-
-def test_the_intensity_is_highest_at_the_peak_and_one_in_the_mean():
-    day = DailyCycle(0.5, DAY, 0.75)
-    assert day.intensity(0.75 * DAY) == pytest.approx(1.5)
-    assert day.intensity(0.25 * DAY) == pytest.approx(0.5)
-    assert scipy.integrate.quad(day.intensity, 0, DAY)[0] == pytest.approx(DAY)
 
 
 @pytest.mark.parametrize(("amplitude", "peak"), [(0.8, 0.25), (1.0, 0.0), (0.0, 0.25), (0.6, 0.75)])
