@@ -28,8 +28,7 @@ from aggregation.codecs.quantizers import block_values, converted, paired, scale
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
 from aggregation.param_space import ParamSpace
-from aggregation.stages.base import ITERATE
-from aggregation.store import Store
+from aggregation.store import ITERATE, Store
 from aggregation.vector_pool import in_pieces, release_files
 
 # B nodes, D entries of the model, P rounded parameters, M blocks, C entries of a piece

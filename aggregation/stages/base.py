@@ -16,9 +16,6 @@ from aggregation.features import Features
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Store
 
-ITERATE = "best.iterate"
-"""The model [B, D] with which the round has begun, if x is another one between two rounds. All stages may read it."""
-
 
 @dataclass(frozen=True)
 class Stage:

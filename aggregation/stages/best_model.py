@@ -32,9 +32,9 @@ from typing import cast
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, HeldOutEvaluator
 from aggregation.param_space import ParamSpace
-from aggregation.stages.base import ITERATE, Stage
+from aggregation.stages.base import Stage
 from aggregation.stages.momentum import NEXT_ROUND
-from aggregation.store import Store
+from aggregation.store import ITERATE, Store
 from aggregation.vector_pool import in_pieces, release_files
 
 # B nodes, D entries of the model

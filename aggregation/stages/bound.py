@@ -40,9 +40,9 @@ from typing import NamedTuple
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Outliers, Reach
 from aggregation.param_space import ParamSpace
-from aggregation.stages.base import ITERATE, Stage
+from aggregation.stages.base import Stage
 from aggregation.stages.reach import SURGE
-from aggregation.store import Store
+from aggregation.store import ITERATE, Store
 
 # B nodes, K slots, D entries of the model
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from aggregation.codecs.deltas import BASE, ERROR, STAGE, take_rounded
 from aggregation.lazy_torch import torch
 from aggregation.neighbourhood import Ctx, Inbox
-from aggregation.stages.base import ITERATE, Stage
-from aggregation.store import Store
+from aggregation.stages.base import Stage
+from aggregation.store import ITERATE, Store
 from aggregation.vector_pool import release_files
 
 

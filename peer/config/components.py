@@ -30,7 +30,7 @@ from peer.config.swarm_file import MIN_EPSILON, MethodSettings, PrivacySettings,
 from peer.config.traits import Part, traits_in
 from peer.core.sources import Source
 from peer.errors import ConfigError
-from topology.errors import BadParameterError
+from topology.errors import BadParameterError, ComponentError
 from topology.registry import ComponentSpec, Registry
 from topology.traits import Trait
 
@@ -211,6 +211,15 @@ def check_codec(method: MethodSettings, protocol: str = "rounds") -> None:
         raise BadParameterError(needs_memory_message(name))
     if carries != "whole":
         check_conflicts("partial models", choice, f"codec {name!r} sends a part of each model; {{}}")
+
+
+def allows_codec(method: MethodSettings, protocol: str) -> bool:
+    """Return whether `check_codec` passes."""
+    try:
+        check_codec(method, protocol)
+    except ComponentError:
+        return False
+    return True
 
 
 def check_site_privacy(peer: PeerFile, swarm: SwarmFile) -> None:

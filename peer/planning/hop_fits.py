@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from msgspec.structs import replace
 
+from peer.config.components import allows_codec
 from peer.config.features import HALF, features_of
 from peer.config.recipes import DEFAULT, PLAIN
 from peer.config.swarm_file import SwarmFile
-from peer.errors import ConfigError
-from peer.planning.checks import check_components
 from peer.train.client.trial import Trial
-from peer.train.profiles import PROFILES, Kind, ModelFacts, codec_for, kind_of
+from peer.train.profiles import LARGE_MODEL, PROFILES, Kind, ModelFacts, codec_for, kind_of
 from topology.families.hops import MAX_GROUP
 from topology.registry import ComponentSpec
 
@@ -41,9 +38,10 @@ def with_profile(swarm: SwarmFile, kind: Kind) -> SwarmFile:
 def with_fewer_bytes(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     """Return the settings with the codec for the tried model, unless the founder has chosen another one."""
     method = swarm.method
-    if method.codec not in (None, HALF):
-        return swarm
     halved = replace(swarm, method=replace(method, codec=HALF))
+    is_free = method.codec in (None, HALF) and not swarm.protocol.params.get("group")  # that merges whole models
+    if not (is_free and allows_codec(halved.method, swarm.protocol.name)):
+        return swarm
     changing = replace(swarm, method=replace(method, codec=HALF, changes=True))
     features = features_of(changing)
     model = ModelFacts(
@@ -54,19 +52,10 @@ def with_fewer_bytes(swarm: SwarmFile, trial: Trial) -> SwarmFile:
         shares_squares=features.squares_every > 0,
         rate=method.step.params.get("lr", 0.0),
     )
-    allows_changes = swarm.recipe == DEFAULT and bool(features.changes)
-    sent = codec_for(PROFILES[kind_of(swarm.task)], model, allows_changes=allows_changes)
-    if sent == "half" and _is_valid(halved):
-        return halved
-    return changing if sent == "changes" else swarm
-
-
-def _is_valid(swarm: SwarmFile) -> bool:
-    try:
-        check_components(swarm, Path())
-    except ConfigError:
-        return False
-    return True
+    sent = codec_for(PROFILES[kind_of(swarm.task)], model, allows_changes=bool(features.changes))
+    if sent == "changes" and swarm.recipe != DEFAULT:  # changes were measured only with the default method
+        sent = "half" if trial.trained >= LARGE_MODEL else "float32"
+    return {"float32": swarm, "half": halved, "changes": changing}[sent]
 
 
 def with_small_tensors_exact(swarm: SwarmFile) -> SwarmFile:

@@ -4,7 +4,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from aggregation.stages.base import ITERATE
+from aggregation.store import ITERATE
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings
 from peer.config.sites import site_rule
 from peer.identity import Identity

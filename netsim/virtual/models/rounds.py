@@ -34,10 +34,9 @@ from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbo
 from aggregation.privacy import GaussianMechanism
 from aggregation.seeding import derived_seed, peer_number
 from aggregation.sites import UNWEIGHTED, Weighting
-from aggregation.stages.base import ITERATE
 from aggregation.stages.reach import Sender, reach_of
 from aggregation.step_counts.base import StepCount
-from aggregation.store import MessageLayout, Store, model_channel
+from aggregation.store import ITERATE, MessageLayout, Store, model_channel
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
 from netsim.virtual.models.bases import BaseNames

@@ -7,11 +7,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from aggregation.features import Features
-from peer.config.components import check_codec
+from peer.config.components import allows_codec
 from peer.config.features import HALF
 from peer.config.swarm_file import LimitSettings, MethodSettings, SwarmFile
 from peer.train.profiles import PROFILES, SCRIPT_KINDS, ModelFacts, codec_for
-from topology.errors import ComponentError
 
 M = TypeVar("M", bound=MethodSettings)
 
@@ -22,14 +21,8 @@ FLOWER_CLIENT = "a client of Flower expects the exact result of FedAvg"
 def with_codec_for(method: M, protocol: str, width: int) -> M:
     """Return `method` with the codec for a script that exchanges `width` parameters."""
     sent = codec_for(PROFILES[SCRIPT_KINDS[method.script_fit]], ModelFacts(width), allows_changes=method.changes)
-    if method.codec is not None or sent == "float32":
-        return method
     halved = replace(method, codec=HALF)
-    try:
-        check_codec(replace(halved, squares_every=0), protocol)
-    except ComponentError:
-        return method
-    return halved
+    return halved if method.codec is None and sent != "float32" and allows_codec(halved, protocol) else method
 
 
 def for_flower_client(features: Features) -> Features:

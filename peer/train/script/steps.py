@@ -15,9 +15,8 @@ import torch
 from torch import Tensor
 
 from aggregation.features import Features
-from aggregation.stages.base import ITERATE
 from aggregation.steps.sam import SAM
-from aggregation.store import Store
+from aggregation.store import ITERATE, Store
 from peer.errors import ConfigError
 from peer.train.client.requests import (
     Handlers,

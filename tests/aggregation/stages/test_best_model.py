@@ -7,8 +7,8 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
 from aggregation.stages import best_model
-from aggregation.stages.best_model import EVERY, ITERATE, PATIENCE, VOTES
-from aggregation.store import Store
+from aggregation.stages.best_model import EVERY, PATIENCE, VOTES
+from aggregation.store import ITERATE, Store
 from tests.aggregation.stages import features
 
 SPACE = ParamSpace([Segment("weight", 0, (1,), "bias"), Segment(VOTES, 1, (2,), "buffer")])

@@ -8,9 +8,8 @@ from torch import nn
 
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, Reach
 from aggregation.param_space import ParamSpace
-from aggregation.stages.base import ITERATE
 from aggregation.stages.bound import Bound
-from aggregation.store import Store
+from aggregation.store import ITERATE, Store
 from aggregation.weights.base import with_kept_shares
 from tests.aggregation.stages import features
 

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from aggregation.stages.best_model import ITERATE
 from aggregation.stages.momentum import LAST_MEAN
+from aggregation.store import ITERATE
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World

@@ -10,9 +10,9 @@ from torch import nn
 
 from aggregation.algorithms.shared_squares import SHARED
 from aggregation.sites import Weighting
-from aggregation.stages.best_model import ITERATE
 from aggregation.step_counts.pacing import Pacing
 from aggregation.steps.sam import ascent_point
+from aggregation.store import ITERATE
 from peer.config.changes import changed
 from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.planning.unused import warnings_of_swarm

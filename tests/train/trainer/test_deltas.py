@@ -8,8 +8,8 @@ import torch
 
 from aggregation import param_space, vector_pool
 from aggregation.sites import Weighting
-from aggregation.stages.best_model import ITERATE
 from aggregation.stages.bound import LARGEST
+from aggregation.store import ITERATE
 from peer.core.messages import Manifest
 from peer.train.client.requests import Slot
 from peer.train.client.version_requests import RestoreModel, WriteModel
