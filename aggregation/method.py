@@ -46,7 +46,6 @@ from aggregation.steps.optimizers import Adam
 from aggregation.store import ANCHOR, Channel, Delivery, Store, model_alone
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, weigh, with_kept_shares
-from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
 from topology.traits import Trait, declared_traits
 
@@ -281,12 +280,11 @@ def _first_fitting(reported: Sequence[Tensor], meta: Meta) -> Tensor:
 
 
 class Composition(msgspec.Struct, frozen=True, kw_only=True):
-    """A method by the names of its components, as in a swarm file. `mixer` serves channels missing in `mixers`."""
+    """A method by the names of its components, as in a swarm file."""
 
     algorithm: ComponentSpec = ComponentSpec("gossip")
     step: ComponentSpec = ComponentSpec("sgd", {"lr": 0.1})
     mixer: ComponentSpec = ComponentSpec("linear")
-    mixers: dict[str, ComponentSpec] = {}
     weights: ComponentSpec = ComponentSpec("metropolis")
     outer: ComponentSpec | None = None
     step_count: ComponentSpec | None = None
@@ -299,28 +297,23 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
 
         If messages contain squares, `SharedSquares` replaces the algorithm. Changes replace the mixing rule.
 
-        Raises `ComponentError` for unknown names, parameters, and rules for unknown channels.
+        Raises `ComponentError` for unknown names and parameters.
         """
         algorithm = algorithms.build(self.algorithm.name, self.algorithm.params)
         count = self.step_count
-        rules = {channel.name: self.mixers.get(channel.name, self.mixer) for channel in algorithm.channels}
-        if strange := sorted(set(self.mixers) - set(rules)):
-            raise BadParameterError(
-                f"algorithm {self.algorithm.name!r} has no channel {strange[0]!r} (channels: {', '.join(rules)})"
-            )
+        rules = {channel.name: mixers.build(self.mixer.name, self.mixer.params) for channel in algorithm.channels}
         step = steps.build(self.step.name, scheduled(self.step, total_rounds).params)
         if features.squares_every:
-            is_plain = Trait.LINEAR in declared_traits(mixers.piece(rules["x"].name))
+            is_plain = Trait.LINEAR in declared_traits(type(rules["x"]))
             beta2 = step.config.beta2 if is_plain and isinstance(step, Adam) else None
             algorithm = SharedSquares(features.squares_every, beta2, squares_packed, total_rounds)
             if beta2 is None:
                 features = features.without("squares", because=f"step {self.step.name!r} is not Adam")
-        built = {name: mixers.build(rule.name, rule.params) for name, rule in rules.items()}
         return Method(
             algorithm=algorithm,
             step=step,
             weights=weights.build(self.weights.name, self.weights.params),
-            mixers={"x": ExactMean()} if features.changes else built,
+            mixers={"x": ExactMean()} if features.changes else rules,
             outer=None if self.outer is None else outer.build(self.outer.name, self.outer.params),
             step_count=None if count is None else step_counts.build(count.name, count.params),
             gossip_steps=self.gossip_steps,

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from aggregation.method import Composition
-from topology.errors import BadParameterError, UnknownComponentError
+from topology.errors import UnknownComponentError
 from topology.registry import ComponentSpec
 
 
@@ -37,19 +37,6 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     New swarm files contain these explicitly, and scenarios read them here. In a swarm file the recipe's name means only
     `composition` and `protocol`, which never change after a release.
     """
-
-    def adapted(self, **params: Mapping[str, Any]) -> Composition:
-        """Return the composition with other parameters: `adapted(mixer={"f": 2}, step={"lr": 0.05})`.
-
-        Raises `BadParameterError` for a part that the recipe does not have.
-        """
-        parts: dict[str, ComponentSpec] = {}
-        for part, changes in params.items():
-            piece = getattr(self.composition, part, None)
-            if not isinstance(piece, ComponentSpec):
-                raise BadParameterError(f"the recipe has no {part!r} to set parameters of")
-            parts[part] = ComponentSpec(piece.name, {**piece.params, **changes})
-        return msgspec.structs.replace(self.composition, **parts)
 
 
 ALIASES = {"variance correction": "vc-average"}

@@ -74,6 +74,7 @@ class LabNetwork:
         self._spaces = spaces
         self._cable_process = cabling
         self._leases = dict.fromkeys(self.layout.lines, 0)
+        self._num_leases = 0
         self._owners: dict[str, str] = {}  # outer address -> the place whose line it belongs to, former leases too
 
     def space(self, name: str) -> Namespace:
@@ -135,6 +136,24 @@ class LabNetwork:
         added = f"add element ip internet parted {{ {', '.join(pairs)} }}\n" if pairs else ""
         self._spaces[INTERNET].nft(f"flush set ip internet parted\n{added}")
 
+    def renumber(self, name: str) -> str:
+        """Give a place a new address on its line, like a new DHCP lease, and return it.
+
+        The old address stops working at once. A router also loses its NAT mappings.
+        """
+        line = self.layout.lines[name]
+        self._num_leases += 1
+        old = line.lease(self._leases[name])
+        self._leases[name] = self._num_leases
+        self._spaces[name].ip(f"addr del {old} dev {line.near}")
+        self._take_lease(line)
+        for router in self.plan.routers:
+            if router.name in (name, line.above):
+                self._load_rules(router)
+        if isinstance(self.plan.place(name), RouterPlan):
+            self._forget_connections(name)
+        return self.address(name)
+
     def restart(self, router: str) -> None:
         """Clear a router's NAT mappings and tracked connections, as a power cut does."""
         self._load_rules(self._router(router))
@@ -177,6 +196,12 @@ class LabNetwork:
     def forget_flows(self) -> None:
         """Count from zero."""
         self._spaces[INTERNET].nft("flush set ip internet flows\n")
+
+    def router_packets(self, router: str) -> dict[str, int]:
+        """Return how many packets a router sent out, let in, and refused."""
+        listed = json.loads(self._spaces[router].run("nft", "-j", "list", "counters"))
+        counters = [entry["counter"] for entry in listed["nftables"] if "counter" in entry]
+        return {counter["name"]: counter["packets"] for counter in counters}
 
     # Setup
 

@@ -22,7 +22,7 @@ from aggregation.store import Store
 from netsim.distributions import uniform_of
 from netsim.virtual.models.work import DeferredModels, Evaluation
 from netsim.virtual.world import World
-from peer.config.sites import counts_rows, is_trusting, site_rule
+from peer.config.sites import is_trusting, rule_by_rows
 from peer.core.progress import MAX_LOSS, ProgressMonitor, Verdict, WeightedCurve
 from peer.core.rounds.influence import WeightLossCause
 from peer.core.versions.planning import FLAT_SHARE, FORGED_ROWS, MAX_AT_ONCE
@@ -39,8 +39,7 @@ class FirstVersion:
         scenario = world.scenario
         self._world = world
         self._learning = learning
-        rule = site_rule(scenario)
-        self._rule = rule if counts_rows(rule) else None
+        self._rule = rule_by_rows(scenario)
         self._is_robust = not is_trusting(scenario.method)
         patience = 0 if scenario.rounds.total else scenario.rounds.version_patience
         self._monitors = [ProgressMonitor(patience) for _ in world.names]

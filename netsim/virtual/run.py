@@ -66,7 +66,7 @@ from netsim.virtual.workload import counts_work
 from netsim.virtual.world import World
 from peer.config.features import features_of
 from peer.config.protocols import Pairs, protocols, traits_of
-from peer.config.sites import counts_rows, site_rule
+from peer.config.sites import rule_by_rows, site_rule
 from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
@@ -560,8 +560,8 @@ def peer_records(scenario: Scenario, population: Population, cohort: Cohort, sam
 
 def _with_weights(world: World, peers: list[RunPeer]) -> list[RunPeer]:
     """Add each peer's share in the model."""
-    rule = site_rule(world.scenario)
-    cap = rule.sizes(peer.samples for peer in peers).cap if rule is not None and counts_rows(rule) else 0.0
+    rule = rule_by_rows(world.scenario)
+    cap = 0.0 if rule is None else rule.sizes(peer.samples for peer in peers).cap
     counted = [min(peer.samples, cap) if cap else 1.0 for peer in peers]
     total, steps = sum(counted), world.scenario.method.gossip_steps
     found = []

@@ -87,10 +87,7 @@ def implied_by_recipe(swarm: SwarmFile) -> frozenset[str]:
 
 def _parts(name: str) -> dict[str, Any]:
     """Return the recipe's entries for the table `method`."""
-    composition = recipe(name).composition
-    if composition.mixers:
-        raise ConfigError(f"recipe {name!r} mixes its channels by different rules, which a file cannot express yet")
-    parts = {key: getattr(composition, key) for key in composition.__struct_fields__ if key != "mixers"}
+    parts = msgspec.structs.asdict(recipe(name).composition)
     return {key: _plain(part) for key, part in parts.items() if part is not None}
 
 

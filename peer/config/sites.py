@@ -14,10 +14,13 @@ def site_rule(settings: SharedSettings) -> SiteRule | None:
     """Return how sites count, or None if their sizes are ignored."""
     if settings.method.site_weights == "off" or is_hidden(settings):
         return None
+    return rule_by_rows(settings) or SiteRule("equal")
+
+
+def rule_by_rows(settings: SharedSettings) -> SiteRule | None:
+    """Return how sites count by their rows, or None if they do not."""
     features = features_of(settings)
-    if not features.rows:
-        return SiteRule("equal")
-    return SiteRule(_way(settings), settings.method.max_share, features.stretch.value or 1.0)
+    return SiteRule(_way(settings), settings.method.max_share, features.stretch.value or 1.0) if features.rows else None
 
 
 def has_one_mean(settings: SharedSettings) -> bool:
@@ -29,11 +32,6 @@ def sample_size(settings: SharedSettings) -> int:
     """Return the number of members whose models are in one mean, or 0 if the graph decides that."""
     protocol = protocols.build(settings.protocol.name, settings.protocol.params)
     return protocol.core.sample_size if isinstance(protocol, Modest) else 0
-
-
-def counts_rows(rule: SiteRule | None) -> bool:
-    """Return whether sites count by their rows under this rule."""
-    return rule is not None and rule.way != "equal"
 
 
 def is_trusting(method: MethodSettings) -> bool:

@@ -13,10 +13,10 @@ import trio
 
 from peer.config.components import SCRIPT_TASK, codec_name, has_flower_app
 from peer.config.disclosure import Disclosure
-from peer.config.features import hops_of, pace_of
+from peer.config.features import features_of, hops_of, pace_of
 from peer.config.peer_file import store_for
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
-from peer.config.sites import counts_rows, has_one_mean, site_rule
+from peer.config.sites import has_one_mean, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import traits_in
 from peer.core.merge.group import GroupConfig
@@ -75,7 +75,7 @@ from peer.store.snapshots import committed
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.event_requests import KeepExchanges
 from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
-from peer.train.client.script_settings import size_limit
+from peer.train.script_settings import size_limit
 from topology.families.hops import HopPlan
 from topology.samplers import registry as samplers
 from topology.traits import Trait
@@ -436,7 +436,7 @@ class LearningFactory:
                 exchanges=protocol.schedule.exchanges,
                 merge_steps=protocol.config.merge,
                 quorum=rounds.quorum,
-                counts_rows=counts_rows(self._sites.rule),
+                counts_rows=bool(features_of(self._swarm).rows),
                 deadline_s=rounds.deadline_s,
                 max_wait_s=rounds.max_wait_s,
                 max_age_rounds=rounds.max_age_rounds,

@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from peer.config.disclosure import Disclosure
-from peer.config.sites import counts_rows, site_rule
+from peer.config.sites import site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId
@@ -102,7 +102,7 @@ class HeldOutMetric:
         if self._rule is None:
             return None
         rows = {peer: size for peer, entries in online.items() if (size := samples_in(entries))}
-        cap = self._rule.sizes(rows.values()).cap if counts_rows(self._rule) else 1.0
+        cap = 1.0 if self._rule.way == "equal" else self._rule.sizes(rows.values()).cap
         return {peer: min(size, cap) for peer, size in rows.items()}
 
     def _note_progress(self, round: int, sums: SumsByMember, weights: Weights | None) -> None:

@@ -1,7 +1,7 @@
 """Fits a recipe to a training script, which brings its own optimizer, batches and model.
 
 `swarm new` does not run the script, because it may have side effects. So it writes `script_fit = "automatic"`, and
-`peer.train.client.script_settings` resolves the rest when the script joins.
+`peer.train.script_settings` resolves the rest when the script joins.
 """
 
 from __future__ import annotations

@@ -12,12 +12,14 @@ from typing import Any
 import msgspec
 import trio
 
+from aggregation.features import Features
+from aggregation.sites import SiteRule
 from peer.admission.register import JOINED, NAME
 from peer.admission.service import AdmissionService
 from peer.config.declarations import Section, declared_settings
 from peer.config.disclosure import Disclosure
 from peer.config.features import features_of
-from peer.config.sites import counts_rows, is_trusting, site_rule
+from peer.config.sites import is_trusting, rule_by_rows
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.core.messages import PeerId, PublicKey
 from peer.core.progress import LossCurve
@@ -83,7 +85,7 @@ class PostBoard:
         self._state = state
         self._admission = admission
         self._read: dict[PublicKey, tuple[Entries, PeerId, MemberPosts]] = {}
-        self._stamps: tuple[SwarmFile, bytes, bytes] | None = None
+        self._of_settings: tuple[SwarmFile, bytes, bytes, SiteRule | None, Features] | None = None
         self._surveyed: tuple[object, Survey] | None = None
 
     @property
@@ -135,10 +137,10 @@ class PostBoard:
         online = frozenset({self.own_id, *membership.members()})
         left = {peer for entries, peer, posts in self._read.values() if posts.vote and JOINED not in entries}
         coming = self.settings.coming()
-        if self._stamps is None or self._stamps[0] != coming:
-            self._stamps = (coming, settings_stamp(coming), _spelled_stamp(coming))
-        _, stamp, spelled = self._stamps
-        rule = site_rule(coming)
+        if self._of_settings is None or self._of_settings[0] != coming:
+            stamps = settings_stamp(coming), _spelled_stamp(coming)
+            self._of_settings = (coming, *stamps, rule_by_rows(coming), features_of(coming))
+        _, stamp, spelled, rule, features = self._of_settings
         kept = self._admission.policy.kept_in_model - self.log.banned
         return Survey(
             log=self.log,
@@ -149,12 +151,12 @@ class PostBoard:
             founders=self._admission.policy.founders,
             settings=stamp,
             has_last_round=coming.rounds.total > 0,
-            rule=rule if counts_rows(rule) else None,
+            rule=rule,
             is_robust=not is_trusting(coming.method),
             spelled_settings=spelled,
             banned=self._admission.policy.voted_out - kept,
             kept_in_model=kept,
-            is_bounded=features_of(coming).bound.value > 0,
+            is_bounded=bool(features.bound),
         )
 
     def _posts_in(self, author: PublicKey, entries: Entries) -> MemberPosts:

@@ -6,10 +6,9 @@ import msgspec
 import pytest
 import torch
 
-from aggregation import algorithms, mixers, outer
+from aggregation import algorithms, outer
 from aggregation.algorithms.gossip import Gossip
 from aggregation.method import Composition
-from aggregation.mixers.averaging import Linear
 from aggregation.neighbourhood import Ctx, Inbox, Meta, VectorValues
 from aggregation.store import Channel, Delivery, Store, model_channel
 from tests.conformance.cases import space
@@ -56,20 +55,14 @@ class Triple:
         return 3 * D
 
 
-class OtherRule(Linear):
-    """Linear under another name."""
-
-
 @pytest.fixture
 def diary():
     algorithms.registry.register("diary")(Diary)
     outer.registry.register("triple")(Triple)
-    mixers.registry.register("other-rule")(OtherRule)
     Diary.log = []
     yield Diary.log
     algorithms.registry.unregister("diary")
     outer.registry.unregister("triple")
-    mixers.registry.unregister("other-rule")
 
 
 def context():
@@ -104,15 +97,9 @@ def test_the_order_of_a_round(diary):
     ]
 
 
-def test_a_channel_may_have_a_rule_of_its_own(diary):
-    method = Composition(algorithm=ComponentSpec("diary"), mixers={"y": ComponentSpec("other-rule")}).build()
-    assert (type(method.mixers["x"]), type(method.mixers["y"])) == (Linear, OtherRule)
-
-
 @pytest.mark.parametrize(
     ("composition", "error", "message"),
     [
-        (Composition(mixers={"z": ComponentSpec("linear")}), BadParameterError, "no channel 'z' (channels: x)"),
         (Composition(mixer=ComponentSpec("liner")), UnknownComponentError, "did you mean 'linear'"),
         (Composition(step=ComponentSpec("sgd", {"lrr": 1})), BadParameterError, "did you mean 'lr'"),
         (Composition(algorithm=ComponentSpec("gosip")), UnknownComponentError, "did you mean 'gossip'"),

@@ -51,6 +51,13 @@ class Samples:
         return torch.tensor([[[1.0, 0.5], [1.0, 2.0]]], dtype=torch.float64)
 
 
+def adapted(composition, **params):
+    """Return the composition with other parameters: `mixer={"f": 2}`."""
+    parts = {part: getattr(composition, part) for part in params}
+    changed = {part: ComponentSpec(spec.name, {**spec.params, **params[part]}) for part, spec in parts.items()}
+    return msgspec.structs.replace(composition, **changed)
+
+
 def context():
     layout = ParamSpace([Segment("head.weight", 0, (2, 1), "head"), Segment("head.bias", 2, (2,), "head")])
     rng = rows_rng(0, "test", ["me"], [0])
@@ -60,7 +67,7 @@ def context():
 
 @pytest.mark.parametrize("name", RECIPES)
 def test_a_recipe_builds_and_does_a_round(name):
-    method = recipe(name).adapted(**GIVEN.get(name, {}), **FOR_THIS.get(name, {})).build()
+    method = adapted(recipe(name).composition, **GIVEN.get(name, {}), **FOR_THIS.get(name, {})).build()
     st, ctx = Store(x=torch.ones(1, WIDTH)), context()
     method.init(st, ctx)
     method.train(st, lambda x, h: (0.1 * x, 0.05 * x.square().sum(dim=1)), torch.tensor([1]), ctx)
@@ -86,20 +93,9 @@ def test_what_depends_on_the_problem_must_be_given(name):
         recipe(name).composition.build()
 
 
-def test_parameters_are_changed_one_by_one():
-    composition = recipe("monna").adapted(mixer={"f": 2}, step={"lr": 0.1})
-    assert composition.mixer == ComponentSpec("nna", {"f": 2})
-    assert composition.step.params == {"lr": 0.1, "beta": 0.99, "hold": 50, "weight_decay": 1e-4}
-    assert recipe("monna").composition.mixer == ComponentSpec("nna", {"f": 5})
-
-
 def test_mistakes_are_named():
     with pytest.raises(UnknownComponentError, match="did you mean 'monna'"):
         recipe("mona")
-    with pytest.raises(BadParameterError, match="no 'outer'"):
-        recipe("monna").adapted(outer={"lr": 1.0})
-    with pytest.raises(BadParameterError, match="did you mean 'f'"):
-        recipe("monna").adapted(mixer={"ff": 1}).build()
 
 
 def test_a_composition_survives_the_wire():

@@ -17,9 +17,9 @@ from netsim.virtual.exchanges.shell import ModelProvider, Peer, Peers, transfer_
 from netsim.virtual.model_interface import ReceivedSlot, Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
 from peer.config.components import codec_name
+from peer.config.features import features_of
 from peer.config.net_settings import PROFILES, ProfileName
 from peer.config.protocols import Rounds, mixes_in_step
-from peer.config.sites import counts_rows, site_rule
 from peer.core.interface import Misbehaved
 from peer.core.merge.group import GroupConfig
 from peer.core.merge.messages import GroupMessage
@@ -562,7 +562,7 @@ def config_of(world: WorldAccess, protocol: Rounds) -> ExchangeConfig:
         exchanges=protocol.schedule.exchanges,
         merge_steps=protocol.config.merge,
         quorum=scenario.rounds.quorum,
-        counts_rows=counts_rows(site_rule(scenario)),
+        counts_rows=bool(features_of(scenario).rows),
         deadline_s=scenario.rounds.deadline_s,
         max_wait_s=scenario.rounds.max_wait_s,
         max_age_rounds=scenario.rounds.max_age_rounds,

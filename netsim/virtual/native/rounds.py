@@ -29,7 +29,7 @@ from netsim.virtual.population import distribution
 from netsim.virtual.wire import Wire, WireEndpoint, size_of
 from netsim.virtual.workload import counts_work, has_work_limit
 from netsim.virtual.world_access import WorldAccess
-from peer.config.features import features_of, hops_of
+from peer.config.features import features_of
 from peer.config.protocols import Rounds
 from peer.core.messages import FileRefused, FileRequest, Manifest, Message, Offer, OfferAck
 from peer.core.rounds.snapshots import ExchangeCounts
@@ -73,7 +73,7 @@ def why_not(world: WorldAccess, protocol: Rounds) -> str:
         "a budget ends the run": has_work_limit(scenario),
         "local steps go on while models travel": protocol.config.overlap > 0,
         "partners are drawn in each round": topology.sampler.name != "static",
-        "models are added up in hops": hops_of(scenario) is not None,
+        "models are added up in hops": bool(features_of(scenario).hops),
         "squares are shared": features_of(scenario).squares_every > 0,
         "the graph changes with its members": topology.upkeep != "static" or topology.follows_members,
         "rounds end with an exchange of all": protocol.config.group,

@@ -38,10 +38,10 @@ class ScriptSquares:
     @property
     def why_not_shared(self) -> str:
         """Why the script's squares stay on this site, or ""."""
-        has_adam = self._steps_seen or BETA2 in self._learner.state.store
-        if not has_adam and self._process.has_whole_optimizers:
-            return self._learner.config.features.squares.why_off or NO_ADAM
-        return self._veto or ("" if self.are_shared else NO_ADAM)
+        if self.are_shared:
+            return ""
+        may_have_adam = self._steps_seen or not self._process.has_whole_optimizers
+        return self._learner.config.features.squares.why_off or (self._veto if may_have_adam else "") or NO_ADAM
 
     def follow(self) -> None:
         """Give the method the β₂ in the state. Call this whenever the method or the state is new."""
@@ -82,14 +82,10 @@ class ScriptSquares:
     @property
     def _veto(self) -> str:
         """Why even a script with Adam cannot share its squares, or ""."""
-        config = self._learner.config
-        if not config.features.squares:
-            return config.features.squares.why_off or "method.squares_every is 0"
-        if config.script_fit == "off":
-            return "method.script_fit is 'off'"
         if not self._process.has_whole_optimizers:
             return "the optimizer's state is split among processes"
-        return "the script sends changes in four bits" if config.features.changes else ""
+        features = self._learner.config.features
+        return "the script sends changes in four bits" if features.changes else features.squares.why_off
 
     def _states_after_steps(self) -> list[AdamState]:
         """Return Adam's states. Search again if the script seems to have replaced its optimizer."""

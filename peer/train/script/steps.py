@@ -25,7 +25,6 @@ from peer.train.client.requests import (
     TrainerAck,
     TrainerOpened,
 )
-from peer.train.client.script_settings import FLOWER_CLIENT
 from peer.train.client.settings import FEATURE_OFF, MISSING_IDEA, TrainConfig
 from peer.train.client.version_requests import SetResult
 from peer.train.models.layout import space_of, unfreezable_parameters, with_huge_tensors
@@ -46,6 +45,7 @@ from peer.train.trainer.part import LocalSteps, MixInput, StepsDone
 from peer.train.trainer.snapshots import check_file, merged_model
 
 FIRST_SCORE = "script.first_score"  # store key: the score of the untrained model, float64 [1]
+FLOWER_CLIENT = "a client of Flower expects the exact result of FedAvg"
 UNFREEZES = "pass unfreezes=True to murmuration.join or its callback, at all sites"
 
 
@@ -193,8 +193,7 @@ class ScriptSteps(LocalSteps):
         """Turn off the features that this script rules out, and log each unexpected reason once. Return the rest."""
         learner, config = self._learner, self._learner.config
         reason = self.squares.why_not_shared
-        needs_squares = not (config.round_momentum or self.squares.are_shared)
-        lost = ("squares", "momentum") if needs_squares else ("squares",)
+        lost = ("squares",) if config.round_momentum else ("squares", "momentum")
         features = config.features.without(*lost, because=reason, is_expected=reason in (NO_ADAM, FLOWER_CLIENT))
         features = features.without("growth", because=self.length.why_not_counted, is_expected=True)
         if self.has_loop_ended and config.script_fit != "off":

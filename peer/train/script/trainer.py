@@ -38,7 +38,6 @@ from peer.train.client.requests import (
     TrainerRequest,
     TrainFrom,
 )
-from peer.train.client.script_settings import FLOWER_CLIENT, for_flower_client, with_codec_for
 from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
 from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, with_huge_tensors
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
@@ -52,7 +51,8 @@ from peer.train.script.parts.median_statistics import MedianStatistics
 from peer.train.script.parts.random_start import StartCheck
 from peer.train.script.process import LoopState, ScriptProcess
 from peer.train.script.script import Script
-from peer.train.script.steps import FIRST_SCORE, ScriptSteps
+from peer.train.script.steps import FIRST_SCORE, FLOWER_CLIENT, ScriptSteps
+from peer.train.script_settings import with_codec_for
 from peer.train.trainer.kinds import STREAM, trainer_kind
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
@@ -249,13 +249,14 @@ def _fitted(config: TrainConfig, script: Script, width: int) -> TrainConfig:
     if config.grows_store:
         room = store_for(STATE_COPIES * snapshot_size(width))
         config = msgspec.structs.replace(config, max_bytes=max(config.max_bytes, room.max_bytes))
-    features = config.features
+    features, reason = config.features, FLOWER_CLIENT
     if script.client is None:
         config = with_codec_for(config, config.protocol, width)
+        reason = f"the model has only {width:,} parameters"
     elif config.script_fit != "off":
-        features = for_flower_client(features)
+        features = msgspec.structs.replace(features, squares_every=0)
+        features = features.without("squares", "running_mean", "bound", "growth", because=reason, is_expected=True)
     if config.codec is None:
-        reason = f"the model has only {width:,} parameters" if script.client is None else FLOWER_CLIENT
         features = features.without("half", "changes", because=reason, is_expected=True)
     return msgspec.structs.replace(config, swarm_features=features)
 

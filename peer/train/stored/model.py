@@ -38,7 +38,6 @@ from peer.errors import IntegrityError, TrainerError
 from peer.evaluation.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
 from peer.store.snapshots import StoredSnapshot, committed, verify_file
 from peer.store.tensor_file import snapshot_layout
-from peer.train.client.script_settings import with_codec_for
 from peer.train.conventions.recognition import layout_of, recognise
 from peer.train.data.loaders import Collate, batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device
 from peer.train.data.splits import is_indexable, split_data, unwrapped
@@ -52,6 +51,7 @@ from peer.train.models.local_state import LocalState
 from peer.train.models.personal import PersonalLayers
 from peer.train.models.watch import named
 from peer.train.oracles.base import MAX_EVAL_SAMPLES
+from peer.train.script_settings import with_codec_for
 from peer.train.stored.script_model import ScriptWeights
 from peer.train.task import Task, tasks
 from peer.train.tasks.table.task import TableTask

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+import msgspec
 import torch
 from torch import Tensor, nn
 
@@ -113,15 +114,7 @@ def load_extensions(config: TrainConfig, on_notice: NoticeHook) -> None:
 
 def build_method(settings: MethodSettings, features: Features, total_rounds: int) -> Method:
     """Build the learning method from the names of its components, for a trainer or for the simulator."""
-    composition = Composition(
-        algorithm=settings.algorithm,
-        step=settings.step,
-        mixer=settings.mixer,
-        weights=settings.weights,
-        outer=settings.outer,
-        step_count=settings.step_count,
-        gossip_steps=settings.gossip_steps,
-    )
+    composition = msgspec.convert(settings, Composition, from_attributes=True)
     method = composition.build(total_rounds, features, squares_packed=settings.squares_packed)
     return with_scoring(method, settings.contribution, settings.contribution_every)
 

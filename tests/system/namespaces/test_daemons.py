@@ -16,7 +16,6 @@ from netsim.namespaces.matrix import HIDDEN, measure_pair
 from netsim.namespaces.plan import RELAY, LinkPlan, can_be_direct, pairs
 from peer.config.net_settings import NetSettings
 from tests.system.namespaces.conftest import skip_without_lab
-from tests.system.namespaces.leases import renumber
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
@@ -119,7 +118,7 @@ def test_new_lease_of_a_router() -> None:
     with running("restricted", "full-cone") as pair:
         pair.wait_for_path("direct", GUARD_S)
         old = pair.network.outside("b")
-        new = renumber(pair.network, "r-b")
+        new = pair.network.renumber("r-b")
         pair.swarm.wait_for(lambda: publishes(pair.b, new) and not publishes(pair.b, old), "new address", GUARD_S)
         pair.exchange(2, GUARD_S)
 
@@ -128,7 +127,7 @@ def test_new_lease_of_a_router() -> None:
 def test_new_lease_of_a_public_device() -> None:
     with running("public", "restricted") as pair:
         old = pair.network.address("a")
-        new = renumber(pair.network, "a")
+        new = pair.network.renumber("a")
         pair.swarm.wait_for(lambda: publishes(pair.a, new) and not publishes(pair.a, old), "new address", GUARD_S)
         pair.exchange(2, GUARD_S)
 

@@ -14,7 +14,6 @@ from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, LinkPlan, Plan, RouterPlan, names, read_plan
 from netsim.namespaces.spaces import FOLDER, LabError, Namespace, leftovers, new_run
 from tests.system.namespaces.conftest import HANG_S, hears, skip_without_lab, udp
-from tests.system.namespaces.leases import renumber
 from tests.waiting import OTHERS_GUARD_S
 
 SMALL = Plan(name="small", hosts=(HostPlan(name="one"), HostPlan(name="two")))
@@ -74,7 +73,7 @@ def test_partition_parts_two_places_and_no_others(kinds: LabNetwork) -> None:
 def test_new_lease_changes_the_address_that_others_see(kinds: LabNetwork) -> None:
     for place in ("cone", "isp", "wall", "two"):
         old = kinds.address(place)
-        new = renumber(kinds, place)
+        new = kinds.renumber(place)
         assert new not in (old, "")
         assert kinds.address(place) == new
     for host, router in (("in-cone", "cone"), ("in-inner", "isp")):
@@ -85,7 +84,7 @@ def test_new_lease_changes_the_address_that_others_see(kinds: LabNetwork) -> Non
 
 
 def test_new_lease_of_a_device_inside_keeps_it_reachable_through_its_shifted_port(kinds: LabNetwork) -> None:
-    assert renumber(kinds, "in-shift") == kinds.address("in-shift") != "192.168.1.10"
+    assert kinds.renumber("in-shift") == kinds.address("in-shift") != "192.168.1.10"
     with udp(kinds, "in-shift", 4001) as sender, udp(kinds, "one") as observer:
         sender.sendto(b"hello", (kinds.address("one"), observer.getsockname()[1]))
         outside = observer.recvfrom(100)[1]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from dataclasses import dataclass
 
 import pytest
@@ -98,22 +97,15 @@ def test_only_a_full_cone_admits_a_host_that_was_never_contacted(kinds: LabNetwo
         assert hears(device, b"stranger", is_due=lets_in) == lets_in
 
 
-def num_refused(network: LabNetwork, router: str) -> int:
-    """Return how many packets a router has refused."""
-    listed = json.loads(network.space(router).run("nft", "-j", "list", "counters"))
-    counters = [entry["counter"] for entry in listed["nftables"] if "counter" in entry]
-    return int(next(counter["packets"] for counter in counters if counter["name"] == "refused"))
-
-
 def test_unsolicited_connections_are_met_with_silence_or_a_reset(kinds: LabNetwork) -> None:
     for router, answer in (("strict", TimeoutError), ("sym", ConnectionRefusedError), ("wall", TimeoutError)):
-        before = num_refused(kinds, router)
+        before = kinds.router_packets(router)["refused"]
         host = kinds.address("in-wall") if router == "wall" else kinds.address(router)
         with tcp(kinds, "two") as stranger:
             stranger.settimeout(patience_s(answer is ConnectionRefusedError))
             with pytest.raises(answer):
                 stranger.connect((host, 9))
-        assert num_refused(kinds, router) > before
+        assert kinds.router_packets(router)["refused"] > before
 
 
 def test_forwarded_port_reaches_the_host_from_anywhere(kinds: LabNetwork) -> None:

@@ -22,7 +22,6 @@ from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import why_not
 from peer.identity import Identity
 from tests.net.nat.reachability.village import Villager
-from tests.system.namespaces.leases import renumber
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
 ROOT = Path(__file__).parents[3]
@@ -167,7 +166,7 @@ def test_behind_a_firewall_there_is_no_nat_and_nobody_comes_in(village: Village)
 
 def test_a_new_lease_is_noticed_and_the_address_published(village: Village) -> None:
     before = village.when("two", verdict="public")["addresses"][0]
-    new = renumber(village.network, "two")
+    new = village.network.renumber("two")
     assert new not in before
     told = village.when("two", first=f"/ip4/{new}/tcp/4001/p2p/{village.ids['two']}", verdict="public")
     assert not any(before.split("/")[2] in address.split("/") for address in told["addresses"])

@@ -18,10 +18,10 @@ from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.planning.unused import warnings_of_swarm
 from peer.status.site_figures import loss_of
 from peer.train.client.requests import Train
-from peer.train.client.script_settings import size_limit, with_codec_for
 from peer.train.client.settings import ASSUMED_BATCHES, DOUBTED_SCORE, MISSING_IDEA, UNFITTED_SCRIPT
 from peer.train.client.version_requests import EvaluateModel, TakeStart, WriteModel
 from peer.train.script.script import FlowerClient, Script
+from peer.train.script_settings import size_limit, with_codec_for
 from tests.train.script.sites import Site, lower_thresholds, new_swarm, play
 
 

@@ -6,7 +6,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from aggregation.features import Features
 from peer.config.components import allows_codec
 from peer.config.features import HALF
 from peer.config.swarm_file import LimitSettings, MethodSettings, SwarmFile
@@ -15,7 +14,6 @@ from peer.train.profiles import PROFILES, SCRIPT_KINDS, ModelFacts, codec_for
 M = TypeVar("M", bound=MethodSettings)
 
 MIB = 1024**2
-FLOWER_CLIENT = "a client of Flower expects the exact result of FedAvg"
 
 
 def with_codec_for(method: M, protocol: str, width: int) -> M:
@@ -23,12 +21,6 @@ def with_codec_for(method: M, protocol: str, width: int) -> M:
     sent = codec_for(PROFILES[SCRIPT_KINDS[method.script_fit]], ModelFacts(width), allows_changes=method.changes)
     halved = replace(method, codec=HALF)
     return halved if method.codec is None and sent != "float32" and allows_codec(halved, protocol) else method
-
-
-def for_flower_client(features: Features) -> Features:
-    """Return the features without the automatic choices."""
-    plain = features.without("squares", "running_mean", "bound", "growth", because=FLOWER_CLIENT, is_expected=True)
-    return replace(plain, squares_every=0)
 
 
 def size_limit(swarm: SwarmFile, size_bytes: int) -> int:
