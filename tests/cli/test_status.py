@@ -13,6 +13,7 @@ import pytest
 from rich.console import Console
 from rich.text import Text
 
+from aggregation.features import Feature
 from peer.cli.formatting import bytes_, seconds
 from peer.cli.main import exit_code_of
 from peer.cli.status_view import SwarmView, decode, short_view, view
@@ -37,6 +38,7 @@ from peer.status.versions import VersionRow, VersionStatus
 from peer.status.view import View, view_of
 from peer.status.waiting import Wait
 from tests.control.a_status import PEER, a_status
+from tests.wording import mentions
 
 
 def shown(status: Status) -> str:
@@ -307,6 +309,12 @@ def test_an_address_is_on_one_line_however_narrow_the_screen() -> None:
     console = Console(width=40, file=io.StringIO())
     console.print(view(a_status(addresses=(address,))), crop=False)
     assert address in console.file.getvalue().splitlines()  # type: ignore[attr-defined]  # the StringIO
+
+
+def test_features_are_shown_with_their_values_or_reasons() -> None:
+    features = (Feature("hops", True), Feature("method.mean_rounds", 8), Feature("method.changes", True, "it is small"))
+    text = shown(decode(msgspec.json.encode(a_status(features=features))))
+    assert mentions(text, "in effect … hops, method.mean_rounds 8 … off … method.changes, because it is small")
 
 
 def test_trouble_is_shown() -> None:

@@ -105,7 +105,7 @@ def test_recipes_never_change() -> None:
     """
     made = {}
     for name, entry in sorted(RECIPES.items()):
-        composition = msgspec.to_builtins(entry.composition)
+        composition = msgspec.to_builtins(entry.composition) | {"mixers": {}}  # the first release had this field
         if composition["step_count"] is None:  # it came after the first release
             del composition["step_count"]
         said = msgspec.json.encode([composition, entry.protocol], order="sorted")

@@ -12,7 +12,6 @@ from peer.config.changes import changed
 from peer.config.peer_file import DataSettings
 from peer.learning.trainer_setup import SWARM_FIELDS
 from peer.planning.unused import warnings_of_swarm
-from peer.train.client.settings import FEATURE_OFF
 from peer.train.script.script import Script
 from peer.train.tasks.table.task import TableTask
 from tests.train.observed import STEPS, TaskSite, assert_as_told, assert_task_gets_its_row, config_of, files, planned
@@ -122,7 +121,7 @@ def test_a_script(tmp_path, parameters, step, momentum, squares, has_changes):
     }
     lost = ["the script sends changes in four bits, which turns off method.script_momentum, method.squares_every"]
     warnings = warnings_of_swarm(swarm, sites[0].trainer.learner.method.features)
-    logged = [detail for event, detail in sites[0].notices if event == FEATURE_OFF]
+    logged = [detail for event, detail in sites[0].notices if event == "script_turns_off"]
     assert warnings == logged == (lost if step == "adam" and has_changes else [])
 
 

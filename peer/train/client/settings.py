@@ -114,8 +114,5 @@ MISSING_IDEA: Final = "script_lacks_idea"
 SCRIPT_FITTED: Final = "script_fitted"
 """Log event with a choice that follows from a training script."""
 
-FEATURE_OFF: Final = "script_turns_off"
-"""Log event for a feature that a script rules out, although the swarm has asked for it."""
-
 MISSED: Final = "client_failed"
 """Event for a call of a Flower client that has failed. It becomes a notice."""

@@ -25,7 +25,7 @@ from peer.train.client.requests import (
     TrainerAck,
     TrainerOpened,
 )
-from peer.train.client.settings import FEATURE_OFF, MISSING_IDEA, TrainConfig
+from peer.train.client.settings import MISSING_IDEA, TrainConfig
 from peer.train.client.version_requests import SetResult
 from peer.train.models.layout import space_of, unfreezable_parameters, with_huge_tensors
 from peer.train.models.local_state import LocalState
@@ -200,7 +200,7 @@ class ScriptSteps(LocalSteps):
             features = features.without("momentum", because="the script has ended", is_expected=True)
         for warning in features.warnings():
             if warning not in (*learner.method.features.warnings(), *config.features.warnings()):
-                learner.on_notice(FEATURE_OFF, warning)
+                learner.on_notice("script_turns_off", warning)
         learner.method = replace(learner.method, features=features)
         return features
 

@@ -22,7 +22,7 @@ from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
 from peer.planning.chosen_task import ChosenTask
-from peer.planning.fitting import adapt_defaults, settings_after
+from peer.planning.fitting import adapt_defaults, fit_settings, settings_after
 from peer.planning.plan import SwarmPlan
 from peer.planning.trial import wants_trial
 from peer.train.client.settings import TrainConfig
@@ -191,11 +191,11 @@ def test_a_model_fits_the_limit_for_models() -> None:
 
 def test_large_models_are_sent_in_half_precision_where_the_method_allows_it() -> None:
     large = msgspec.structs.replace(TRIAL, trained=10_000_000)
-    assert settings_after(SWARM, large).method.codec == ComponentSpec("half")
-    assert after(trained=9_999_999).method.codec is None
+    assert fit_settings(SWARM, large).method.codec == ComponentSpec("half")
+    assert fit_settings(SWARM, msgspec.structs.replace(TRIAL, trained=9_999_999)).method.codec is None
     for changes in ({"codec": ComponentSpec("identity")}, {"algorithm": ComponentSpec("choco")}):
         chosen = msgspec.structs.replace(SWARM, method=msgspec.structs.replace(SWARM.method, **changes))
-        assert settings_after(chosen, large).method.codec == changes.get("codec")
+        assert fit_settings(chosen, large).method.codec == changes.get("codec")
 
 
 def test_large_models_go_to_one_neighbour_a_round_unless_something_else_was_chosen() -> None:

@@ -128,6 +128,8 @@ def test_copies_in_files_change_no_bit(tmp_path, monkeypatch):
     assert_same(in_files, in_memory)
     resumed = trainer_in(tmp_path / "files", "a").learner.state.store
     assert sum(map(vector_pool.is_in_file, resumed.values())) == 6
+    with resumed.within(slice(300, 900)) as part:
+        assert part.resting(ITERATE).data_ptr() == resumed[ITERATE][:, 300:].data_ptr(), "a span is not copied"
 
 
 def test_copies_stay_in_memory_if_the_disk_is_nearly_full(tmp_path, monkeypatch):
