@@ -20,7 +20,9 @@ from typing import Any, Protocol
 
 import msgspec
 import psutil
+from msgspec.structs import replace
 
+from peer.admission.keyring import MembershipCard, write_card
 from peer.config.net_settings import NetSettings
 from peer.config.peer_file import (
     MAX_NAME,
@@ -30,11 +32,11 @@ from peer.config.peer_file import (
     LogSettings,
     PeerFile,
     SwarmSettings,
-    TrainSettings,
 )
-from peer.config.swarm_file import SwarmFile
+from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.config.template import peer_toml, swarm_toml
 from peer.control.client import NoAnswerError, http_get
+from peer.core.messages import Grant
 from peer.errors import MurmurationError
 from peer.identity import Identity
 from peer.status.device import Status
@@ -42,6 +44,7 @@ from topology.registry import ComponentSpec
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _LIBC = ctypes.CDLL(None)
+ON_LOOPBACK = PeerFile(net=NetSettings(profile="local"))
 
 
 def die_with_parent() -> None:
@@ -92,12 +95,13 @@ def log_events(log_path: Path, names: Collection[str]) -> Iterator[dict[str, Any
     """Yield the fields of each event of these names in a daemon's log, in order."""
     with log_path.open("rb") as log:
         for line in log:
-            event = _decoded(line)
+            event = event_in(line)
             if event.get("event") in names:
                 yield event
 
 
-def _decoded(line: bytes) -> dict[str, Any]:
+def event_in(line: bytes) -> dict[str, Any]:
+    """Return the fields of a line of a daemon's log. They are empty if the line is no event."""
     try:
         event = msgspec.json.decode(line)
     except msgspec.DecodeError:  # a line cut by kill -9, or one that a library printed
@@ -209,7 +213,8 @@ class LocalSwarm:
     """`num_peers` daemons in `folder`, each with its share of the data; a context manager that ends them all.
 
     `data` is the data of each daemon, or one split from which each gets its share. `trains=False` makes relays.
-    The first daemon is the founder of a swarm with versions.
+    The first daemon is the founder of a swarm with versions, and has admitted the others to a private one.
+    `device` has the settings that no other argument gives.
     """
 
     def __init__(
@@ -223,22 +228,27 @@ class LocalSwarm:
         trains: bool = True,
         log: LogSettings = LogSettings(format="json", rounds_every_s=0.0),  # noqa: B008  frozen; rounds are read there
         checkpoint_every_s: float = 0.0,  # models are looked at there
+        device: PeerFile = ON_LOOPBACK,
     ) -> None:
+        self._device = device
         self._names = names or [""] * num_peers
         self._trains = trains
         self._log = log
         self._checkpoint_every_s = checkpoint_every_s
         if isinstance(data, DataSettings):
-            data = [msgspec.structs.replace(data, of=num_peers, index=index) for index in range(num_peers)]
+            data = [replace(data, of=num_peers, index=index) for index in range(num_peers)]
         self._data = data
         self._attacks: dict[int, AttackerSettings] = {}
         self.daemons = [self._make_daemon(folder / f"{index:02d}", index) for index in range(num_peers)]
-        if swarm.rounds.versions and not swarm.membership.founder:
-            membership = msgspec.structs.replace(swarm.membership, founder=self.daemons[0].peer_id)
-            swarm = msgspec.structs.replace(swarm, membership=membership)
+        is_private = swarm.membership.admission != "open"
+        if is_private or (swarm.rounds.versions and not swarm.membership.founder):
+            membership = replace(swarm.membership, founder=self.daemons[0].peer_id)
+            swarm = replace(swarm, membership=membership)
         self.swarm = swarm
         for daemon in self.daemons:
             (daemon.folder / "swarm.toml").write_text(swarm_toml(swarm))
+        if is_private:
+            self._admit_all()
 
     def __enter__(self) -> LocalSwarm:
         return self
@@ -301,12 +311,21 @@ class LocalSwarm:
         self._write_settings(folder, index, ())
         return LocalDaemon(index, folder, identity.peer_id)
 
+    def _admit_all(self) -> None:
+        """Write the membership cards, so that no daemon needs a ticket."""
+        founder, *others = (Identity.load(daemon.folder / "identity.key", None) for daemon in self.daemons)
+        plain = [Grant(founder.public_key, other.public_key, may_invite=False, at=0) for other in others]
+        signed = [replace(one, signature=founder.sign(one.signed_part(swarm_id(self.swarm)))) for one in plain]
+        door_key = os.urandom(32)
+        for daemon, grants in zip(self.daemons, [(), *((grant,) for grant in signed)], strict=True):
+            write_card(daemon.folder / self._device.swarm.card, MembershipCard(door_key=door_key, grants=grants))
+
     def _write_settings(self, folder: Path, index: int, bootstrap: tuple[str, ...]) -> None:
-        settings = PeerFile(
+        settings = replace(
+            self._device,
             identity=IdentitySettings(name=self._names[index][:MAX_NAME]),
             swarm=SwarmSettings(bootstrap=bootstrap),
-            net=NetSettings(profile="local"),
-            train=TrainSettings(enabled=self._trains, checkpoint_every_s=self._checkpoint_every_s),
+            train=replace(self._device.train, enabled=self._trains, checkpoint_every_s=self._checkpoint_every_s),
             data=self.data_of(index),
             log=self._log,
             attack=self._attacks.get(index, AttackerSettings()),

@@ -1,4 +1,4 @@
 """`murmuration demo`: real daemons on this machine learn together.
 
-Read `run.py` first. `digits.py` and `user_data.py` are the two demos that use it.
+Read `run.py` first. `digits.py`, `user_data.py` and `script.py` are the demos that use it.
 """

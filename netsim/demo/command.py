@@ -1,21 +1,25 @@
-"""Watch real daemons on this machine learn together, on digits or on your data."""
+"""Watch real daemons on this machine learn together: on digits, your data or your script."""
 
 from __future__ import annotations
 
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from rich.console import Console
 
 from aggregation.recipes import recipe_name
 from netsim.demo.digits import plan_digits, run_on_digits
 from netsim.demo.outcome import MissedTargetError
-from netsim.demo.run import DemoOptions
+from netsim.demo.run import MARKER, DemoOptions
+from netsim.demo.script import ScriptOptions, plan_script, run_script, site_names
+from peer.cli.scripts import WithScript
 from peer.config.peer_file import check_attack
 from peer.errors import ConfigError, need
+from peer.system.atomic import plain_reason
 from peer.train.readers.changes import split_part
 from topology.errors import ComponentError
 from topology.registry import ComponentSpec
@@ -23,7 +27,12 @@ from topology.registry import ComponentSpec
 AGAINST_ATTACKS = "monna"
 ATTACKS: Mapping[str, Mapping[str, Any]] = {"alie": {"z": 1.5}}
 """Parameters for attacks whose defaults have no effect on so few peers."""
-MARKER = ".murmuration-demo"  # a folder without it is not ours to empty
+NOT_FOR_SCRIPTS = {
+    **dict.fromkeys(("data", "by", "test", "task", "param"), "a script trains with its own model and data"),
+    "rounds": "a script ends with its loop, or by --set rounds.total=N",
+    "seed": "a script sets its own seed",
+    "attack": "the demo of a script has no attackers",
+}
 
 
 def demo_attack(name: str) -> ComponentSpec | None:
@@ -42,8 +51,28 @@ def _prepare(out: Path) -> None:
     if out.exists() and not (out / MARKER).exists() and (not out.is_dir() or any(out.iterdir())):
         raise ConfigError(f"{out} exists and is not the output of a demo; choose another folder with --out")
     shutil.rmtree(out, ignore_errors=True)
-    out.mkdir(parents=True)
+    try:
+        out.mkdir(parents=True)
+    except OSError as error:
+        raise ConfigError(f"cannot make {out}: {plain_reason(error)}; choose another folder with --out") from error
     (out / MARKER).write_text("Made by `murmuration demo`, which empties this folder when it runs again.\n")
+
+
+def _check_outside(out: Path, paths: Iterable[Path]) -> None:
+    for path in paths:
+        if path.resolve().is_relative_to(out.resolve()):
+            raise ConfigError(f"{path} is in {out}, which the demo empties; choose another folder with --out")
+
+
+def _try_script(options: ScriptOptions) -> None:
+    for name, reason in NOT_FOR_SCRIPTS.items():
+        if click.get_current_context().get_parameter_source(name) is not ParameterSource.DEFAULT:
+            raise click.UsageError(f"{reason}; leave out --{name}")
+    need("torch")
+    plan = plan_script(options)
+    _check_outside(options.out, [Path.cwd(), *options.named_paths()])
+    _prepare(options.out)
+    run_script(plan, options, Console())
 
 
 def _existing(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> Path | None:
@@ -53,7 +82,13 @@ def _existing(_ctx: click.Context, _param: click.Parameter, path: Path | None) -
     return path
 
 
-@click.command()
+def _rate(_ctx: click.Context, _param: click.Parameter, mbit_s: float | None) -> float | None:
+    if mbit_s is not None and not 0.001 <= mbit_s <= 1e6:  # `click.FloatRange` accepts nan
+        raise click.BadParameter(f"{mbit_s:g} is not a rate from 0.001 to 1000000 Mbit/s.")
+    return mbit_s
+
+
+@click.command(cls=WithScript)
 @click.option(
     "--data",
     type=click.Path(path_type=Path),
@@ -72,7 +107,8 @@ def _existing(_ctx: click.Context, _param: click.Parameter, path: Path | None) -
 @click.option(
     "--peers",
     type=click.IntRange(2, 64),
-    help="Number of daemons; default: 8, or one for each site of --by, up to 8. Without --by, --data has 3 or 4.",
+    help="Number of daemons; default: 8, or one for each site of --by, up to 8. Without --by, --data has 3 or 4. "
+    "A script has 3.",
 )
 @click.option(
     "--rounds",
@@ -85,6 +121,17 @@ def _existing(_ctx: click.Context, _param: click.Parameter, path: Path | None) -
 @click.option("--kill-one", is_flag=True, help="Kill -9 one daemon in the middle, and start it again.")
 @click.option("--method", default="", metavar="NAME", help="A published method (`murmuration methods recipes`).")
 @click.option("--attack", default="", metavar="NAME", help="Attack that a quarter of the daemons run, e.g. sign-flip.")
+@click.option("--sites", default="", metavar="A,B,...", help="The values of {site} for a script; default: 0,1,...")
+@click.option(
+    "--set", "settings", multiple=True, metavar="KEY=VALUE", help="A setting of a script's swarm, as in `swarm new`."
+)
+@click.option(
+    "--upload-mbit",
+    type=float,
+    callback=_rate,
+    metavar="RATE",
+    help="Limit each site's upload to RATE Mbit/s, for a script.",
+)
 @click.option(
     "--out", default="demo-output", show_default=True, type=click.Path(path_type=Path), help="Folder for all files."
 )
@@ -100,9 +147,19 @@ def demo(
     kill_one: bool,
     method: str,
     attack: str,
+    sites: str,
+    settings: tuple[str, ...],
+    upload_mbit: float | None,
     out: Path,
+    script: tuple[str, ...],
 ) -> None:
-    """Watch real daemons on this machine learn together, on digits or on your data.
+    """Watch real daemons on this machine learn together: on digits, your data or your script.
+
+    With a command after --, each daemon trains with that script, and {site} becomes its number, from 0:
+
+      murmuration demo --peers 4 -- python train.py {site}
+
+    The exit code is 0 if all scripts have finished, and the swarm's version is exported and has no known flaw.
 
     With --data, each daemon gets a part of your data, such as one site. The demo compares each device alone with all
     together, on samples that no device trains on:
@@ -118,13 +175,28 @@ def demo(
     With --attack, the default method is MoNNA, which withstands attacks if the devices have similar data. Add --method
     d-psgd to see plain averaging under attack.
     """
+    if script:
+        names = site_names(sites, peers)
+        _try_script(
+            ScriptOptions(
+                script=script,
+                sites=names,
+                settings=settings,
+                upload_mbit_s=upload_mbit or 0.0,
+                out=out,
+                num_devices=len(names),
+                method=recipe_name(method),
+                kill_one=kill_one,
+            )
+        )
+        return
+    if sites or settings or upload_mbit:
+        raise click.UsageError("--sites, --set and --upload-mbit need a script, such as: -- python train.py {site}")
     method = recipe_name(method) or (AGAINST_ATTACKS if attack else "")
     common: dict[str, Any] = {"out": out, "rounds": rounds, "seed": seed, "method": method, "kill_one": kill_one}
     common["attack"] = demo_attack(attack)
     if data is not None:
-        for path in filter(None, (data, test)):
-            if path.resolve().is_relative_to(out.resolve()):
-                raise ConfigError(f"{path} is in {out}, which the demo empties; choose another folder with --out")
+        _check_outside(out, filter(None, (data, test)))
         from netsim.demo.samples import MAX_SITES, DataOptions
         from netsim.demo.user_data import run_on_data
 

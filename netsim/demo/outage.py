@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from time import monotonic
 
 from rich.console import Console
 
@@ -11,10 +12,14 @@ from netsim.local_swarm import LocalDaemon
 from peer.status.device import Status
 
 KILLED_FROM, AWAY_ROUNDS = 1 / 3, 8  # killed after this share of the rounds, restarted this many rounds later
+KILLED_IN, AWAY_S = 3, 5.0  # if the number of rounds is unknown, because a script may end at any time
 
 
 class Outage:
-    """The outage of `victim`, which the user knows as `name`. `note` describes the newest step."""
+    """The outage of `victim`, which the user knows as `name`. `note` describes the newest step.
+
+    `total_rounds` is 0 if it is unknown.
+    """
 
     def __init__(self, victim: LocalDaemon, name: str, total_rounds: int) -> None:
         self.victim = victim
@@ -23,6 +28,8 @@ class Outage:
         self.note = ""
         self._name = name
         self._total_rounds = total_rounds
+        self._kill_round = max(1, round(total_rounds * KILLED_FROM)) if total_rounds else KILLED_IN
+        self._killed_s = 0.0
 
     def is_down(self, daemon: LocalDaemon) -> bool:
         """Return whether `daemon` was killed and has not been started again."""
@@ -40,15 +47,20 @@ class Outage:
         rounds = [0 if status is None else status.round for status in statuses]
         own, highest = rounds[self.victim.index], max(rounds)
         if self.killed_at_round is None:
-            if own >= max(1, round(self._total_rounds * KILLED_FROM)):
+            if own >= self._kill_round:
                 self.victim.kill()
                 self.killed_at_round = own
+                self._killed_s = monotonic()
                 statuses[self.victim.index] = None
                 self._tell(f"was killed (SIGKILL) in round {own}; the others go on", console)
-        elif self.is_down(self.victim) and highest >= min(self.killed_at_round + AWAY_ROUNDS, self._total_rounds):
+        elif self.is_down(self.victim) and self._is_over(highest - self.killed_at_round, highest):
             self.victim.start()
             self.restarted_at_round = highest
             self._tell(f"was started again when the others were in round {highest}", console)
+
+    def _is_over(self, missed_rounds: int, highest: int) -> bool:
+        is_late = highest >= self._total_rounds if self._total_rounds else monotonic() > self._killed_s + AWAY_S
+        return missed_rounds >= AWAY_ROUNDS or is_late
 
     def _tell(self, event: str, console: Console) -> None:
         self.note = f"{self._name} {event}"

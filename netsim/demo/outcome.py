@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+import shutil
+import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from netsim.demo.results import POLL_S
 from netsim.local_swarm import LocalDaemon, SwarmError
+from peer.cli.init import quoted, relative_path
 from peer.cli.model.source import device_in, running_user_code
 from peer.cli.terminal import peer_file_in
 from peer.control.calls import FINISH, FinishRequest
@@ -33,19 +36,32 @@ def await_version(daemons: Sequence[LocalDaemon], *, ends_early: bool) -> Versio
         FINISH.send(peer_file_in(founder.folder), FinishRequest())
     deadline = time.monotonic() + VERSION_LIMIT_S
     while time.monotonic() < deadline and all(daemon.is_running for daemon in daemons):
-        first, *others = (_ready_version(daemon.status()) for daemon in daemons)
-        if first is not None and all(other and other.hash == first.hash for other in others):
-            return first
+        if version := common_version([daemon.status() for daemon in daemons]):
+            return version
         time.sleep(POLL_S)
     status = founder.status()
     cause = "" if status is None else f" {version_line(status)}"
     raise SwarmError(f"the devices have not agreed on a version; their logs are in {founder.folder.parent}.{cause}")
 
 
+def common_version(statuses: Sequence[Status | None]) -> VersionRow | None:
+    """Return the version if all these devices rest with the same one."""
+    first, *others = map(_ready_version, statuses)
+    return first if first is not None and all(other and other.hash == first.hash for other in others) else None
+
+
 def version_lines(version: VersionRow, out: Path) -> str:
     """Return the lines that name the version, and its report in the folder `out`."""
     ready = f"{version.title} is ready: one model from {version.attendance}; hash {version.hash[:HASH_DIGITS]}."
     return f"{ready}\nReport: {out / REPORT_FILE}\n"
+
+
+def activation_line() -> str:
+    """Return a line on how to get the command, if the shell would not find it, as after `make demo`."""
+    script = Path(sys.prefix, "bin", "activate")
+    if shutil.which("murmuration") or not script.exists():
+        return ""
+    return f"\nIn each new terminal, first type: . {quoted(relative_path(script))}"
 
 
 def _ready_version(status: Status | None) -> VersionRow | None:

@@ -1,4 +1,4 @@
-"""The steps that both demos share.
+"""The steps that all demos share.
 
 plan ─▶ start the daemons and the training alone ─▶ poll (kill one, restart it) ─▶ stop
 """
@@ -32,11 +32,12 @@ from peer.system.atomic import atomic_write
 from topology.registry import ComponentSpec
 
 MAX_FAILURES = 3  # of a trainer in a row
+MARKER = ".murmuration-demo"  # a folder without it is not ours to empty
 
 
 @dataclass(frozen=True, kw_only=True)
 class DemoOptions:
-    """The options of both demos."""
+    """The options of all demos."""
 
     out: Path = Path("demo-output")
     num_devices: int = 3
@@ -54,14 +55,17 @@ class DemoOptions:
 def plan_demo(request: SwarmRequest, seed: int, *, tries: bool = True) -> SwarmPlan:
     """Return what `swarm new -y` chooses, for a swarm that never rests. Raises `ConfigError`."""
     plan = plan_swarm(request, tries=tries)
-    least = min_members(plan.swarm.method)
-    if request.start_members and request.start_members < least:
-        raise ConfigError(
-            f"--method {request.method} mixes no models among {request.start_members} devices;"
-            f" leave out any --by, and use --peers {least}"
-        )
+    check_members(plan, request, "leave out any --by, and use")
     swarm = replace(plan.swarm, seed=seed, rounds=replace(plan.swarm.rounds, patience=0))
     return dataclasses.replace(plan, swarm=swarm)
+
+
+def check_members(plan: SwarmPlan, request: SwarmRequest, advice: str = "use") -> None:
+    """Raise `ConfigError` if the method needs more devices than the demo starts."""
+    least = min_members(plan.swarm.method)
+    if request.start_members and request.start_members < least:
+        cause = f"--method {request.method}" if request.method else "the mixing rule"
+        raise ConfigError(f"{cause} mixes no models among {request.start_members} devices; {advice} --peers {least}")
 
 
 def with_versions(plan: SwarmPlan) -> SwarmPlan:
@@ -94,11 +98,13 @@ class DemoRun:
             swarm.make_attacker(range(len(self.honest), len(names)), options.attack)
 
     @contextlib.contextmanager
-    def started(self, alone: SwarmFile, test: str = "") -> Iterator[str]:
-        """Run all processes, and yield the bootstrap address. `alone` are the settings of the devices alone."""
-        settings = self._options.out / "alone.toml"
-        atomic_write(settings, swarm_toml(alone).encode())
-        trainers = training_alone(settings, test, [daemon.folder for daemon in self.honest], self.alone_log)
+    def started(self, alone: SwarmFile | None = None, test: str = "") -> Iterator[str]:
+        """Run all processes, and yield the bootstrap address. `alone` are the settings of any devices alone."""
+        trainers: contextlib.AbstractContextManager[Popen[bytes] | None] = contextlib.nullcontext()
+        if alone is not None:
+            settings = self._options.out / "alone.toml"
+            atomic_write(settings, swarm_toml(alone).encode())
+            trainers = training_alone(settings, test, [daemon.folder for daemon in self.honest], self.alone_log)
         with ends_all_on_second_interrupt() as ended, self.swarm, trainers as self._alone:
             ended.append(self.swarm)
             yield self.swarm.start()
@@ -119,7 +125,8 @@ class DemoRun:
 
     def check_alone(self, *, waits: bool) -> None:
         """Raise `SwarmError` if the training alone has failed. With `waits`, wait for its end first."""
-        assert self._alone is not None, "it was started"
+        if self._alone is None:
+            return
         exit_code = self._alone.wait() if waits else self._alone.poll()
         if exit_code:
             raise SwarmError(f"training alone failed; see {self.alone_log}")

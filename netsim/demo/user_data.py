@@ -17,7 +17,6 @@ import json
 import re
 import shlex
 import shutil
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from textwrap import shorten
@@ -33,6 +32,7 @@ from rich.text import Text
 from netsim.demo.outcome import (
     REPORT_FILE,
     MissedTargetError,
+    activation_line,
     await_version,
     has_learned,
     main_figure,
@@ -49,7 +49,7 @@ from netsim.local_swarm import (
     log_events,
     round_lines,
 )
-from peer.cli.init import quoted, relative_path
+from peer.cli.init import quoted
 from peer.cli.swarm.chosen_task import parameters
 from peer.cli.swarm.versions import write_version_report
 from peer.config.column_map import category_key, key
@@ -192,7 +192,7 @@ def run_on_data(options: DataOptions, console: Console) -> None:
             say(console, version_lines(found.version, options.out))
         first = {category_key(labels[number]) for number in shares[0].numbers}
         if not isinstance(ending, MissedTargetError):
-            say(console, real_commands(found, options, first) + _activation())
+            say(console, real_commands(found, options, first) + activation_line())
     if ending is not None:
         raise ending
 
@@ -466,11 +466,3 @@ def _folder_names(parts: Sequence[Path]) -> list[str]:
     """Return a folder for each part of the data: "zurich" for "4-zurich.csv", unless two would be equal."""
     names = [re.sub(r"^\d+-", "", part.stem) for part in parts]
     return names if len(set(map(str.lower, names))) == len(names) else [part.stem for part in parts]
-
-
-def _activation() -> str:
-    """Return a line on how to get the command, if the shell would not find it, as after `make demo`."""
-    script = Path(sys.prefix, "bin", "activate")
-    if shutil.which("murmuration") or not script.exists():
-        return ""
-    return f"\nIn each new terminal, first type: . {quoted(relative_path(script))}"

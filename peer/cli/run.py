@@ -21,7 +21,7 @@ import msgspec
 from peer.cli.consent import with_consent
 from peer.cli.daemon_process import running_process, script_of, status_of_process, stop_process, with_script
 from peer.cli.passphrases import passphrase_for
-from peer.cli.scripts import WithScript
+from peer.cli.scripts import WithScript, plain_line
 from peer.cli.status_view import SwarmView, short_view, swarm_view_of
 from peer.cli.terminal import (
     PEER_FILE,
@@ -280,8 +280,7 @@ class RunView:
         from rich.text import Text
 
         while self.output:
-            line = self.output.popleft().rpartition("\r")[2]  # the last state of a progress bar
-            console.print(Text(escape_unprintable(Text.from_ansi(line).plain.expandtabs())), soft_wrap=True)
+            console.print(Text(plain_line(self.output.popleft())), soft_wrap=True)
 
 
 @click.command("stop")

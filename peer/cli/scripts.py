@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from peer.errors import ConfigError
+from peer.quoting import escape_unprintable
 
 
 class WithScript(click.Command):
@@ -45,3 +46,11 @@ def with_program_found(script: Sequence[str]) -> Sequence[str]:
     if (program := shutil.which(script[0])) is None:
         raise ConfigError(f"{script[0]!r} is not a program; write the whole command, such as: -- python train.py")
     return (str(Path(program).absolute()), *script[1:])
+
+
+def plain_line(line: str) -> str:
+    """Return a line of a script's output as text that cannot control a terminal."""
+    from rich.text import Text
+
+    last = line.rpartition("\r")[2]  # the last state of a progress bar
+    return escape_unprintable(Text.from_ansi(last).plain.expandtabs())
