@@ -40,6 +40,7 @@ from peer.learning.protocols.snapshot_files import SnapshotFiles
 from peer.learning.shell import CoreShell
 from peer.learning.sites import Sites
 from peer.node.node import Node
+from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.train.client.requests import Mixed
 
 MAX_CHECKS = 1024  # snapshots that wait for the trainer: one for each current or former neighbour
@@ -76,7 +77,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self.side_messages: tuple[type[Message], ...] = ()
         self.reported_at = -math.inf  # the time of the last `report_work`
         self.admitted = trio.Event()  # set and replaced when another member may have begun a round
-        self._started: set[PeerId] = set()  # linked peers that have sent an offer
+        self._started: dict[PeerId, int] = {}  # the incarnation of each linked peer that has sent an offer
         self._refused: Manifest | None = None  # the snapshot that the last check rejected
         # The core limits these queues to one check for each neighbour, and to one gossip step.
         self._checks_in, self._checks = trio.open_memory_channel[CheckModel](4096)
@@ -176,22 +177,25 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self.core.set_neighbours(neighbours, now)
 
     def link_down(self, peer: PeerId, now: float) -> None:
-        self._started.discard(peer)
+        self._started.pop(peer, None)
         super().link_down(peer, now)
 
-    def _note_start(self, peer: PeerId, gossip_step: int, now: float) -> None:
-        """Repeat the local offer to a peer that starts behind. It dropped all offers while its trainer was loading."""
-        core = self.core
-        if peer in core.linked():
-            self._started.add(peer)
-            if gossip_step < core.gossip_step and core.owes_offer(peer):
+    def _note_start(self, peer: PeerId, offered: Manifest, now: float) -> None:
+        """Repeat the local offer to a peer whose learning loop starts behind.
+
+        It has dropped all offers while its trainer was loading, and forgotten those that its former loop has taken.
+        """
+        core, incarnation = self.core, offered.seq // SEQ_PER_INCARNATION
+        if self._started.get(peer) != incarnation and peer in core.linked():
+            self._started[peer] = incarnation
+            if offered.round < core.gossip_step and (core.owes_offer(peer) or peer in core.receivers):
                 core.link_up(peer, now)
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         if self.files.takes(message, sender):
             return
-        if isinstance(message, Offer) and sender not in self._started:
-            self._note_start(sender, message.manifest.round, now)
+        if isinstance(message, Offer):
+            self._note_start(sender, message.manifest, now)
         if not isinstance(message, self.side_messages):
             self.core.receive_message(message, sender, now)
         elif self.side is not None:
