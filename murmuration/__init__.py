@@ -77,7 +77,7 @@ def __dir__() -> list[str]:
 
 
 def join(
-    model: nn.Module,
+    model: nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module],
     samples: int,
     evaluate: Callable[[nn.Module], float] | None = None,
     *,
@@ -88,6 +88,9 @@ def join(
     higher_is_better: bool | None = None,
 ) -> ScriptSession:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
+
+    `model` is a module, or a list or dictionary of all modules that the script trains. `evaluate` gets these as a
+    `ModuleList` or `ModuleDict`. A script joins once; a later call trains alone.
 
     `samples` is the number of local training samples. `evaluate(model)` returns a score. It is called in evaluation
     mode, without gradients. `murmuration status` shows the score under the function's name. A higher score is better,

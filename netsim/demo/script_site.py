@@ -14,9 +14,6 @@ from peer.train.script.files import FOLDER, ScriptEndRecord
 
 LAST_LINES = 15
 IDLE_S = TrainSettings().hang_timeout_s
-IDLE_AFTER_TRACEBACK_S = 3.0
-TRACEBACK = "Traceback (most recent call last):"
-UNNAMED = "an exception"  # the log may drop the last lines of a long output
 
 
 class ScriptSite:
@@ -29,7 +26,6 @@ class ScriptSite:
         self.last_lines: deque[str] = deque(maxlen=LAST_LINES)
         self._read_bytes = 0
         self._topics: set[str] = set()  # of the notices so far
-        self._raised = ""  # the error of the last traceback since the end of the loop
         self._busy: tuple[float, ResourceUsage] | None = None  # when its last lines last did some work
 
     def news(self, *, is_down: bool = False) -> list[str]:
@@ -39,15 +35,13 @@ class ScriptSite:
         for raw in self._new_log_lines():
             match event_in(raw):
                 case {"event": "trainer_output", "line": line}:
-                    self._note_output(plain_line(line))
+                    self.last_lines.append(plain_line(line))
                     lines.append(f"[{self.name}] {self.last_lines[-1]}")
                 case {"event": "notice", "topic": "other model", "says": says}:  # such sites never get a version
                     self._fail(f"{says} All sites need the same model.")
                 case {"event": "notice", "topic": topic, "says": says, "do": do} if topic not in self._topics:
                     self._topics.add(topic)
                     lines.append(plain_line(f"Notice at site {self.name}: {says} {do}"))
-                case {"event": "script_loop_ended"}:
-                    self._raised = ""
                 case {"event": "trainer_failed", "error": error}:
                     self._fail(error.partition(": ")[2] if error.startswith("trainer ") else error)
                 case _ if raw.startswith(b"murmuration: "):  # the daemon's last words
@@ -59,29 +53,25 @@ class ScriptSite:
     @property
     def has_finished(self) -> bool:
         """Whether the script has run its last lines without an error. Its process stays, to serve the model."""
-        folder = self.daemon.folder / StoreSettings().folder / "snapshots" / FOLDER
-        return any(end.has_exited for path in folder.glob("*.end") if (end := read_record(path, ScriptEndRecord)))
+        return any(end.has_exited for end in self._ends())
 
     def watch_last_lines(self, pid: int, now_s: float) -> None:
-        """Note a failure if the script's process has become idle, although it has not finished.
+        """Note a failure if the script's last lines have failed, or if they hang.
 
         A daemon reports no failure after the loop, because the process still serves the model.
         """
         usage = usage_of(pid)
         since_s, before = self._busy or (now_s, usage)
-        if self._busy is None or (now_s > since_s and usage.is_busy_since(before, now_s - since_s)):
+        if any(end.has_failed for end in self._ends()):
+            self._fail("after its loop, it has exited with an error")
+        elif self._busy is None or (now_s > since_s and usage.is_busy_since(before, now_s - since_s)):
             self._busy = now_s, usage
-        elif self._raised and now_s > since_s + IDLE_AFTER_TRACEBACK_S:
-            self._fail(f"after its loop, it has raised {self._raised}")
         elif now_s > since_s + IDLE_S:
-            self._fail(f"after its loop, it has exited with an error or hangs (idle for {IDLE_S:.0f} s)")
+            self._fail(f"after its loop, it has been idle for {IDLE_S:.0f} s")
 
-    def _note_output(self, line: str) -> None:
-        self.last_lines.append(line)
-        if TRACEBACK in line:
-            self._raised = UNNAMED
-        elif self._raised == UNNAMED and not line.startswith((" ", "[rank")):
-            self._raised = line or UNNAMED
+    def _ends(self) -> list[ScriptEndRecord]:
+        folder = self.daemon.folder / StoreSettings().folder / "snapshots" / FOLDER
+        return [end for path in folder.glob("*.end") if (end := read_record(path, ScriptEndRecord))]
 
     def _fail(self, cause: str) -> None:
         self.failure = self.failure or plain_line(cause.strip())

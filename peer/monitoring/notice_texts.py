@@ -33,11 +33,13 @@ from peer.train.client.settings import (
     DOUBTED_SCORE,
     FROZEN,
     GPU_NOT_USED,
+    LATER_JOIN,
     MISSED,
     MISSING_IDEA,
     SCRIPT_FITTED,
     UNFITTED_SCRIPT,
     UNLIKE,
+    UNMIXED,
 )
 from topology.errors import ComponentError
 
@@ -189,6 +191,14 @@ SCRIPT_NOTICES = {
     DOUBTED_SCORE: (
         "score",
         "Pass higher_is_better=False or True to murmuration.join. Until then, versions have the newest model.",
+    ),
+    UNMIXED: (
+        "unmixed parameters",
+        "Pass all modules, as in join([encoder, head], ...), in a new swarm. List a personal one in `keep`.",
+    ),
+    LATER_JOIN: (
+        "second join",
+        "Pass all modules to one call, and train all phases inside its block. Each fold needs a swarm of its own.",
     ),
     UNFITTED_SCRIPT: (
         "script settings",

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from peer.train.client.settings import LATER_JOIN, LATER_JOIN_LINE
+
 MAX_LINE_BYTES = 2000
 LINES_PER_S = 20.0
 BURST_LINES = 200.0
@@ -55,6 +57,8 @@ class OutputSplitter:
         if not line:
             return
         self.kept.append(line)
+        if line == LATER_JOIN_LINE:
+            self.notice(LATER_JOIN, line)
         if self._allowance < 1.0:
             self.num_dropped += 1
             return

@@ -105,8 +105,13 @@ DOUBTED_OUTPUTS: Final = "outputs_doubted"
 
 ASSUMED_BATCHES: Final = "script_batches_assumed"
 DOUBTED_SCORE: Final = "script_score_doubted"
+UNMIXED: Final = "script_trains_unmixed"
+LATER_JOIN: Final = "script_joins_again"
 UNFITTED_SCRIPT: Final = "script_not_fitted"
 """Events about a training script. Each becomes a notice, which the same event without a detail ends."""
+
+LATER_JOIN_LINE: Final = "A later call of murmuration.join trains alone, because a device has only one model."
+"""The line of a script's output that becomes the event `LATER_JOIN`."""
 
 MISSING_IDEA: Final = "script_lacks_idea"
 """Event whose detail is a key of `peer.status.site_figures.MISSING_IDEAS`. It becomes a notice."""

@@ -48,6 +48,10 @@ class MasterWeights:
             rest = master - master.to(parameter.dtype)
             master.copy_(rest.add_(parameter.to(master.device).reshape(master.shape)))
 
+    def has(self, tensor: Tensor) -> bool:
+        """Return whether `tensor` is a copy, or a flat master that contains one."""
+        return any(copy.master.data_ptr() == tensor.data_ptr() for copy in self._copies)
+
     def _found(self) -> Iterator[_MasterCopy]:
         own = set(self._model.parameters())
         for optimizer in live_optimizers():

@@ -37,6 +37,7 @@ class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):
     has_exited: bool = False  # its last lines have run without an error
     total_rounds: int = 0  # the swarm's setting at that time
     steps: int = 0
+    has_failed: bool = False  # in its last lines
 
 
 class PeftAdapter(msgspec.Struct, frozen=True, array_like=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
 from itertools import chain
@@ -14,11 +14,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from peer.errors import TrainerError
 from peer.train.models.layout import unwrapped
 from peer.train.script.batches import SampleCounter
 from peer.train.script.optimizers import ScriptOptimizers
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
+
+Modules = nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module]
 
 
 class RankCommand(IntEnum):
@@ -134,6 +137,20 @@ def sharpened(model: nn.Module, present: SecondGradient | None, ball: Ball | Non
 def is_distributed() -> bool:
     """Return whether several processes train this script's model."""
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+
+
+def as_one_module(model: Modules) -> nn.Module:
+    """Return a list or dictionary of modules in torch's container for it. Raises `TrainerError`."""
+    try:
+        if isinstance(model, nn.Module):
+            return model
+        if isinstance(model, Mapping):
+            return nn.ModuleDict({name: unwrap_model(module) for name, module in model.items()})
+        return nn.ModuleList(map(unwrap_model, model))
+    except (KeyError, TypeError) as error:
+        raise TrainerError(
+            f"murmuration.join: `model` is a torch module, or a list or dictionary of modules ({error.args[0]})"
+        ) from error
 
 
 def unwrap_model(model: nn.Module) -> nn.Module:

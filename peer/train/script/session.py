@@ -43,19 +43,30 @@ from peer.train.client import protocol
 from peer.train.client.app_requests import AppState
 from peer.train.client.process import SOCKET_VARIABLE
 from peer.train.client.requests import TrainerOpened
-from peer.train.client.settings import MISSED, TrainConfig
+from peer.train.client.settings import LATER_JOIN_LINE, MISSED, UNMIXED, TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
 from peer.train.script.adapters import adapter_of
 from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
-from peer.train.script.process import LoopState, RankCommand, ScriptProcess, Stateful, is_distributed
+from peer.train.script.process import (
+    LoopState,
+    Modules,
+    RankCommand,
+    ScriptProcess,
+    Stateful,
+    as_one_module,
+    is_distributed,
+)
 from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.scores import function_name
 from peer.train.script.script import Evaluate, FlowerClient, Script
 from peer.train.script.trainer import ScriptTrainer
+from peer.train.script.unmixed import UnmixedWatch
 from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand, end_with_daemon, leave
+
+_joins: list[LoopState] = []  # of this process under a daemon, which has only one model
 
 
 class RoundsOver(SystemExit):
@@ -153,6 +164,8 @@ class LeaderSession(ScriptSession):
         self._has_ranks, self._is_client = is_distributed(), script.client is not None
         model = script.model if script.original is None else script.original
         self._masters, self._mixes = MasterWeights(model), OverwriteMonitor(model)
+        self._known = [model, *(part for part in site.state.parts if isinstance(part, nn.Module))]
+        self._unmixed: UnmixedWatch | None = None  # from the first step on
         self._channel = DaemonChannel(connection)
         # torch raises RuntimeError if another rank has ended. The launcher then reports the real cause.
         fatal = (RuntimeError,) if self._has_ranks else ()
@@ -214,6 +227,8 @@ class LeaderSession(ScriptSession):
 
     def _count(self, command: protocol.Command, loss: Tensor | float) -> None:
         trainer = self._trainer
+        if self._unmixed is None and not self._is_client:  # a client's model is not the one that it trains
+            self._unmixed = UnmixedWatch(self._known)
         try:
             self._mixes.check()
             is_needed = trainer.count(loss)
@@ -227,6 +242,8 @@ class LeaderSession(ScriptSession):
                 self._site.broadcast(RankCommand.CONTINUE)
                 return
             self._masters.note_trained()
+            if self._unmixed is not None and (unmixed := self._unmixed.check(self._masters)):
+                self._channel.notice(UNMIXED, unmixed)
             if not self._is_client:  # a whole `fit` may well lead back to the last local model
                 self._mixes.note_trained()
             self._site.broadcast(RankCommand.GATHER)
@@ -373,13 +390,16 @@ class LeaderSession(ScriptSession):
         """Save the script's state beside a checkpoint of the model."""
         trainer = self._trainer
         has_exited = self._phase is Phase.EXITED and not self._has_failed
-        end = ScriptEndRecord(trainer.has_loop_ended, has_exited, trainer.learner.config.total_rounds, self.steps)
+        has_failed = self._phase is Phase.EXITED and self._has_failed
+        total_rounds = trainer.learner.config.total_rounds
+        end = ScriptEndRecord(trainer.has_loop_ended, has_exited, total_rounds, self.steps, has_failed)
         try:
             with heartbeats(self._channel.progress, "saving"):
                 if self.steps != self._saved_steps and self._phase is Phase.LOOP:
                     self._files.write_states(self._site.dump_states())
                     self._saved_steps = self.steps
-                if (end.has_loop_ended or end.has_exited) and end != self._saved_end and not self._saved_end.has_exited:
+                is_news = end != self._saved_end and not self._saved_end.has_exited
+                if is_news and (end.has_loop_ended or has_exited or has_failed):
                     self._files.write_end(end)
                     self._saved_end = end
         except StoreError as error:
@@ -436,7 +456,7 @@ class FollowerSession(ScriptSession):
 
 
 def join_swarm(
-    model: nn.Module,
+    model: Modules,
     samples: int,
     evaluate: Evaluate | None,
     keep: Sequence[Stateful] = (),
@@ -457,8 +477,13 @@ def join_swarm(
     state = LoopState(keep)
     has_daemon = SOCKET_VARIABLE in os.environ
     if not (_has_leader_daemon(has_daemon) if is_distributed() else has_daemon):
-        warnings.warn(f"training alone; in a swarm: murmuration run DIR -- python {sys.argv[0]}", stacklevel=3)
+        if _joins:
+            sys.stderr.write(f"\n{LATER_JOIN_LINE}\n")  # the daemon reads the output even after the last round
+        else:
+            warnings.warn(f"training alone; in a swarm: murmuration run DIR -- python {sys.argv[0]}", stacklevel=3)
         return ScriptSession(state)
+    _joins.append(state)
+    model = as_one_module(model)
     if not has_daemon:  # a rank on another machine; it ends when its connection to rank 0 does
         return FollowerSession(FollowerRank(model, evaluate, state, unfreezes))
     connection = _take_socket()

@@ -16,7 +16,7 @@ from rich.console import Console
 from netsim.demo import outage, script_site
 from netsim.demo.run import MARKER
 from netsim.demo.script import ScriptOptions, local_swarm, plan_script, real_commands
-from netsim.demo.script_site import IDLE_S, TRACEBACK, ScriptSite
+from netsim.demo.script_site import IDLE_S, ScriptSite
 from netsim.demo.shared_files import shared_files
 from netsim.local_swarm import LocalDaemon
 from peer.cli.main import EXIT_CONFIG, exit_code_of
@@ -135,24 +135,20 @@ def test_a_script_has_finished_only_after_its_last_lines(site: ScriptSite) -> No
         assert site.has_finished == has_exited
 
 
-RAISED = [TRACEBACK, '  File "train.py", line 9', "OSError: full"]
-LOOP_ENDED = {"event": "script_loop_ended"}
-
-
 @pytest.mark.parametrize(
-    ("events", "load", "seconds", "cause"),
+    ("has_failed", "load", "seconds", "cause"),
     [
-        ([LOOP_ENDED, *RAISED], 0.0, 10, "raised OSError: full"),
-        ([LOOP_ENDED, *RAISED[:2]], 0.0, 10, "raised an exception"),
-        ([LOOP_ENDED, *RAISED], 0.5, 2 * IDLE_S, ""),
-        ([*RAISED, LOOP_ENDED], 0.0, IDLE_S / 2, ""),
-        ([LOOP_ENDED], 0.0, 2 * IDLE_S, "exited with an error or hangs"),
+        (True, 0.0, 1, "exited with an error"),
+        (False, 0.5, 2 * IDLE_S, ""),
+        (False, 0.0, IDLE_S / 2, ""),
+        (False, 0.0, 2 * IDLE_S, "idle"),
     ],
 )
-def test_last_lines_have_failed_if_they_are_idle(
-    site: ScriptSite, events: list[Any], load: float, seconds: float, cause: str, monkeypatch: pytest.MonkeyPatch
+def test_last_lines_may_fail_or_hang(
+    site: ScriptSite, has_failed: bool, load: float, seconds: float, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    logged(site, *events)
+    (folder := Path("state/snapshots")).mkdir(parents=True)
+    ScriptFiles(folder, bytes(32)).write_end(ScriptEndRecord(has_loop_ended=True, has_failed=has_failed))
     for now_s in range(int(seconds)):
         monkeypatch.setattr(script_site, "usage_of", lambda _, now_s=now_s: ResourceUsage(load * now_s, 0))
         site.watch_last_lines(1, now_s)

@@ -17,11 +17,13 @@ from peer.errors import TrainerError
 from peer.train.client.event_requests import BeginSteps, ContinueSteps, Evaluate, Evaluated, FinishSteps
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import AverageModels, Mix, SnapshotWritten, Train, TrainFrom, WriteSnapshot
-from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
+from peer.train.client.settings import LATER_JOIN, UNFITTED_SCRIPT, UNMIXED, TrainConfig
+from peer.train.script.process import as_one_module
 from peer.train.stored.model import load_model
 from tests.train.forked import fork_trainers
 from tests.train.samples import SWARM, slot_of, values, without_age
 from tests.waiting import OTHERS_GUARD_S, until
+from tests.wording import mentions
 from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
@@ -377,6 +379,34 @@ async def test_devices_that_began_with_different_weights_are_told(tmp_path: Path
         await device.aclose()
     assert [event for event, _ in other.notices] == ["models_far_apart"]
     assert alike.notices == []
+
+
+@pytest.mark.parametrize(
+    ("how", "width", "notices"),
+    [
+        ("list", 13, []),
+        ("dictionary", 13, []),
+        ("personal", 9, []),
+        ("twice", 9, [(UNMIXED, "4 parameters … head.weight, head.bias"), (LATER_JOIN, "trains alone")]),
+    ],
+)
+async def test_all_trained_modules_are_mixed_or_named(tmp_path, monkeypatch, how, width, notices) -> None:
+    monkeypatch.setenv("HOW", how)
+    device = Device(tmp_path, "modules.py")
+    try:
+        assert (await device.open()).width == width
+        await device.rounds(0, 2)
+        await device.last_line()
+    finally:
+        await device.aclose()
+    assert [event for event, _ in device.notices] == [event for event, _ in notices]
+    assert all(mentions(found, words) for (_, found), (_, words) in zip(device.notices, notices, strict=True))
+
+
+@pytest.mark.parametrize("model", [[torch.nn.Linear(1, 1), "head"], {"a.b": torch.nn.Linear(1, 1)}, 7])
+def test_a_model_consists_of_modules(model) -> None:
+    with pytest.raises(TrainerError, match="list or dictionary of modules"):
+        as_one_module(model)
 
 
 def test_without_a_daemon_a_script_trains_alone() -> None:
