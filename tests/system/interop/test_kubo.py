@@ -15,7 +15,6 @@ import pytest
 from netsim.namespaces.daemons import num, when
 from peer.cli.main import EXIT_FAILED
 from tests.system.interop.kubo import NODES, homes_with, why_not
-from tests.system.namespaces.leases import renumber
 from tests.wording import mentions
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
@@ -111,7 +110,7 @@ def test_six_homes_train_with_one_ticket_and_one_of_them_moves() -> None:
 
         homes.network.cut(f"{last}-r")
         homes.wait_for(lambda: not homes.daemons[last].status().num_links, "the links end")
-        renumber(homes.network, f"{last}-r")
+        homes.network.renumber(f"{last}-r")
         homes.network.mend(f"{last}-r")
         began = time.monotonic()
         homes.wait_for(lambda: homes.daemons[last].status().num_links, "a link from the new address")
