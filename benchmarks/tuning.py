@@ -4,6 +4,7 @@
 
 Each site has its own third of the classes. The models come from Hugging Face. `--texts` has `test.csv` and further
 files, with the columns `text` and `category`. All ways get `--rounds` rounds of `STEPS` steps, so equal gradients.
+The ways in one process have the same first weights and batches.
 
     all, head         ResNet-18 on Fashion-MNIST in 32 × 32 pixels: all weights, or the last layer
     lora, sentence    MiniLM on the texts: adapters, or one layer on sentence embeddings
@@ -110,7 +111,8 @@ def in_one_process(folder: Path, way: str, suffix: str, seed: int) -> Settings:
     """Let a trainer for each site play all rounds without a network. Return the figures of their model."""
     founder = folder / "founder"
     swarm, peer = changed(read_swarm_file(founder / "swarm.toml"), WAYS[way]), read_peer_file(founder / "peer.toml")
-    config = replace(train_config(peer, swarm, Identity.load(founder / "identity.key")), seed=seed)
+    config = train_config(peer, swarm, Identity.load(founder / "identity.key"))
+    config = replace(config, seed=seed, swarm=bytes(32))  # the id of a way's swarm would change its random numbers
 
     def trainer_for(name: str) -> Trainer:
         data = replace(config.data, path=folder / f"{name}{suffix}")
