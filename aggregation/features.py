@@ -41,8 +41,10 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     changes: Feature = Feature()
     bound: Feature = Feature()
     running_mean: Feature = Feature()
+    mean_of_two: Feature = Feature()
     squares_every: int = 0  # of the messages, which no `swarm set` changes; they have zeros while `squares` is off
     keeps_best: bool = False  # a model with votes keeps its best mean
+    limits_momentum: bool = False  # to `Weighting.max_momentum`
 
     def asked(self) -> list[Feature]:
         """Return the features that the settings ask for."""

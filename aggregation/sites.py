@@ -51,6 +51,8 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     stretch: float = 1.0  # c: each of its steps may replace this many
     smallness: float = 1.0  # n_mean / n_i, if that is above 1
     has_one_mean: bool = False  # the round ends with the same mean at all sites
+    max_momentum: float = 1.0  # with more, a round would move the model further than the steps of all sites together
+    has_veto: bool = False  # a member's script bears no momentum
     pacing: Pacing = Pacing()
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
@@ -88,6 +90,7 @@ class Sizes(NamedTuple):
     typical: int
     cap: float
     mean: float
+    number: float = 1.0  # of equal sites whose mean is as noisy: 1 / Σ w², for the sites' weights w
 
 
 class SiteRule(NamedTuple):
@@ -104,21 +107,22 @@ class SiteRule(NamedTuple):
             return Sizes(0, 0.0, 0.0)
         cap = _cap(found, self.max_share)
         typical = sum(one * one for one in found) // sum(found)
-        return Sizes(typical, cap, sum(min(one, cap) for one in found) / len(found))
+        counted = [min(one, cap) for one in found]
+        number = len(found) if self.way == "equal" else sum(counted) ** 2 / sum(one * one for one in counted)
+        return Sizes(typical, cap, sum(counted) / len(found), number)
 
     def weighting(self, rows: int, sizes: Sizes, *, is_complete: bool) -> Weighting:
         """Return how a site with `rows` counts. `is_complete`: all members get the same mean."""
+        plain = Weighting(typical=sizes.typical, has_one_mean=is_complete, max_momentum=max(0.0, 1 - 1 / sizes.number))
         if self.way == "equal" or not sizes.typical:
-            return Weighting(typical=sizes.typical, has_one_mean=is_complete)
+            return plain
         counted = min(rows, sizes.cap)
         smallness = max(1.0, sizes.mean / counted) if counted else 1.0
         stretch = min(self.max_stretch, smallness)
         if self.way == "gradient":
             return Weighting(typical=sizes.typical, gradient=counted / sizes.cap)
         if self.way == "mix" and is_complete:
-            return Weighting(
-                typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch, smallness=smallness, has_one_mean=True
-            )
+            return msgspec.structs.replace(plain, rows=rows, cap=sizes.cap, stretch=stretch, smallness=smallness)
         longer = round(sizes.typical * sizes.cap / sizes.mean)
         return Weighting(typical=longer, progress=counted / sizes.cap, stretch=stretch, smallness=smallness)
 

@@ -41,7 +41,7 @@ except very high limits. A *component* is a table such as `{ name = "sgd", lr = 
 NEW_SWARMS = """\
 With the default method, `swarm new` chooses these settings for each kind of task. The last two columns show when models
 are sent in half precision or [as changes](../training/slow.md#changes-in-four-bits). A script gets its momentum
-(`script_momentum`) and its squares only [with Adam, and without changes](../training/scripts.md#what-a-script-gets)."""
+(`script_momentum`), its squares and `mean_of_two` only [with Adam](../training/scripts.md#what-a-script-gets)."""
 
 PROTOCOL_MARKS = {"MoDeST: ": "modest", "Pairs: ": "pairs", "Pushes: ": "pushes"}
 """The help text of a counter begins with such a mark if only one protocol uses the counter."""

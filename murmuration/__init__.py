@@ -26,7 +26,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from murmuration.name_clash import FOR_SIMULATION, FOR_TRAINING, check_packages
 
@@ -86,6 +86,8 @@ def join(
     unfreezes: bool | None = None,
     batch_size: int | None = None,
     higher_is_better: bool | None = None,
+    average: object = None,
+    statistics: Literal["shared", "local"] = "shared",
 ) -> ScriptSession:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
 
@@ -106,6 +108,13 @@ def join(
 
         with swarm.shared():
             score = validate(model)
+
+    `average` is a moving average of the weights (EMA), or a list of them. It is a copy of the model or of one of its
+    modules, such as torch's `AveragedModel`, or it has `shadow_params`. The script updates it as usual. After each mix,
+    in `shared` and at the end, it has the average of the swarm's models instead of the local ones.
+
+    With `statistics="local"`, batch normalisation keeps this site's running statistics, also in `shared` and at the
+    end. That suits sites with other cameras or sensors. Versions and exports have the averaged statistics.
 
     Pass `unfreezes=True` if the script unfreezes layers later. All frozen parameters are then exchanged from the
     start. With `False` they never are. By default they are exchanged if that costs little and the model has no LoRA
@@ -149,6 +158,8 @@ def join(
         unfreezes=unfreezes,
         batch_size=batch_size,
         higher_is_better=higher_is_better,
+        average=average,
+        statistics=statistics,
     )
 
 
@@ -158,6 +169,8 @@ def callback(
     evaluate: Callable[[nn.Module], float] | None = None,
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
+    average: object = None,
+    statistics: Literal["shared", "local"] = "shared",
 ) -> Any:
     """Return a callback that makes the `Trainer` of transformers train in the swarm.
 
@@ -176,7 +189,8 @@ def callback(
 
     from murmuration.callbacks import CallbackOptions, TransformersSwarm
 
-    return TransformersSwarm.with_base(TrainerCallback, CallbackOptions(samples, evaluate, unfreezes, higher_is_better))
+    options = CallbackOptions(samples, evaluate, unfreezes, higher_is_better, average, statistics)
+    return TransformersSwarm.with_base(TrainerCallback, options)
 
 
 def lightning_callback(
@@ -185,6 +199,8 @@ def lightning_callback(
     evaluate: Callable[[nn.Module], float] | None = None,
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
+    average: object = None,
+    statistics: Literal["shared", "local"] = "shared",
 ) -> Any:
     """Return a callback that makes the `Trainer` of Lightning train in the swarm.
 
@@ -193,12 +209,14 @@ def lightning_callback(
         trainer.save_checkpoint("model.ckpt")
 
     The arguments are as in `join`. By default, `samples` is the length of the training set. After a restart, the
-    optimizers, the schedules and the epoch continue, unless the script passes `ckpt_path`.
+    optimizers, the schedules and the epoch continue, unless the script passes `ckpt_path`. The averages of other
+    callbacks, such as `WeightAveraging`, follow the swarm without `average`.
     """
     check_packages(FOR_TRAINING)
     from murmuration.callbacks import CallbackOptions, LightningSwarm, lightning_base
 
-    return LightningSwarm.with_base(lightning_base(), CallbackOptions(samples, evaluate, unfreezes, higher_is_better))
+    options = CallbackOptions(samples, evaluate, unfreezes, higher_is_better, average, statistics)
+    return LightningSwarm.with_base(lightning_base(), options)
 
 
 def flower(

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from peer.errors import TrainerError
+from peer.train.script.moving_average import averages_of, is_copy_of
 from peer.train.script.process import Stateful
 from peer.train.script.script import Evaluate
 from peer.train.script.session import RoundsOver, ScriptSession, join_swarm
@@ -27,6 +28,8 @@ class CallbackOptions(NamedTuple):
     evaluate: Evaluate | None
     unfreezes: bool | None
     higher_is_better: bool | None
+    average: object = None
+    statistics: str = "shared"
 
 
 class Loop(NamedTuple):
@@ -38,6 +41,7 @@ class Loop(NamedTuple):
     by_epochs: bool
     batch_size: int | None
     epoch_steps: int | None
+    averages: Sequence[object] = ()  # of other callbacks
 
 
 class SwarmCallback:
@@ -69,6 +73,8 @@ class SwarmCallback:
                 epoch_steps=loop.epoch_steps,
                 higher_is_better=options.higher_is_better,
                 is_resumed=loop.is_resumed,
+                average=loop.averages if options.average is None else options.average,
+                statistics=options.statistics,
             )
         return self._swarm.steps
 
@@ -199,6 +205,9 @@ class TransformersSwarm(SwarmCallback):
 class LightningSwarm(SwarmCallback):
     """The hooks of `lightning.Callback`."""
 
+    _averages: Sequence[object] = ()
+    _steps_before: int | None = None  # at the start of this batch
+
     def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
         trainer.fit_loop.setup_data()
         schedules = [config.scheduler for config in trainer.lr_scheduler_configs]
@@ -211,8 +220,27 @@ class LightningSwarm(SwarmCallback):
             by_epochs=trainer.max_steps == -1 and trainer.max_epochs != -1,
             batch_size=batch_size and batch_size * accumulated * trainer.world_size,
             epoch_steps=_epoch_steps(trainer.num_training_batches, accumulated),
+            averages=self._new_averages(trainer, module),
         )
         self._join(module, loop)
+
+    def _new_averages(self, trainer: Any, module: nn.Module) -> list[object]:
+        """Return the copies of the model that other callbacks have made since the last call, such as their EMA.
+
+        This callback then moves to the front, so that they get the swarm's model at each hook.
+        """
+        others = [one for one in trainer.callbacks if one is not self]
+        held = [value for one in others for value in vars(one).values() if is_copy_of(value, module)]
+        found = [one for one in held if not any(one is known for known in self._averages)]
+        self._averages = [*self._averages, *found]
+        if found:
+            trainer.callbacks = [self, *others]
+        return found
+
+    def on_train_epoch_start(self, trainer: Any, *_: Any) -> None:
+        ends = (getattr(one, "swa_end", math.inf) for one in trainer.callbacks)
+        if trainer.current_epoch > min(ends):  # StochasticWeightAveraging adds an epoch that only renews statistics
+            self._finish()
 
     def on_validation_start(self, trainer: Any, *_: Any) -> None:
         if not trainer.sanity_checking and self._repeats_validation():
@@ -226,8 +254,10 @@ class LightningSwarm(SwarmCallback):
     def on_save_checkpoint(self, *_: Any) -> None:
         self._show_shared()  # the checkpoint has the model's own tensors, which change in place
 
-    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+    def on_train_batch_start(self, trainer: Any, module: nn.Module, *_: Any) -> None:
         self._show_local()
+        if self._steps_before is None and self._swarm is not None and self._options.average is None:
+            self._swarm.follow_averages(averages_of(self._new_averages(trainer, module), module))
         self._steps_before = trainer.global_step
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:

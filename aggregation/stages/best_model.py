@@ -21,6 +21,12 @@ few rows cannot tell the two apart. On a complete graph all sites decide alike. 
 A model without that buffer can keep only m, at the rate clip(`WARM_UP`/k, 1/`method.mean_rounds`, 1). With unlike
 sites, z swings between their classes from round to round, and m does not.
 
+That mean lags by an eighth of the run, which costs accuracy while the model still improves. `method.mean_of_two` keeps
+
+    y + w·(y⁻ − y),    w = min(½, (t − 1)·μ/2)       y is the mean of round t before its momentum μ, and y⁻ the last one
+
+instead. A swing from round to round cancels at w = ½. The weight rises as the momentum makes up for its lag.
+
 Source: the running mean of [Polyak & Juditsky 1992, Acceleration of Stochastic Approximation by Averaging], and early
 stopping as in [Prechelt 1998, Early Stopping - But When?]. The votes are ours.
 """
@@ -29,11 +35,12 @@ from __future__ import annotations
 
 from typing import cast
 
+from aggregation.features import Features
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, HeldOutEvaluator
 from aggregation.param_space import ParamSpace
 from aggregation.stages.base import Stage
-from aggregation.stages.momentum import NEXT_ROUND
+from aggregation.stages.momentum import LAST_MEAN, NEXT_ROUND, momentum_at
 from aggregation.store import ITERATE, Store
 from aggregation.vector_pool import in_pieces, release_files
 
@@ -41,6 +48,7 @@ from aggregation.vector_pool import in_pieces, release_files
 
 VOTES = "held_out_votes"
 WARM_UP = 8  # rounds before a model without votes is averaged, because early models are soon outdated
+MIN_LEAD = 1 / 16  # takes the place of a smaller μ, so the mean of two lags by at most 3 % of the rounds
 EVERY = 5  # rounds
 PATIENCE = 50  # rounds
 MIN_RATE = 0.08  # r
@@ -56,7 +64,7 @@ FLAT = "best.flat"  # rounds since the lowest loss, int64 [B]
 
 
 class KeptModel(Stage):
-    """Keeps the best model if the layout has votes, and otherwise the running mean. Votes need the whole model."""
+    """Keeps the best model if the layout has votes, and otherwise a mean of rounds. Votes need the whole model."""
 
     resting = (MEAN, CANDIDATE, BEST)
 
@@ -67,7 +75,7 @@ class KeptModel(Stage):
     def restart(self, st: Store, ctx: Ctx) -> None:
         if _votes_in(ctx.space):
             _begin_best(st)
-        elif self.features.running_mean:
+        elif self.features.running_mean or self._has_two(st):
             _begin_mean(st)
 
     def before_steps(self, st: Store) -> None:
@@ -78,6 +86,13 @@ class KeptModel(Stage):
             _keep_best(st, ctx, votes)
         elif self.features.running_mean:
             _keep_mean(st, self.features.running_mean.value)
+        elif self._has_two(st):
+            _keep_mean_of_two(st, ctx, self.features)
+
+    def _has_two(self, st: Store) -> bool:
+        """Once there is an iterate, it must follow the rounds, also while a script turns the feature off."""
+        two = self.features.mean_of_two
+        return bool(two or (two.asked and ITERATE in st))
 
 
 def _begin_best(st: Store) -> None:
@@ -135,6 +150,22 @@ def _keep_mean(st: Store, rounds: float) -> None:
     for piece in in_pieces(slice(0, x_BD.shape[1])):
         iterate_BD[:, piece] = x_BD[:, piece]
         x_BD[:, piece] = mean_BD[:, piece].lerp_(x_BD[:, piece], rate_B1)
+
+
+def _keep_mean_of_two(st: Store, ctx: Ctx, features: Features) -> None:
+    """Record the model x as the iterate, and replace it with the mean of the last two mixes. `MEAN` keeps y⁻."""
+    x_BD, iterate_BD, last_BD = st["x"], st.resting(ITERATE), st.resting(MEAN)
+    mixes_B = st.state(MIXES, ctx.t)
+    momentum_B = x_BD.new_tensor([momentum_at(site, features) for site in ctx.sites] or [0.0])
+    weight_B = ((ctx.t - 1).to(x_BD) * momentum_B.clamp_min(MIN_LEAD) / 2).clamp(0.0, 0.5)
+    weight_B1 = (weight_B * (mixes_B > 0).to(x_BD) * bool(features.mean_of_two))[:, None]
+    has_momentum = NEXT_ROUND in st and bool(momentum_B.any())
+    y_BD = st.resting(LAST_MEAN) if has_momentum else iterate_BD
+    mixes_B += 1
+    for piece in in_pieces(slice(0, x_BD.shape[1])):
+        iterate_BD[:, piece] = x_BD[:, piece]
+        x_BD[:, piece] = y_BD[:, piece].lerp(last_BD[:, piece], weight_B1)
+        last_BD[:, piece] = y_BD[:, piece]
 
 
 def rounds_without_progress(st: Store) -> int | None:

@@ -6,13 +6,19 @@ This equals the outer optimizer `diloco` with lr = 1. In this form the only stat
 share. So a device that joins, restarts or catches up has the others' momentum one round later, and none is sent.
 Running statistics are only averaged.
 
+Steady progress grows by the factor 1/(1 − μ). The mean of n sites has the progress of one, so μ = 1 − 1/n gives that of
+training in one place. More would overfit sooner than the same epochs do there. `method.limits_momentum` sets the limit.
+
 Source: [Hsu, Qi & Brown 2019, Measuring the Effects of Non-Identical Data Distribution for Federated Visual
-Classification].
+Classification]. The limit is that of [Chen & Huo 2016, Scalable Training of Deep Learning Machines by Incremental Block
+Training with Intra-block Parallel Optimization and Blockwise Model-Update Filtering].
 """
 
 from __future__ import annotations
 
+from aggregation.features import Features
 from aggregation.neighbourhood import Ctx
+from aggregation.sites import Weighting
 from aggregation.stages.base import Stage
 from aggregation.store import Store
 from aggregation.vector_pool import in_pieces
@@ -21,6 +27,12 @@ from aggregation.vector_pool import in_pieces
 
 LAST_MEAN = "round-momentum.mean"
 NEXT_ROUND = "round-momentum.round"  # the round that may use `LAST_MEAN`, int64 [B]; 0: none
+
+
+def momentum_at(site: Weighting, features: Features) -> float:
+    """Return μ for one site's round."""
+    momentum = features.momentum.value * site.has_one_mean
+    return min(momentum, site.max_momentum) if features.limits_momentum else momentum
 
 
 class Momentum(Stage):
@@ -37,7 +49,7 @@ class Momentum(Stage):
             st[NEXT_ROUND].zero_()
 
     def after_round(self, st: Store, ctx: Ctx) -> None:
-        momenta = [self.features.momentum.value * site.has_one_mean for site in ctx.sites]
+        momenta = [momentum_at(site, self.features) for site in ctx.sites]
         if not any(momenta):
             return
         y_BD = st["x"]

@@ -281,7 +281,8 @@ def _conclude(results: ScriptResults, options: ScriptOptions, console: Console) 
     else:
         write_version_report(Path(founder), None, out / REPORT_FILE)
         facts = "; ".join(filter(None, [version.attendance, version.figure, f"hash {version.hash[:HASH_DIGITS]}"]))
-        say(console, f"\n{version.outcome}: {facts}.{version.unlearned_note}\nReport: {out / REPORT_FILE}")
+        say(console, f"\n{version.outcome}: {facts}.{version.unlearned_note}{version.advice}")
+        say(console, f"Report: {out / REPORT_FILE}")
     atomic_write(out / "results.json", msgspec.json.format(msgspec.json.encode(results)) + b"\n")
     say(console, f"Export: {out / EXPORT}\nResults: {out / 'results.json'}")
     if version is not None and version.flaw:

@@ -27,7 +27,7 @@ from topology.traits import Trait
 
 HIDDEN = "the swarm hides each site's data and size"
 HALF = ComponentSpec("half")
-OF_ROUNDS = ("momentum", "growth", "leaves", "squares", "changes", "bound", "running_mean")
+OF_ROUNDS = ("momentum", "growth", "leaves", "squares", "changes", "bound", "running_mean", "mean_of_two")
 
 
 class SharedSettings(Protocol):
@@ -55,6 +55,7 @@ def features_of(settings: SharedSettings) -> Features:
     no_hops = _why_no_sums(settings) if graph == "hops" else f"topology is {graph!r}"
     no_quorum = _first({f"rounds.quorum is {rounds.quorum:g}": rounds.quorum < 1})
     no_rows, no_mean = _why_not_by_rows(settings), _why_no_running_mean(settings)
+    no_two = _first({f"method.mean_rounds is {method.mean_rounds}": method.mean_rounds > 1})
     may_be_half = method.codec == HALF or (method.codec is None and method.script_fit != "off")
     no_base = _first({"method.codec is not 'half'": not may_be_half, "method.outer is set": method.outer})
     features = Features(
@@ -70,8 +71,10 @@ def features_of(settings: SharedSettings) -> Features:
         changes=Feature("method.changes", method.changes, no_hops or no_quorum or no_base),
         bound=Feature("method.max_change", method.max_change, _why_no_bound(settings)),
         running_mean=Feature("method.mean_rounds", _above_one(method.mean_rounds), no_mean),
+        mean_of_two=Feature("method.mean_of_two", method.mean_of_two, no_mean or no_two),
         squares_every=0 if _why_no_channel(settings) else method.squares_every,
         keeps_best=not no_mean,
+        limits_momentum=method.limits_momentum and not method.round_momentum,
     )
     if traits_of(settings.protocol.name).mixes_in_rounds:
         return features
@@ -176,7 +179,7 @@ def _why_no_running_mean(settings: SharedSettings) -> str:
 def _why_no_bound(settings: SharedSettings) -> str:
     """A device must keep the model that all start a round from."""
     method = settings.method
-    has_start = method.mean_rounds > 1 or settings.task.params.get("embeds")
+    has_start = method.mean_rounds > 1 or method.mean_of_two or settings.task.params.get("embeds")
     of_start = _first({"method.mean_rounds is 1": not has_start}) or _why_no_running_mean(settings)
     return _why_not_mixer(method, Trait.LINEAR) or _why_no_common_mix(settings) or of_start
 

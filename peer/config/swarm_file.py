@@ -319,6 +319,15 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.5.0",
         ),
     ] = 1
+    mean_of_two: Annotated[
+        bool,
+        setting(
+            "Whether figures, versions, exports and a script's `shared()` use the mean of the last two rounds, in "
+            "which a swing between unlike sites cancels. Only with shared squares or momentum, and mean_rounds = 1.",
+            used_if="mixes_in_rounds",
+            since="0.8.0",
+        ),
+    ] = False
     script_fit: Annotated[
         Literal["off", "automatic"],
         setting(
@@ -351,6 +360,31 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             change="between rounds",
         ),
     ] = 0.0
+    script_squares: Annotated[
+        Literal["small", "all"],
+        setting(
+            "The scripts with Adam that share squares. small: only those that send no changes. all: those of any size.",
+            used_if="mixes_in_rounds",
+            since="0.8.0",
+        ),
+    ] = "small"
+    limits_momentum: Annotated[
+        bool,
+        setting(
+            "Whether script_momentum is at most 1 - 1/n for n equal sites, and 0 if any member's script has several "
+            "optimizers.",
+            used_if="mixes_in_rounds",
+            since="0.8.0",
+        ),
+    ] = False
+    limits_growth: Annotated[
+        bool,
+        setting(
+            "Whether the rounds of a script grow only up to local_epochs, so that it mixes as often as FedAvg.",
+            used_if="mixes_in_rounds",
+            since="0.8.0",
+        ),
+    ] = False
     evaluate_local_every: Annotated[
         int,
         setting(

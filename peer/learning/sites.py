@@ -11,13 +11,14 @@ import math
 from collections.abc import Iterable, Mapping
 
 import trio
+from msgspec.structs import replace
 
 from aggregation.sites import SiteRule, Weighting
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import Influence
 from peer.identity import public_key_of
 from peer.node.node import Node
-from peer.state.member_report import KNOWS_SITES, SAMPLES, capabilities_in, samples_in
+from peer.state.member_report import KNOWS_SITES, NO_MOMENTUM, SAMPLES, capabilities_in, samples_in
 from peer.state.schema import MetricValue, as_text
 
 
@@ -44,6 +45,7 @@ class Sites:
         self.newest = Weighting()  # the last result of `weighting`
         self._node = node
         self._has_one_mean = has_one_mean
+        self._has_published_veto = False  # any online member
         self._is_hidden = is_hidden
         self._all_report = all_report
         self._own_rows: int | None = None
@@ -58,6 +60,12 @@ class Sites:
         if state is not None and samples_in(state.own_entries) != shown:
             state.put({SAMPLES: as_text(MetricValue(0, shown))})
 
+    def publish_veto(self, vetoes_momentum: bool) -> None:
+        """Announce whether the local script rules out the momentum. Members know it in time if `publish` follows."""
+        state = self._node.state
+        if state is not None and vetoes_momentum != (NO_MOMENTUM in state.own_entries):
+            state.put({NO_MOMENTUM: as_text(MetricValue(0, 1.0)) if vetoes_momentum else None})
+
     def rows(self) -> dict[PeerId, int]:
         """Return the size of each online member that trains, as far as it is known."""
         own = {} if self._own_rows is None else {self._node.membership.own_id: self._own_rows}
@@ -70,6 +78,8 @@ class Sites:
         if self.rule is not None:
             is_complete = self._has_one_mean or self._node.graph.is_complete()
             self.newest = self.rule.weighting(samples, self.rule.sizes(self.rows().values()), is_complete=is_complete)
+            if self._has_published_veto:
+                self.newest = replace(self.newest, has_veto=True)
         return self.newest
 
     def in_round(self, samples: int, others: Mapping[PeerId, int]) -> Weighting:
@@ -117,8 +127,8 @@ class Sites:
         node, state = self._node, self._node.state
         if state is not None and self._read_at != (state.changed, node.view_changed):
             self._read_at = state.changed, node.view_changed
-            found = {
-                peer: samples_in(state.documents.entries(public_key_of(peer))) for peer in node.membership.learners()
-            }
+            documents = {peer: state.documents.entries(public_key_of(peer)) for peer in node.membership.learners()}
+            found = {peer: samples_in(entries) for peer, entries in documents.items()}
+            self._has_published_veto = any(NO_MOMENTUM in entries for entries in documents.values())
             self._published = {peer: rows for peer, rows in found.items() if rows is not None}
         return self._published

@@ -22,6 +22,7 @@ from peer.quoting import escape_unprintable, listed
 from peer.release import VERSION
 from peer.status.device import Notice
 from peer.status.notices import Notices
+from peer.status.script_flaws import SCRIPT_FLAWS
 from peer.status.site_figures import MISSING_IDEAS
 from peer.status.waiting import Wait
 from peer.store.content_objects import INDEX
@@ -31,14 +32,20 @@ from peer.train.client.settings import (
     CUT_VALUES,
     DOUBTED_OUTPUTS,
     DOUBTED_SCORE,
+    FAR_WORSE,
     FROZEN,
     GPU_NOT_USED,
     LATER_JOIN,
+    LOCAL_AVERAGE,
     MISSED,
     MISSING_IDEA,
+    RISKY_GROWTH,
+    RISKY_MOMENTUM,
     SCRIPT_FITTED,
+    SWINGS,
     UNFITTED_SCRIPT,
     UNLIKE,
+    UNLIKE_STATISTICS,
     UNMIXED,
 )
 from topology.errors import ComponentError
@@ -200,6 +207,18 @@ SCRIPT_NOTICES = {
         "second join",
         "Pass all modules to one call, and train all phases inside its block. Each fold needs a swarm of its own.",
     ),
+    LOCAL_AVERAGE: ("moving average", "Pass it to murmuration.join as `average=...`, so that it follows the swarm."),
+    UNLIKE_STATISTICS: (
+        "statistics",
+        'If the sites have other cameras or sensors, pass statistics="local" to murmuration.join.',
+    ),
+    RISKY_MOMENTUM: (
+        "momentum",
+        "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",
+    ),
+    RISKY_GROWTH: ("long rounds", "To mix after each epoch, use `murmuration swarm set method.max_growth 0`."),
+    SWINGS: ("swing", SCRIPT_FLAWS["swings"].remedy),
+    FAR_WORSE: ("worse than own", SCRIPT_FLAWS["far worse"].remedy),
     UNFITTED_SCRIPT: (
         "script settings",
         "A swarm from `murmuration swarm new` learns better on unlike sites; see docs/training/scripts.md.",

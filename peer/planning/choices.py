@@ -42,6 +42,10 @@ def _replaced_for_script(settings: Mapping[str, Any]) -> dict[str, Any]:
     replaced: dict[str, Any] = {}
     if "method.batch_size" in settings:
         replaced |= {"method.script_rounds": "assumed", "method.max_growth": 0.0}
+    if "method.max_growth" in settings:
+        replaced["method.limits_growth"] = False
+    if "method.mean_rounds" in settings:
+        replaced["method.mean_of_two"] = False
     if "method.round_momentum" in settings:
         replaced["method.script_momentum"] = 0.0
     return replaced

@@ -14,6 +14,7 @@ from topology.families.hops import MAX_GROUP
 from topology.registry import ComponentSpec
 
 CHANGE_SHARE = 4.5 / 32  # of the bytes of float32: four bits, and a scale for each block
+SCRIPT_LOCAL_EVERY = 4  # rounds; a version is compared with the site's own model, also after a short run
 USUAL_LINE_BYTES_PER_S = 2.5e6
 HOP_S = 0.5  # that a further hop may take besides its transfer: round trips, and writing, checking and mixing a file
 
@@ -32,6 +33,8 @@ def with_profile(swarm: SwarmFile, kind: Kind) -> SwarmFile:
     )
     if kind is Kind.SCRIPT:  # its optimizer and its size decide when it joins
         method = replace(method, round_momentum=0.0, script_momentum=profile.momentum, changes=True)
+        method = replace(method, script_squares="all", mean_of_two=True, limits_momentum=True, limits_growth=True)
+        method = replace(method, evaluate_local_every=SCRIPT_LOCAL_EVERY)
     return replace(swarm, method=method, rounds=replace(swarm.rounds, leaves=profile.leaves))
 
 

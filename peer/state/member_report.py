@@ -92,6 +92,7 @@ SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it
 APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
 GRADIENT_SCALE = ("bench", "gradient-scale")  # the root of the member's mean squared gradient, a power of 2
 NAN_STEPS = ("bench", "nan-steps")  # present while the member's local steps give NaN
+NO_MOMENTUM = ("bench", "no-momentum")  # present while the member's script has several optimizers
 STEP_S, TRANSFER_S = ("bench", "step-s"), ("bench", "transfer-s")  # see `Speeds`
 RELAYED = ("bench", "relayed")
 MAX_SAMPLES = 2**53
@@ -221,8 +222,8 @@ def _current_report(state: SharedState, report: MemberReport) -> Changes:
             )
         )
         changes.update({("bench", key): as_text(figure) for key, figure in alone.items()})
-        speeds = {STEP_S, TRANSFER_S, RELAYED} & state.own_entries.keys()
-        num_used = len(alone) + sum(map(bool, health.values())) + len(speeds)
+        others = {STEP_S, TRANSFER_S, RELAYED, NO_MOMENTUM} & state.own_entries.keys()
+        num_used = len(alone) + sum(map(bool, health.values())) + len(others)
         room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_METRICS - num_used)
         changes.update(_changed_scores(state, report.round, report.standings, room))
         changes.update(shared_sums(report.held_out, report.round, state.own_entries))

@@ -7,7 +7,7 @@ import msgspec
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.status.device import Status, describe_common_metric, resting_version, version_line
 from peer.status.history import finite
-from peer.status.versions import CHECK_MEMBERS, HASH_DIGITS
+from peer.status.versions import HASH_DIGITS
 
 
 class PageLead(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,8 +28,7 @@ def lead_of(status: Status, title: str, activity: str) -> PageLead:
         line = version_line(status).replace("`", "")
         return PageLead(title=title, figure=figure, basis=basis, version=line, activity=activity)
     assert status.version is not None
-    advice = f" {CHECK_MEMBERS}" if current.flaw else ""
-    remarks = (current.unlearned_note + status.version.default_note + advice).replace("`", "")
+    remarks = (current.unlearned_note + status.version.default_note + current.advice).replace("`", "")
     rollback = " A founder has returned to it." if current.is_rollback else ""
     stated = current.headline
     digits = current.hash[:HASH_DIGITS]

@@ -27,6 +27,7 @@ from peer.evaluation.histograms import (
 )
 from peer.evaluation.metrics import ACCURACY, AUC, R2, EvaluationResult, Sums, total
 from peer.status.device import GainStatus, PrivacyStatus
+from peer.status.script_flaws import common_flaw
 from peer.status.versions import CommonFigure, VersionFlaw
 
 MIN_ROWS = MIN_SUMMED
@@ -123,6 +124,7 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     has_unmatched_rows: Annotated[bool, Source.PUBLIC] = False  # an earlier model may have trained on its held-out rows
     missing_idea: Annotated[Word, Source.PUBLIC] = ""  # of the method, which this site's script does not allow
     is_far_worse: Annotated[bool, Source.LOCAL_MODEL] = False  # than the site's last model, before or after mixing
+    script_flaw: Annotated[Word, Source.LOCAL_MODEL] = ""  # a key of `SCRIPT_FLAWS`
 
     @property
     def main(self) -> SetFigures | None:
@@ -201,7 +203,9 @@ def common_figure(sites: Iterable[SiteFigures]) -> CommonFigure | None:
 
 def is_far_worse(figures: SetFigures, local: float) -> bool:
     """Return whether a model is far worse than one that had the value `local` on the same rows."""
-    chance_margin = 1 / math.sqrt(max(1, figures.rows))
+    if not figures.rows:  # a script's score has an unknown unit, so its trainer judges it
+        return False
+    chance_margin = 1 / math.sqrt(figures.rows)
     return figures.metric in (ACCURACY, AUC, R2) and figures.value < local - FAR_WORSE - chance_margin
 
 
@@ -219,6 +223,8 @@ def flaw_of(stated: SetFigures | None, sites: Sequence[SiteFigures]) -> VersionF
     """Return why a version with the `stated` figures is no success, or ""."""
     if stated is not None and is_near_chance(stated):
         return "near chance"
+    if flaw := common_flaw([site.script_flaw for site in sites]):
+        return flaw
     measured = [site for site in sites if site.main]
     num_worse = sum(site.is_far_worse for site in measured)
     return "far worse" if num_worse and 2 * num_worse >= len(measured) else ""

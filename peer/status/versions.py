@@ -20,10 +20,12 @@ VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
     ready      the current version is on this device, and there is nothing new to learn
 """
 
-VersionFlaw = Literal["", "near chance", "far worse"]
+VersionFlaw = Literal["", "near chance", "far worse", "swings", "diverged"]
 FLAWS = {
     "near chance": "is hardly better than guessing",
     "far worse": "is far worse than the sites' own models",
+    "swings": "comes from a training that swings",
+    "diverged": "comes from a training that has diverged",
 }
 CHECK_MEMBERS = "Check the data, and look for a broken member with `murmuration peers` and `murmuration doctor`."
 
@@ -79,6 +81,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     common: CommonFigure | None = None  # None: there is no common test set
     may_be_too_high: bool = False  # an earlier version may have trained on held-out rows
     flaw: VersionFlaw = ""  # why it is no success
+    script_notes: tuple[str, ...] = ()  # the flaws that the sites' scripts have found, each with its remedy
 
     @property
     def headline(self) -> VersionRow:
@@ -98,6 +101,12 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     def outcome(self) -> str:
         """A clause such as "Version 1 is ready", or one that names its flaw."""
         return f"{self.title} {FLAWS.get(self.flaw, 'is ready')}"
+
+    @property
+    def advice(self) -> str:
+        """Sentences with a leading space that name what to try against a flaw, or ""."""
+        notes = self.script_notes or (CHECK_MEMBERS,) * bool(self.flaw)
+        return "".join(f" {note}" for note in notes)
 
     @property
     def unlearned_note(self) -> str:
@@ -161,9 +170,7 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
             return f"{newest.title} is agreed. This device is downloading and checking its model."
         facts = "; ".join(filter(None, [newest.attendance, newest.figure, f"hash {newest.hash[:HASH_DIGITS]}"]))
         notes = newest.unlearned_note + self.default_note
-        ready = f"{newest.outcome}{', after a rollback' * newest.is_rollback}: {facts}.{notes}"
-        if newest.flaw:
-            ready += f" {CHECK_MEMBERS}"
+        ready = f"{newest.outcome}{', after a rollback' * newest.is_rollback}: {facts}.{notes}{newest.advice}"
         if self.state == "ready" and newest.flaw:
             return ready
         if self.state == "ready":

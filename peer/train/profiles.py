@@ -65,7 +65,13 @@ PROFILES: Mapping[Kind, Profile] = {
     Kind.ADAPTERS: _NETWORK._replace(momentum=0.7, networks="half"),  # changes cost accuracy in `benchmarks.tuning`
     Kind.LANGUAGE_ADAPTERS: Profile(networks="half"),
     Kind.SCRIPT: Profile(
-        momentum=0.8, squares_every=4, max_growth=2.0, leaves=False, changes_from=1_000_000, networks="float32"
+        momentum=0.8,
+        squares_every=4,
+        mean_rounds=1,  # it gets the mean of two rounds, which hardly lags
+        max_growth=2.0,
+        leaves=False,
+        changes_from=1_000_000,
+        networks="float32",
     ),
     Kind.PLAIN: Profile(mean_rounds=1, leaves=False, changes_from=math.inf, half_from=math.inf, networks="float32"),
     Kind.OTHER: Profile(),

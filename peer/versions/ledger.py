@@ -15,6 +15,7 @@ from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Versio
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
+from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import (
     MISSING_IDEAS,
     SetFigures,
@@ -144,6 +145,7 @@ class SavedVersions:
         served = self.log.standing(version).served
         names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}
         notes = [f"It {FLAWS[flaw]}."] if (flaw := self.flaw(version)) else []
+        notes += self._script_notes(version)
         figures = self.figures(version)
         if unmatched := sorted(names[peer] for peer in names.keys() & figures if figures[peer].has_unmatched_rows):
             notes.append(
@@ -160,6 +162,11 @@ class SavedVersions:
         if unlearned := sorted(names[peer] for peer in version.present - version.learned_from):
             notes.append(f"It has not learned from {listed(unlearned)}.")
         return notes + self.notes_on_bans(version) + (self._notes_on_newer(version) if version == self.current else [])
+
+    def _script_notes(self, version: Version) -> tuple[str, ...]:
+        figures = self.figures(version)
+        sites = [one for one in version.contributors if one.peer in figures]
+        return flaw_notes([(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites])
 
     def notes_on_bans(self, version: Version) -> list[str]:
         """Name the banned members that have taught a version, and the bans that no version has followed yet."""
@@ -288,6 +295,7 @@ class SavedVersions:
             common=common_figure(figures.values()),
             may_be_too_high=favours_earlier_models(list(figures.values()), is_robust=version.is_robust),
             flaw=self.flaw(version),
+            script_notes=self._script_notes(version),
         )
 
 

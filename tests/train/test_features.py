@@ -15,7 +15,7 @@ from peer.planning.unused import warnings_of_swarm
 from peer.train.script.script import Script
 from peer.train.tasks.table.task import TableTask
 from tests.train.observed import STEPS, TaskSite, assert_as_told, assert_task_gets_its_row, config_of, files, planned
-from tests.train.script.sites import Site, lower_thresholds
+from tests.train.script.sites import Site, lower_thresholds, swarm_of_0_7
 from tests.train.team import HEADER
 from topology.registry import ComponentSpec
 
@@ -103,8 +103,8 @@ def scripts(folder, parameters, step, settings=None, **params):
 @pytest.mark.parametrize(
     ("parameters", "step", "momentum", "squares", "has_changes"),
     [
-        (999_000, "adam", 0.8, 4, False),
-        (10**6, "adam", 0, 0, True),
+        (999_000, "adam", 0.5, 4, False),
+        (10**6, "adam", 0.5, 4, True),
         (999_000, "sgd", 0, 0, False),
         (10**6, "sgd", 0, 0, True),
     ],
@@ -114,15 +114,26 @@ def test_a_script(tmp_path, parameters, step, momentum, squares, has_changes):
     assert assert_as_told(swarm, sites) == {
         "momentum": momentum,
         "squares": squares,
-        "running_mean": True,
+        "running_mean": step == "adam",
         "half": has_changes,
         "changes": has_changes,
         "bound": False,
     }
+    assert not warnings_of_swarm(swarm, sites[0].trainer.learner.method.features)
+
+
+@pytest.mark.parametrize("has_changes", [False, True])
+def test_a_script_in_a_swarm_of_0_7(tmp_path, monkeypatch, has_changes):
+    lower_thresholds(monkeypatch, changes_from=2_000 + (not has_changes))
+    swarm = swarm_of_0_7()
+    sites = [ScriptSite(tmp_path / name, swarm, 2_000, "adam") for name in ("a", "bb")]
+    observed = assert_as_told(swarm, sites)
+    assert (observed["momentum"], observed["squares"]) == ((0, 0) if has_changes else (0.8, 4))
+    assert observed["running_mean"]
     lost = ["the script sends changes in four bits, which turns off method.script_momentum, method.squares_every"]
     warnings = warnings_of_swarm(swarm, sites[0].trainer.learner.method.features)
     logged = [detail for event, detail in sites[0].notices if event == "script_turns_off"]
-    assert warnings == logged == (lost if step == "adam" and has_changes else [])
+    assert warnings == logged == (lost if has_changes else [])
 
 
 @pytest.mark.parametrize("step", STEPS)

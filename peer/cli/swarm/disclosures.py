@@ -16,6 +16,7 @@ def show_disclosures(swarm: SwarmFile) -> None:
     if swarm.method.script_fit != "off" and features_of(swarm).squares_every:
         click.echo(
             "shares  If the script trains with Adam, members also get its coarse squared gradients.\n"
+            "        This includes AdamW, NAdam, RAdam, SparseAdam, and any optimizer with their state exp_avg_sq.\n"
             f"        `murmuration audit` cannot search a script's messages for records.\n{WITHOUT_SQUARES}",
             err=True,
         )

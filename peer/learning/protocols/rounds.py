@@ -130,6 +130,7 @@ class RoundLearning:
         if exchange.core.config.max_wait_s:
             nursery.start_soon(self._report_work, exchange)
         await exchange.prepare()
+        self.sites.publish_veto(opened.vetoes_momentum)
         self.sites.weighting(self.progress.samples, exchange.core.offered_rows())  # also if no round is left
         if not opened.resumed:
             await wait_for_learners(self._node, self.sites, self._options.start_members, self.progress)
@@ -209,6 +210,8 @@ class RoundLearning:
         """Have the trainer mix the gathered snapshots into its model."""
         self.progress.enter("mixing")
         slots = tuple(Slot(exchange.files.path(s.manifest), s.manifest, s.age_rounds, s.summand) for s in ready.slots)
+        if self.progress.trained is not None:  # a script may make its optimizers after `join`
+            self.sites.publish_veto(self.progress.trained.vetoes_momentum)
         site = exchange.weighting(self.progress.samples)
         trained = self.progress.trained
         if trained is not None and trained.samples is not None:  # the sizes change from round to round

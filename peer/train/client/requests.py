@@ -96,6 +96,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     gradients: GradientHealth = GradientHealth()
     samples: int | None = None  # the weight of a Flower client's model in this round; 0 if the client has failed
     features: Features | None = None  # of the next mix
+    vetoes_momentum: bool = False  # for all members
 
 
 class SnapshotVerdict(msgspec.Struct, frozen=True):
@@ -255,6 +256,7 @@ class TrainerOpened(msgspec.Struct, frozen=True):
     has_heartbeats: bool = True  # during the local steps; False: they are one call of a Flower client
     needs_start: bool = False  # a script has drawn its first weights itself, and answers `TakeStart`
     features: Features | None = None
+    vetoes_momentum: bool = False  # as in `SnapshotWritten`
 
 
 class Executor(Protocol):

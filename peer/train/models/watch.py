@@ -23,10 +23,15 @@ UNDONE = 0.2  # a mix is undone if one step leaves less than this share of its c
 NUM_UNDONE = 3  # rounds in a row, because one large step may return by chance
 
 
+def local_part(tensor: Tensor) -> Tensor:
+    """Return the values of a tensor without its gradient. Of a sharded tensor, it returns the local shard."""
+    local: Tensor = tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor.data  # type: ignore[attr-defined]
+    return local
+
+
 def sample_of(tensor: Tensor) -> Tensor:
     """Return a copy of evenly spaced entries, on the tensor's device. Of a sharded tensor, it reads the local shard."""
-    local = tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor.data  # type: ignore[attr-defined]
-    flat = local.reshape(-1)
+    flat = local_part(tensor).reshape(-1)
     return flat[:: len(flat) // NUM_SAMPLED | 1].clone()  # an odd stride visits all columns of usual matrices
 
 

@@ -27,6 +27,11 @@ class GradientWatch:
         self._has_new_data = False
         self._num_rounds = 0
 
+    @property
+    def were_steps_undone(self) -> bool:
+        """Whether the last local steps gave NaN."""
+        return not self._finite_rounds
+
     def note_new_data(self) -> None:
         self._has_new_data = True
 

@@ -18,6 +18,7 @@ from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.train.client.settings import DOUBTED_SCORE
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ignore
+from peer.train.script.parts.statistics import SiteStatistics
 from peer.train.script.scores import ScoreDirection
 from peer.train.script.script import Script
 
@@ -32,6 +33,7 @@ class ScriptLoop(GradientOracle):
         self._evaluate, self._metric = script.evaluate, script.metric
         self.direction = ScoreDirection(script.function or script.metric, script.higher_is_better)
         self.is_trained = False  # the evaluated models have had local steps
+        self.statistics = SiteStatistics(script.model, space, is_used=script.has_local_statistics)
         self._on_notice = on_notice
         self._doubt = ""
         self._measure = None if script.client is None else script.client.measure
@@ -64,7 +66,12 @@ class ScriptLoop(GradientOracle):
     def begin_at(self, x: Tensor) -> None:
         """Start a round with the model `x` [D]."""
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())
+        self.load(x)
+
+    def load(self, x: Tensor) -> None:
+        """Give the script the model `x` [D], with the site's statistics if it has asked for them."""
         self._space.unflatten_(self._model, x)
+        self.statistics.apply()
 
     def accuracy(self, x: Tensor) -> Accuracy:
         try:
@@ -107,7 +114,7 @@ class ScriptLoop(GradientOracle):
             return result.value
         if self._evaluate is None:
             raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
-        self._space.unflatten_(self._model, x)
+        self.load(x)
         return self._evaluate(self._model)
 
     def stop_evaluating(self) -> None:

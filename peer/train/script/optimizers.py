@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import combinations
 from typing import NamedTuple
 
 from torch import Tensor, nn
@@ -49,6 +50,20 @@ class ScriptOptimizers:
         """Whether the updates follow a mean of gradients. An optimizer that was not found may well do that."""
         groups = [group for one in self.alive() for group in one.param_groups]
         return not groups or any(group.get("momentum") or any(group.get("betas", ())[:1]) for group in groups)
+
+    @property
+    def adam_names(self) -> list[str]:
+        """The classes of those with Adam's squares."""
+        return sorted({type(one).__name__ for one in self.alive() if any(_adam_states(one))})
+
+    def are_several(self, kept: Sequence[object]) -> bool:
+        """Return whether two optimizers train separate parameters, as in a GAN. Those among `kept` count too.
+
+        A wrapper has the parameters of its inner optimizer, and a later phase usually has those of an earlier one.
+        """
+        optimizers = [*self.alive(), *(one for one in kept if isinstance(one, Optimizer))]
+        trained = [parameters for one in optimizers if (parameters := set(_parameters_of(one)))]
+        return any(one.isdisjoint(other) for one, other in combinations(trained, 2))
 
     def adam_states(self) -> list[AdamState]:
         """Return the states of the parameters that Adam has trained, in the order of the model."""

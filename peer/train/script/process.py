@@ -11,12 +11,14 @@ from typing import Any, Protocol, runtime_checkable
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from peer.errors import TrainerError
 from peer.train.models.layout import unwrapped
+from peer.train.models.watch import local_part
 from peer.train.script.batches import SampleCounter
+from peer.train.script.moving_average import MovingAverage
 from peer.train.script.optimizers import ScriptOptimizers
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
@@ -37,6 +39,7 @@ class RankCommand(IntEnum):
     RESUME = 7  # receive a `LoopState` from rank 0
     SQUARES = 8  # receive Adam's squares from rank 0
     SHARPEN = 9  # receive the radius of SAM from rank 0
+    SHOW = 10  # receive the model for `shared`, which differs from that of the next START
 
 
 @runtime_checkable
@@ -51,8 +54,9 @@ class Stateful(Protocol):
 class LoopState:
     """What one process of a script needs to resume, besides the model: its number of steps, and `parts`."""
 
-    def __init__(self, parts: Sequence[Stateful] = ()) -> None:
-        self.parts = parts
+    def __init__(self, parts: Sequence[Stateful] = (), averages: Sequence[MovingAverage] = ()) -> None:
+        self.parts = [*parts, *averages]
+        self.averages = list(averages)
         self.steps = 0
         self.round = 0  # finished rounds; the trainer saves it
         self.is_fitted = False  # `method.script_fit` is on
@@ -65,7 +69,8 @@ class LoopState:
     def load(self, dumped: bytes) -> None:
         # Schedules save more than tensors. This device has written the bytes itself.
         steps, states = torch.load(io.BytesIO(dumped), map_location="cpu", weights_only=False)
-        for part, state in zip(self.parts, states, strict=True):
+        num_saved = max(len(states), len(self.parts) - len(self.averages))  # releases before 0.8.0 saved no averages
+        for part, state in zip(self.parts[:num_saved], states, strict=True):
             part.load_state_dict(state)
         self.steps = steps
 
@@ -100,6 +105,9 @@ class ScriptProcess:
     def showing(self, load: Callable[[], None]) -> AbstractContextManager[None]:
         """Let the script see the weights that `load` writes into `model`, and then its own again."""
         return swapped(self.model, load)
+
+    def spread_shared(self, load: Callable[[], None]) -> None:
+        """Give the other processes the weights that `load` writes into `model`, for `showing` in the next round."""
 
     def dump_states(self) -> list[bytes]:
         """Return the different loop states of the script's processes."""
@@ -170,12 +178,12 @@ class SavedWeights:
     def __init__(self, model: nn.Module) -> None:
         changing = chain((one for one in model.parameters() if one.requires_grad), model.buffers())
         self._tensors = list(changing)
-        self._values = [_local(tensor).to("cpu", copy=True) for tensor in self._tensors]
+        self._values = [local_part(tensor).to("cpu", copy=True) for tensor in self._tensors]
 
     @torch.no_grad()
     def restore(self) -> None:
         for tensor, values in zip(self._tensors, self._values, strict=True):
-            _local(tensor).copy_(values)
+            local_part(tensor).copy_(values)
 
 
 @contextmanager
@@ -187,12 +195,6 @@ def swapped(model: nn.Module, load: Callable[[], None]) -> Iterator[None]:
         yield
     finally:
         own.restore()
-
-
-def _local(tensor: Tensor) -> Tensor:
-    detached: Any = tensor.detach()
-    local: Tensor = detached.to_local() if hasattr(detached, "to_local") else detached
-    return local
 
 
 @contextmanager

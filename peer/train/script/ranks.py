@@ -76,6 +76,12 @@ class LeaderRank(ScriptProcess):
             self._group.scatter(self._trainable)
             self._group.keep_mixed()
 
+    def spread_shared(self, load: Callable[[], None]) -> None:
+        self._group.send(RankCommand.SHOW)
+        with swapped(self.model, load):
+            self._group.scatter(self._trainable)
+        self._group.keep_shown()
+
     def showing(self, load: Callable[[], None]) -> AbstractContextManager[None]:  # noqa: ARG002  all ranks must show the same
         return self._group.showing_mixed()
 
@@ -133,6 +139,9 @@ class FollowerRank:
             elif command is RankCommand.SHARPEN:
                 ball = self._group.spread_ball(None)
                 self._second_gradient = sharpened(self._group.model, self._second_gradient, ball)
+            elif command is RankCommand.SHOW:
+                self._group.scatter({})
+                self._group.keep_shown()
             elif command is RankCommand.EVALUATE:
                 self._group.scatter({})
                 if self._evaluate is not None:
@@ -162,10 +171,15 @@ class _Group:
         # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
         self._commands = dist.new_group(backend="gloo", timeout=timedelta(days=365))
         self._mixed: SavedWeights | None = None
+        self._shown: SavedWeights | None = None  # for the next round
+
+    def keep_shown(self) -> None:
+        """Copy this rank's model, which then replaces the start of the next round in `showing_mixed`."""
+        self._mixed, self._shown = None, SavedWeights(self.model)
 
     def keep_mixed(self) -> None:
         """Copy this rank's model at the start of a round. So one rank can validate it without the others."""
-        self._mixed = SavedWeights(self.model)
+        self._mixed, self._shown = self._shown or SavedWeights(self.model), None
 
     @contextmanager
     def showing_mixed(self) -> Iterator[None]:

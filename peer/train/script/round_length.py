@@ -111,17 +111,29 @@ class RoundLength:
         return math.ceil(self._learner.site.typical / self._step_size) or self._own_epoch
 
     @property
+    def has_outgrown_epochs(self) -> bool:
+        """Whether slow exchanges have made this round longer than one of FedAvg."""
+        return self._common_steps > self._fedavg_steps
+
+    @property
     def _common_steps(self) -> int:
         """The steps of a round at a site of the typical size. They grow while exchanges take long."""
         if self._script.client is not None:
             return 1
+        grown = self._learner.site.pacing.grown(self._usual_steps) if self._is_counted else self._usual_steps
+        return min(grown, self._fedavg_steps) if self._learner.config.limits_growth else grown
+
+    @property
+    def _fedavg_steps(self) -> int:
+        return max(self._usual_steps, self._learner.config.local_epochs * self._typical_epoch)
+
+    @property
+    def _usual_steps(self) -> int:
         config, rule = self._learner.config, self._learner.method.step_count
         own = config.local_epochs * self._own_epoch
-        site = self._learner.site
-        steady = replace(site, pacing=Pacing())
+        steady = replace(self._learner.site, pacing=Pacing())
         usual = config.local_steps or steady.common_steps(own, config.local_epochs, self._step_size)
-        usual = usual if rule is None else rule.steps(usual, 1.0, 0.0)
-        return site.pacing.grown(usual) if self._is_counted else usual
+        return usual if rule is None else rule.steps(usual, 1.0, 0.0)
 
     @property
     def _follows_rows(self) -> bool:

@@ -45,3 +45,4 @@ class Script(NamedTuple):
     is_resumed: bool = False  # its library has loaded a checkpoint
     adapter: PeftAdapter | None = None
     function: str = ""  # the name of `evaluate`, if `metric` does not show it
+    has_local_statistics: bool = False  # of batch normalisation

@@ -43,12 +43,13 @@ from peer.train.client import protocol
 from peer.train.client.app_requests import AppState
 from peer.train.client.process import SOCKET_VARIABLE
 from peer.train.client.requests import TrainerOpened
-from peer.train.client.settings import LATER_JOIN_LINE, MISSED, UNMIXED, TrainConfig
+from peer.train.client.settings import LATER_JOIN_LINE, LOCAL_AVERAGE, MISSED, UNMIXED, TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
 from peer.train.script.adapters import adapter_of
 from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
+from peer.train.script.moving_average import MovingAverage, averages_of, following
 from peer.train.script.process import (
     LoopState,
     Modules,
@@ -62,7 +63,7 @@ from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.scores import function_name
 from peer.train.script.script import Evaluate, FlowerClient, Script
 from peer.train.script.trainer import ScriptTrainer
-from peer.train.script.unmixed import UnmixedWatch
+from peer.train.script.unmixed import LocalAverageWatch, UnmixedWatch
 from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand, end_with_daemon, leave
 
@@ -95,6 +96,8 @@ class ScriptSession:
         if self._shows_shared:
             raise TrainerError("swarm.step was called inside `with swarm.shared()`, whose end would undo the step")
         self._state.steps += 1
+        for average in self._state.averages:
+            average.observe()
 
     @property
     def is_fitted(self) -> bool:
@@ -117,10 +120,21 @@ class ScriptSession:
             return
         self._shows_shared = True
         try:
-            with self._showing_shared():
+            with following(self._state.averages, self._showing_shared()):
                 yield
         finally:
             self._shows_shared = False
+
+    def follow_averages(self, averages: Sequence[MovingAverage]) -> None:
+        """For Lightning: let the averages follow the swarm that a callback has made after `join`."""
+        if self._state in _joins:  # alone, an average needs no correction
+            self._state.averages += averages
+
+    def _note_mix(self) -> None:
+        """Call this when the script has got other weights."""
+        if self._state.averages:
+            with following(self._state.averages, self._showing_shared(), is_mixed=True):
+                pass
 
     def _showing_shared(self) -> AbstractContextManager[None]:
         return contextlib.nullcontext()
@@ -166,6 +180,7 @@ class LeaderSession(ScriptSession):
         self._masters, self._mixes = MasterWeights(model), OverwriteMonitor(model)
         self._known = [model, *(part for part in site.state.parts if isinstance(part, nn.Module))]
         self._unmixed: UnmixedWatch | None = None  # from the first step on
+        self._local_averages: LocalAverageWatch | None = None
         self._channel = DaemonChannel(connection)
         # torch raises RuntimeError if another rank has ended. The launcher then reports the real cause.
         fatal = (RuntimeError,) if self._has_ranks else ()
@@ -197,6 +212,8 @@ class LeaderSession(ScriptSession):
 
     def finish(self) -> None:
         if self._pending is not None:
+            for average in self._state.averages:
+                average.observe()
             self._site.broadcast(RankCommand.GATHER)
             self._end_loop(self._pending, is_current=True)
             self._answer()
@@ -229,6 +246,7 @@ class LeaderSession(ScriptSession):
         trainer = self._trainer
         if self._unmixed is None and not self._is_client:  # a client's model is not the one that it trains
             self._unmixed = UnmixedWatch(self._known)
+            self._local_averages = LocalAverageWatch(self._known[0], self._state.parts, self._state.averages)
         try:
             self._mixes.check()
             is_needed = trainer.count(loss)
@@ -244,6 +262,8 @@ class LeaderSession(ScriptSession):
             self._masters.note_trained()
             if self._unmixed is not None and (unmixed := self._unmixed.check(self._masters)):
                 self._channel.notice(UNMIXED, unmixed)
+            if self._local_averages is not None and (local := self._local_averages.check()):
+                self._channel.notice(LOCAL_AVERAGE, local)
             if not self._is_client:  # a whole `fit` may well lead back to the last local model
                 self._mixes.note_trained()
             self._site.broadcast(RankCommand.GATHER)
@@ -285,6 +305,7 @@ class LeaderSession(ScriptSession):
         """Give all processes of the script the final model, which discards any step since the last round."""
         self._trainer.show()
         self._site.broadcast(RankCommand.OVER)
+        self._note_mix()
         self._site = ScriptProcess(self._site.model, self._state)  # the other ranks may exit now
 
     def _answer(self) -> None:
@@ -305,13 +326,20 @@ class LeaderSession(ScriptSession):
                 if begins:
                     self._pending = command
                     self._state.round = self._trainer.learner.round
-                    self._site.broadcast(RankCommand.START)
-                    self._masters.follow()
-                    self._mixes.note_mixed()
+                    self._start_steps()
                     return
             self._service.answer(command)
         self._state.round = self._trainer.learner.round
         self._trainer.show()
+
+    def _start_steps(self) -> None:
+        """Give all processes of the script the model that the trainer has loaded."""
+        if self._trainer.learner.method.features.mean_of_two:
+            self._site.spread_shared(self._trainer.show)
+        self._site.broadcast(RankCommand.START)
+        self._masters.follow()
+        self._mixes.note_mixed()
+        self._note_mix()
 
     def _watch_exit(self) -> None:
         """Serve the daemon after the script's end. An exit handler cannot see the exit code, so wrap `sys.exit`."""
@@ -442,6 +470,8 @@ class FollowerSession(ScriptSession):
             raise RoundsOver
 
     def finish(self) -> None:
+        for average in self._state.averages:
+            average.observe()
         self._follow()
 
     def _showing_shared(self) -> AbstractContextManager[None]:
@@ -453,6 +483,8 @@ class FollowerSession(ScriptSession):
             if command is RankCommand.LEAVE:
                 leave()
             self._is_over = command is RankCommand.OVER
+            if command is not RankCommand.CONTINUE:
+                self._note_mix()
 
 
 def join_swarm(
@@ -468,20 +500,25 @@ def join_swarm(
     epoch_steps: int | None = None,
     higher_is_better: bool | None = None,
     is_resumed: bool = False,
+    average: object = None,
+    statistics: str = "shared",
 ) -> ScriptSession:
     """Implement `murmuration.join`. `Script` describes the further arguments."""
     if batch_size is not None and not (isinstance(batch_size, int) and batch_size > 0):
         raise TrainerError(f"murmuration.join: `batch_size` is the number of samples in a step, not {batch_size!r}")
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
-    state = LoopState(keep)
+    if statistics not in ("shared", "local"):
+        raise TrainerError(f'murmuration.join: `statistics` is "shared" or "local", not {statistics!r}')
+    averages = [] if average is None else averages_of(average, as_one_module(model), is_resumed=is_resumed)
     has_daemon = SOCKET_VARIABLE in os.environ
     if not (_has_leader_daemon(has_daemon) if is_distributed() else has_daemon):
         if _joins:
             sys.stderr.write(f"\n{LATER_JOIN_LINE}\n")  # the daemon reads the output even after the last round
         else:
             warnings.warn(f"training alone; in a swarm: murmuration run DIR -- python {sys.argv[0]}", stacklevel=3)
-        return ScriptSession(state)
+        return ScriptSession(LoopState(keep))
+    state = LoopState(keep, averages)
     _joins.append(state)
     model = as_one_module(model)
     if not has_daemon:  # a rank on another machine; it ends when its connection to rank 0 does
@@ -511,6 +548,7 @@ def join_swarm(
         is_resumed=is_resumed,
         adapter=adapter_of(model),
         function=function_name(evaluate),
+        has_local_statistics=statistics == "local",
     )
     return LeaderSession(script, site, connection)
 

@@ -12,6 +12,7 @@ import torch
 
 from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SQUARES, STEPS, SharedSquares
 from aggregation.store import Store
+from peer.quoting import listed
 from peer.train.client.settings import SCRIPT_FITTED
 from peer.train.script.optimizers import AdamState
 from peer.train.script.process import ScriptProcess
@@ -57,7 +58,8 @@ class ScriptSquares:
         if not (states := self._states_after_steps()) or self._veto:
             return
         if not self.are_shared:
-            self._learner.on_notice(SCRIPT_FITTED, "the script trains with Adam, so its coarse squares are shared")
+            names = listed(self._process.optimizers.adam_names)
+            self._learner.on_notice(SCRIPT_FITTED, f"the script trains with {names}, so its coarse squares are shared")
         store[BETA2] = torch.tensor([states[0].beta2], dtype=torch.float64)
         self.follow()
         store.state(STEPS, torch.zeros(1, dtype=torch.int64)).add_(num_steps)
@@ -84,8 +86,10 @@ class ScriptSquares:
         """Why even a script with Adam cannot share its squares, or ""."""
         if not self._process.has_whole_optimizers:
             return "the optimizer's state is split among processes"
-        features = self._learner.config.features
-        return "the script sends changes in four bits" if features.changes else features.squares.why_off
+        config = self._learner.config
+        if config.features.changes and config.script_squares == "small":
+            return "the script sends changes in four bits"
+        return config.features.squares.why_off
 
     def _states_after_steps(self) -> list[AdamState]:
         """Return Adam's states. Search again if the script seems to have replaced its optimizer."""

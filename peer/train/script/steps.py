@@ -46,6 +46,7 @@ from peer.train.trainer.snapshots import check_file, merged_model
 
 FIRST_SCORE = "script.first_score"  # store key: the score of the untrained model, float64 [1]
 FLOWER_CLIENT = "a client of Flower expects the exact result of FedAvg"
+SEVERAL_OPTIMIZERS = "a member's script has several optimizers, and momentum can make a GAN collapse"
 UNFREEZES = "pass unfreezes=True to murmuration.join or its callback, at all sites"
 
 
@@ -102,6 +103,14 @@ class ScriptSteps(LocalSteps):
     def are_done(self) -> bool:
         return self.has_loop_ended or self.loop.num_steps >= self.length.steps
 
+    @property
+    def has_several_optimizers(self) -> bool:
+        return self._process.optimizers.are_several(self._process.state.parts)
+
+    @property
+    def _vetoes_momentum(self) -> bool:
+        return self._learner.config.features.limits_momentum and self.has_several_optimizers
+
     def begin_at(self, store: Store) -> None:
         """Give the script the model and the squares with which its next steps start."""
         self.loop.begin_at(store.get(ITERATE, store["x"])[0])
@@ -125,10 +134,13 @@ class ScriptSteps(LocalSteps):
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         self.squares.follow()
-        return msgspec.structs.replace(opened, features=self._narrow_features())
+        if self._learner.config.features.limits_momentum:
+            self._process.optimizers.search()
+        return msgspec.structs.replace(opened, features=self._narrow_features(), vetoes_momentum=self._vetoes_momentum)
 
     def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:
-        return msgspec.structs.replace(snapshot, features=self._narrow_features())
+        features = self._narrow_features()
+        return msgspec.structs.replace(snapshot, features=features, vetoes_momentum=self._vetoes_momentum)
 
     def before_mix(self, mix: MixInput) -> MixInput:
         self._narrow_features()
@@ -195,6 +207,10 @@ class ScriptSteps(LocalSteps):
         reason = self.squares.why_not_shared
         lost = ("squares",) if config.round_momentum else ("squares", "momentum")
         features = config.features.without(*lost, because=reason, is_expected=reason in (NO_ADAM, FLOWER_CLIENT))
+        if not (features.squares or features.momentum):  # then the plain mean is FedAvg's, and any other could lose
+            features = features.without("mean_of_two", because="the script has the plain mean", is_expected=True)
+        if features.limits_momentum and (learner.site.has_veto or self._vetoes_momentum):
+            features = features.without("momentum", because=SEVERAL_OPTIMIZERS, is_expected=True)
         features = features.without("growth", because=self.length.why_not_counted, is_expected=True)
         if self.has_loop_ended and config.script_fit != "off":
             features = features.without("momentum", because="the script has ended", is_expected=True)
@@ -212,6 +228,7 @@ class ScriptSteps(LocalSteps):
     def _note_round(self, store: Store, loss: float) -> None:
         direction = self.loop.direction
         self.loop.is_trained = True
+        self.loop.statistics.note_trained()
         direction.note_loss(loss)
         if direction.first_score is not None:
             store[FIRST_SCORE] = torch.tensor([direction.first_score], dtype=torch.float64)

@@ -49,6 +49,9 @@ from peer.train.script.parts.early_checkpoints import EarlyCheckpoints
 from peer.train.script.parts.early_end import EarlyEnd
 from peer.train.script.parts.median_statistics import MedianStatistics
 from peer.train.script.parts.random_start import StartCheck
+from peer.train.script.parts.result_check import ResultCheck
+from peer.train.script.parts.risks import RiskWatch
+from peer.train.script.parts.statistics_watch import StatisticsWatch
 from peer.train.script.process import LoopState, ScriptProcess
 from peer.train.script.script import Script
 from peer.train.script.steps import FIRST_SCORE, FLOWER_CLIENT, ScriptSteps
@@ -58,6 +61,7 @@ from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_method, load_extensions
 
+NOT_FOR_CLIENTS = ("squares", "running_mean", "mean_of_two", "bound", "growth")
 STATE_COPIES = 5  # of the model; a checkpoint also has the running mean, the momentum and the squares
 
 
@@ -89,7 +93,9 @@ class ScriptTrainer:
         kind = trainer_kind(config)
         parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd, EarlyCheckpoints]
         parts.append(partial(StartCheck, script=script))
-        if script.client is not None:
+        if script.client is None:
+            parts += [StatisticsWatch, RiskWatch, ResultCheck]
+        else:
             parts.append(partial(ClientRequests, advance_app=advance_app))
         self.trainer = Trainer(
             config,
@@ -188,7 +194,7 @@ class ScriptTrainer:
     def show(self) -> None:
         """Load the trainer's current model into the script's model."""
         result = self._steps.result
-        self.learner.space.unflatten_(self.learner.model, self.learner.x if result is None else result)
+        self._loop.load(self.learner.x if result is None else result)
 
     def end_loop(self) -> None:
         self._steps.has_loop_ended = True
@@ -255,7 +261,7 @@ def _fitted(config: TrainConfig, script: Script, width: int) -> TrainConfig:
         reason = f"the model has only {width:,} parameters"
     elif config.script_fit != "off":
         features = msgspec.structs.replace(features, squares_every=0)
-        features = features.without("squares", "running_mean", "bound", "growth", because=reason, is_expected=True)
+        features = features.without(*NOT_FOR_CLIENTS, because=reason, is_expected=True)
     if config.codec is None:
         features = features.without("half", "changes", because=reason, is_expected=True)
     return msgspec.structs.replace(config, swarm_features=features)

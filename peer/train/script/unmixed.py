@@ -1,15 +1,20 @@
-"""Finds the parameters that a script trains beside the model that it has passed to `join`. Imports torch."""
+"""Finds the parameters and the moving averages that a script has not passed to `join`. Imports torch."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from peer.train.models.master_weights import MasterWeights, live_optimizers
 from peer.train.models.watch import named, sample_of
+from peer.train.script.moving_average import MovingAverage, is_copy_of, weights_in
+
+LIKE_AN_AVERAGE = re.compile(r"(?<![a-z])(ema|swa)(?![a-z])|EMA|Ema|[Aa]verage")
 
 
 class UnmixedWatch:
@@ -37,12 +42,49 @@ class UnmixedWatch:
         return f"An optimizer of the script trains {count:,} parameters that no site mixes: {listed}." if count else ""
 
 
+class LocalAverageWatch:
+    """Watches the copies of `model` that no optimizer trains, except the `followed` ones.
+
+    They are among the `kept` objects, or in variables whose name or class suggests an average.
+    """
+
+    def __init__(self, model: nn.Module, kept: Sequence[object], followed: Sequence[MovingAverage]) -> None:
+        names = {id(value): name for name, value in _variables()}
+        alike = [value for name, value in _variables() if LIKE_AN_AVERAGE.search(f"{name} {type(value).__name__}")]
+        copies = [one for one in (*kept, *alike) if is_copy_of(one, model)]
+        optimizers = live_optimizers() if copies else ()
+        known = {one for found in optimizers for group in getattr(found, "param_groups", ()) for one in group["params"]}
+        known.update(one for average in followed for one in weights_in(average.copy, model))
+        self._model = model
+        self._watched = {
+            f"{names.get(id(one), 'object')} ({type(one).__name__})": (one, self._sample(one))
+            for one in copies
+            if known.isdisjoint(weights_in(one, model))
+        }
+
+    def check(self) -> str:
+        """Return a sentence that names the changed copies, or "". It returns a sentence only once."""
+        changed = [name for name, (one, first) in self._watched.items() if not torch.equal(self._sample(one), first)]
+        if not changed:
+            return ""
+        self._watched = {}
+        return f"The script's {named(changed)} seems to be a moving average, and it follows only the local model."
+
+    def _sample(self, copy: object) -> Tensor:
+        return torch.cat([sample_of(one).float().cpu() for one in weights_in(copy, self._model)])
+
+
 def _names_in_script() -> Iterator[tuple[Tensor, str]]:
-    """Yield the parameters in the variables of all running functions. The outermost function comes last."""
+    """Yield the parameters in the script's variables."""
+    for name, value in _variables():
+        if issubclass(type(value), nn.Module):
+            yield from ((parameter, path) for path, parameter in value.named_parameters(prefix=name))
+        elif type(value) is nn.Parameter:
+            yield value, name
+
+
+def _variables() -> Iterator[tuple[str, Any]]:
+    """Yield the variables of all running functions. The outermost function comes last."""
     frame = inspect.currentframe()
     while (frame := frame and frame.f_back) is not None:
-        for name, value in list(frame.f_locals.items()):
-            if issubclass(type(value), nn.Module):
-                yield from ((parameter, path) for path, parameter in value.named_parameters(prefix=name))
-            elif type(value) is nn.Parameter:
-                yield value, name
+        yield from list(frame.f_locals.items())

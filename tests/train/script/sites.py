@@ -23,6 +23,12 @@ def new_swarm(recipe="hops", **settings):
     return with_own_settings(swarm, {f"method.{name}": value for name, value in settings.items()})
 
 
+def swarm_of_0_7(**settings):
+    """Return the settings that release 0.7.0 has written for a script."""
+    released = {"mean_rounds": 8, "script_squares": "small", "limits_momentum": False, "limits_growth": False}
+    return new_swarm(**released | settings)
+
+
 def lower_thresholds(monkeypatch, **thresholds):
     monkeypatch.setitem(PROFILES, Kind.SCRIPT, PROFILES[Kind.SCRIPT]._replace(**thresholds))
 

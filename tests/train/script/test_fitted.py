@@ -22,7 +22,7 @@ from peer.train.client.settings import ASSUMED_BATCHES, DOUBTED_SCORE, MISSING_I
 from peer.train.client.version_requests import EvaluateModel, TakeStart, WriteModel
 from peer.train.script.script import FlowerClient, Script
 from peer.train.script_settings import size_limit, with_codec_for
-from tests.train.script.sites import Site, lower_thresholds, new_swarm, play
+from tests.train.script.sites import Site, lower_thresholds, new_swarm, play, swarm_of_0_7
 
 
 def network(seed=1):
@@ -102,9 +102,20 @@ def test_a_model_that_is_not_called_needs_the_batch_size(tmp_path, given, steps)
     assert (one.steps_by_round, ASSUMED_BATCHES in events(one)) == ([steps], given is None)
 
 
-@pytest.mark.parametrize(("filling", "steps"), [(0, 10), (19, 10), (25, 20), (500, 20)])
-def test_rounds_on_a_slow_line_grow_by_whole_epochs(tmp_path, filling, steps):
-    one = site(tmp_path, new_swarm())
+@pytest.mark.parametrize(
+    ("swarm", "filling", "steps"),
+    [
+        (swarm_of_0_7(), 0, 10),
+        (swarm_of_0_7(), 19, 10),
+        (swarm_of_0_7(), 25, 20),
+        (new_swarm(max_growth=2.0), 500, 20),
+        (new_swarm(), 500, 10),
+        (changed(new_swarm(), {"method.step_count.most": 2}), 500, 4),
+        (changed(new_swarm(), {"method.step_count.most": 8}), 500, 10),
+    ],
+)
+def test_rounds_on_a_slow_line_grow_by_whole_epochs_or_up_to_one(tmp_path, swarm, filling, steps):
+    one = site(tmp_path, swarm)
     one.train(Train(0, Weighting(typical=100, pacing=Pacing(filling=filling, growth=2.0))))
     assert one.steps_by_round == [steps]
 
@@ -160,8 +171,9 @@ def test_momentum_is_for_adam_unless_the_founder_chooses(tmp_path, optimizer, se
     assert ("round-momentum.mean" in sites[0].trainer.learner.state.store) == has_momentum
 
 
-def test_steps_start_from_the_iterate_and_the_script_ends_with_the_running_mean(tmp_path):
-    sites = unlike_sites(tmp_path, new_swarm(), optimizer=torch.optim.Adam)
+@pytest.mark.parametrize("swarm", [new_swarm(), swarm_of_0_7()])
+def test_steps_start_from_the_iterate_and_the_script_ends_with_a_mean_of_rounds(tmp_path, swarm):
+    sites = unlike_sites(tmp_path, swarm, optimizer=torch.optim.Adam)
     play(sites, new_swarm(), 12)
     learner = sites[0].trainer.learner
     mean, iterate = learner.x.clone(), learner.state.store[ITERATE][0].clone()

@@ -61,7 +61,7 @@ class VersionFigures(Part):
 
     def handlers(self) -> Handlers:
         return {
-            EvaluateModel: self._evaluate,
+            EvaluateModel: self.evaluate,
             Measure: self._measure,
             CompareWithAlone: lambda: Gain(self._site_alone.gain_of(self._learner.state.last_mix)),
         }
@@ -77,7 +77,7 @@ class VersionFigures(Part):
         own = learner.oracle.accuracy(learner.read_mean([path])).own
         return SnapshotScore(None if own is None else own.sums)
 
-    def _evaluate(self, path: Path, is_brief: bool, alone: Path | None) -> ModelFigures:
+    def evaluate(self, path: Path, is_brief: bool, alone: Path | None) -> ModelFigures:
         """`alone` is a snapshot from before the first mix, for tasks that fit no model alone."""
         learner = self._learner
         disclosure = learner.config.disclosure

@@ -1,0 +1,61 @@
+"""The flaws that a script's trainer can find in a version, and their description for people."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from peer.quoting import listed
+from peer.status.versions import VersionFlaw
+
+SHORTER_ROUNDS = "mix more often, as with `murmuration swarm set method.local_steps 20`"
+
+
+class ScriptFlaw(NamedTuple):
+    """`says` follows the names of the sites. A version gets `of_version` if half of the sites have this flaw."""
+
+    of_version: VersionFlaw
+    says: str
+    remedy: str
+
+
+SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
+    "diverged": ScriptFlaw(
+        "diverged",
+        "the last steps gave NaN, and were undone",
+        "Lower the learning rate or clip the gradients, and check the data for NaN.",
+    ),
+    "unlearned": ScriptFlaw(
+        "diverged", "it is far worse than the first weights", "Lower the learning rate, and check the data."
+    ),
+    "swings": ScriptFlaw(
+        "swings",
+        "the score of the mixed model swings from round to round",
+        f"Lower the learning rate, or {SHORTER_ROUNDS}.",
+    ),
+    "far worse": ScriptFlaw(
+        "far worse",
+        "it is far worse than the site's own model",
+        f'Train longer, or {SHORTER_ROUNDS}. With BatchNorm and unlike cameras, pass statistics="local" to '
+        "murmuration.join. Also check that the sites' labels agree.",
+    ),
+    "statistics": ScriptFlaw(
+        "",
+        "the export is far worse than the script's final model, because it has the averaged statistics of BatchNorm",
+        "Use the model that the script has saved there.",
+    ),
+}
+
+
+def common_flaw(flaws: Sequence[str]) -> VersionFlaw:
+    """Return the flaw of a version if half of the sites have one. `flaws` has a key, or "", for each site."""
+    found = [SCRIPT_FLAWS[flaw].of_version for flaw in flaws if flaw in SCRIPT_FLAWS]
+    serious = sorted(filter(None, found))
+    return max(serious, key=serious.count) if serious and 2 * len(serious) >= len(flaws) else ""
+
+
+def flaw_notes(sites: Sequence[tuple[str, str]]) -> tuple[str, ...]:
+    """Return each flaw with its sites and its remedy. `sites` has the name and the key of each site."""
+    names = {key: sorted(name for name, flaw in sites if flaw == key) for key in SCRIPT_FLAWS}
+    found = [(names[key], flaw) for key, flaw in SCRIPT_FLAWS.items() if names[key]]
+    return tuple(f"At {listed(at)}, {flaw.says}. {flaw.remedy}" for at, flaw in found)

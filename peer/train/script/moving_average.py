@@ -1,0 +1,197 @@
+"""Lets a script's moving average of its weights (EMA) follow the swarm's models. Imports torch.
+
+The script updates its average e with a rate of its own choice, e ← e + r·(x − e). A few weights show r in each step, so
+any decay, warm-up and interval work. After several steps, the share a = Π (1 − r) of the earlier average e⁰ is left.
+The rest is local models, which the swarm's model y replaces:
+
+    e ← a·e⁰ + (1 − a)·y
+
+Shapes: T steps, S sampled weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from peer.errors import TrainerError
+from peer.train.models.watch import local_part, sample_of
+
+NUM_WATCHED = 6  # tensors
+MAX_UNREAD = 256  # steps; reading their rates waits for the GPU
+OTHER_CHANGE = 0.01  # of the average's norm; a larger change that no rate explains is no rounding error
+STATISTICS = ("running_mean", "running_var")
+
+
+class _Pair(NamedTuple):
+    averaged: Tensor
+    source: Tensor  # in the model
+
+
+class _Sample(NamedTuple):
+    averaged: Tensor  # [S]
+    source: Tensor
+
+
+class MovingAverage:
+    """The average `copy` of `model`, or of one of its modules. With `is_resumed`, a library has loaded its state."""
+
+    def __init__(self, copy: Any, model: nn.Module, *, is_resumed: bool = False) -> None:
+        self.copy = copy
+        self._model = model
+        self._is_resumed = is_resumed
+        self._source = min(_sources_for(copy, model), key=self._distance_to)
+        self._is_new = not self._distance_to(self._source)  # it has the first weights, which the swarm may replace
+        self._watched: list[_Pair] = []
+        self._earlier: list[Tensor] = []  # e⁰ of each pair, in main memory
+        self._left = 1.0  # a
+        self._was_replaced = False  # the script has written other values into it
+        self._samples: list[_Sample] = []
+        self.accept()
+        self.restart_samples()
+
+    def observe(self) -> None:
+        """Note the updates since the last call, before the model gets other weights."""
+        self._is_new = False
+        self._samples.append(self._sample())
+        if len(self._samples) > MAX_UNREAD:
+            self._read_rates()
+
+    @torch.no_grad()
+    def settle(self) -> None:
+        """Replace the local models in the average with the model's present weights."""
+        self._read_rates()
+        left, pairs = 0.0 if self._is_new else self._left, self._pairs(self._source)
+        if left < 1 and not self._was_replaced and len(pairs) == len(self._earlier):
+            for (averaged, source), earlier in zip(pairs, self._earlier, strict=True):
+                local_part(averaged).copy_(earlier.lerp_(local_part(source).to(earlier), 1 - left))
+        self._left, self._was_replaced = 1.0, False
+
+    def accept(self) -> None:
+        """Take the present average as e⁰."""
+        pairs = self._pairs(self._source)
+        self._earlier = [local_part(pair.averaged).to("cpu", torch.float32, copy=True) for pair in pairs]
+        trained = [pair for pair in pairs if pair.source.requires_grad] or pairs
+        self._watched = trained[:: -max(1, len(trained) // NUM_WATCHED)]
+
+    def restart_samples(self) -> None:
+        """Note that the model has got other weights."""
+        self._samples = [self._sample()]
+
+    def state_dict(self) -> Any:
+        self._read_rates()
+        return self.copy.state_dict(), self._earlier, self._left, self._was_replaced
+
+    def load_state_dict(self, state: Any) -> None:
+        if not self._is_resumed:
+            own, self._earlier, self._left, self._was_replaced = state
+            self.copy.load_state_dict(own)
+            self._is_new = False
+
+    def _read_rates(self) -> None:
+        """Fit r to each step. The script may update before or after `swarm.step`, so either model may be its x."""
+        samples, self._samples = self._samples, self._samples[-1:]
+        if len(samples) < 2:
+            return
+        e_TS, x_TS = (torch.stack(values).cpu().double().nan_to_num() for values in zip(*samples, strict=True))
+        ways_TS2 = torch.stack([x_TS[:-1] - e_TS[:-1], x_TS[1:] - e_TS[:-1]], dim=2)
+        change_TS1 = e_TS.diff(dim=0)[:, :, None]
+        rates_T21 = torch.linalg.lstsq(ways_TS2, change_TS1, driver="gelsd").solution
+        unexplained_T = (change_TS1 - ways_TS2 @ rates_T21).norm(dim=(1, 2))
+        self._was_replaced |= bool((unexplained_T > OTHER_CHANGE * e_TS[1:].norm(dim=1)).any())
+        self._left *= float((1 - rates_T21.sum(dim=(1, 2)).clamp(0.0, 1.0)).prod())
+
+    def _sample(self) -> _Sample:
+        return _Sample(*(_sample_of_all(tensors) for tensors in zip(*self._watched, strict=True)))
+
+    def _pairs(self, source: nn.Module) -> list[_Pair]:
+        """Return the tensors that training changes. They are looked up each time, because code may replace them."""
+        weights, parameters = weights_in(self.copy, self._model), list(source.parameters())
+        if len(weights) < len(parameters):
+            parameters = [one for one in parameters if one.requires_grad]
+        pairs = [_Pair(*pair) for pair in zip(weights, parameters, strict=False) if pair[1].requires_grad]
+        own = set(self._model.buffers())
+        averaged = [one for one in _statistics_in(self.copy) if one not in own]
+        if _shapes(averaged) == _shapes(statistics := _statistics_in(source)):
+            pairs += map(_Pair, averaged, statistics)
+        return pairs
+
+    def _distance_to(self, source: nn.Module) -> float:
+        averaged, sources = (_sample_of_all(tensors).cpu() for tensors in zip(*self._pairs(source), strict=True))
+        return float((averaged - sources).norm())
+
+
+@contextlib.contextmanager
+def following(
+    averages: Sequence[MovingAverage], showing: AbstractContextManager[None], *, is_mixed: bool = False
+) -> Iterator[None]:
+    """Enter `showing`, which gives the model the swarm's weights, and settle the averages with those.
+
+    `is_mixed`: the model has got other weights since their last observation.
+    """
+    for average in () if is_mixed else averages:
+        average.observe()
+    try:
+        with showing:
+            for average in averages:
+                average.settle()
+            yield
+    finally:
+        for average in averages:
+            average.accept()  # an update inside the block has had the swarm's weights
+            average.restart_samples()
+
+
+def averages_of(given: object, model: nn.Module, *, is_resumed: bool = False) -> list[MovingAverage]:
+    """Return the averages for the argument `average` of `join`. Raises `TrainerError`."""
+    copies = given if isinstance(given, list | tuple) else [given]
+    for copy in copies:
+        if not is_copy_of(copy, model):
+            raise TrainerError(
+                "murmuration.join: `average` is a copy of the model or of one of its modules, such as torch's "
+                f"AveragedModel, or it has `shadow_params`; this {type(copy).__name__} is neither"
+            )
+    return [MovingAverage(copy, model, is_resumed=is_resumed) for copy in copies]
+
+
+def is_copy_of(value: object, model: nn.Module) -> bool:
+    """Return whether `value` has other weights with the shapes of `model`, or of one of its trained modules."""
+    return bool(_sources_for(value, model))
+
+
+def weights_in(value: Any, model: nn.Module) -> list[Tensor]:
+    """Return the weights of a module that are not those of `model`, or the list that diffusers and torch-ema keep."""
+    if inspect.getattr_static(value, "shadow_params", None) is not None:
+        return [one for one in value.shadow_params if isinstance(one, Tensor)]
+    if not issubclass(type(value), nn.Module):
+        return []
+    own = set(model.parameters())
+    return [one for one in value.parameters() if one not in own]
+
+
+def _sources_for(value: object, model: nn.Module) -> list[nn.Module]:
+    shapes, found = _shapes(weights_in(value, model)), []
+    for layer in model.modules() if shapes else ():
+        trained = [one for one in layer.parameters() if one.requires_grad]
+        if trained and shapes in (_shapes(list(layer.parameters())), _shapes(trained)):
+            found.append(layer)
+    return found
+
+
+def _statistics_in(value: object) -> list[Tensor]:
+    buffers = value.named_buffers() if isinstance(value, nn.Module) else ()
+    return [buffer for name, buffer in buffers if name.endswith(STATISTICS)]
+
+
+def _shapes(tensors: Sequence[Tensor]) -> list[torch.Size]:
+    return [one.shape for one in tensors]
+
+
+def _sample_of_all(tensors: Sequence[Tensor]) -> Tensor:
+    return torch.cat([sample_of(one).to(tensors[0].device, torch.float32) for one in tensors])

@@ -1,0 +1,20 @@
+"""A notice that lasts as long as its cause."""
+
+from __future__ import annotations
+
+from peer.train.oracles.base import NoticeHook
+
+
+class Condition:
+    """Reports `event` only when it begins or ends."""
+
+    def __init__(self, event: str, on_notice: NoticeHook) -> None:
+        self._event = event
+        self._on_notice = on_notice
+        self._is_shown = False
+
+    def show(self, says: str) -> None:
+        """Begin the notice, or end it if `says` is empty."""
+        if bool(says) != self._is_shown:
+            self._is_shown = bool(says)
+            self._on_notice(self._event, says)

@@ -1,0 +1,40 @@
+"""Warns if a swarm has additions without the limits that `swarm new` writes, and they can harm this script."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from peer.train.client.settings import RISKY_GROWTH, RISKY_MOMENTUM
+from peer.train.script.parts.condition import Condition
+from peer.train.script.steps import ScriptSteps
+from peer.train.trainer.part import MixInput, Part
+from peer.train.trainer.rounds import Trainer
+
+
+class RiskWatch(Part):
+    """Looks at the features in effect after each mix with local steps."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._learner = trainer.learner
+        self._steps = cast(ScriptSteps, trainer.steps)
+        self._momentum = Condition(RISKY_MOMENTUM, trainer.learner.on_notice)
+        self._growth = Condition(RISKY_GROWTH, trainer.learner.on_notice)
+
+    def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  the interface
+        if not has_mixed or self._steps.has_loop_ended:
+            return
+        self._momentum.show(self._risk_of_momentum())
+        if not self._learner.config.features.growth:
+            self._growth.show("")
+        elif self._steps.length.has_outgrown_epochs:
+            self._growth.show("Slow exchanges have made rounds longer than an epoch, which can cost accuracy.")
+
+    def _risk_of_momentum(self) -> str:
+        config = self._learner.config
+        if not self._learner.method.features.momentum or config.round_momentum:  # only a founder sets that one
+            return ""
+        if self._steps.has_several_optimizers:
+            return "The script has several optimizers. This swarm's momentum can make a GAN collapse."
+        if not config.limits_momentum:
+            return "With unlike sites, this swarm's momentum can make the shared model swing, which spoils checkpoints."
+        return ""
