@@ -25,6 +25,11 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "the last steps gave NaN, and were undone",
         "Lower the learning rate or clip the gradients, and check the data for NaN.",
     ),
+    "exploded": ScriptFlaw(
+        "diverged",
+        "the training loss has risen to over ten times its first value",
+        "Lower the learning rate, and check the data. If such a loss is right, pass `evaluate` to murmuration.join.",
+    ),
     "unlearned": ScriptFlaw(
         "diverged", "it is far worse than the first weights", "Lower the learning rate, and check the data."
     ),

@@ -7,6 +7,7 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
+from aggregation.sites import SiteRule
 from peer.identity import Identity
 from peer.learning.shell import MEETING_S, wait_before_merge, wait_for_learners
 from peer.learning.sites import Sites
@@ -89,3 +90,15 @@ async def test_the_last_exchange_waits_for_the_members_that_a_new_daemon_has_not
     assert trio.current_time() == MEETING_S
     await wait_before_merge(node, 3, 0.0, LearningProgress())
     assert trio.current_time() == MEETING_S
+
+
+async def test_the_veto_of_an_online_member_reaches_each_round() -> None:
+    vetoing, node = WorldAccess(OTHER), WorldAccess(OTHER)
+    Sites(vetoing).publish_veto(True)
+    node.entries, node.changed = lambda _: vetoing.own_entries, trio.Event()
+    sites = Sites(node, SiteRule("mix"), has_one_mean=True)
+    assert sites.weighting(10).has_veto
+    Sites(vetoing).publish_veto(False)
+    assert not any(vetoing.own_entries.values())
+    node.members, node.view_changed = [], trio.Event()
+    assert not sites.weighting(10).has_veto

@@ -100,12 +100,10 @@ class MovingAverage:
         if len(samples) < 2:
             return
         e_TS, x_TS = (torch.stack(values).cpu().double().nan_to_num() for values in zip(*samples, strict=True))
-        ways_TS2 = torch.stack([x_TS[:-1] - e_TS[:-1], x_TS[1:] - e_TS[:-1]], dim=2)
-        change_TS1 = e_TS.diff(dim=0)[:, :, None]
-        rates_T21 = torch.linalg.lstsq(ways_TS2, change_TS1, driver="gelsd").solution
-        unexplained_T = (change_TS1 - ways_TS2 @ rates_T21).norm(dim=(1, 2))
+        fits = (_fitted_rates(e_TS.diff(dim=0), sources_TS - e_TS[:-1]) for sources_TS in (x_TS[1:], x_TS[:-1]))
+        rates_T, unexplained_T = min(fits, key=lambda fit: float(fit[1].norm()))
         self._was_replaced |= bool((unexplained_T > OTHER_CHANGE * e_TS[1:].norm(dim=1)).any())
-        self._left *= float((1 - rates_T21.sum(dim=(1, 2)).clamp(0.0, 1.0)).prod())
+        self._left *= float((1 - rates_T).prod())
 
     def _sample(self) -> _Sample:
         return _Sample(*(_sample_of_all(tensors) for tensors in zip(*self._watched, strict=True)))
@@ -173,6 +171,12 @@ def weights_in(value: Any, model: nn.Module) -> list[Tensor]:
         return []
     own = set(model.parameters())
     return [one for one in value.parameters() if one not in own]
+
+
+def _fitted_rates(changes_TS: Tensor, ways_TS: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the share of its way that each change covers, and the norm of the rest. Both are [T]."""
+    rates_T = ((changes_TS * ways_TS).sum(dim=1) / ways_TS.square().sum(dim=1)).nan_to_num().clamp(0.0, 1.0)
+    return rates_T, (changes_TS - rates_T[:, None] * ways_TS).norm(dim=1)
 
 
 def _sources_for(value: object, model: nn.Module) -> list[nn.Module]:

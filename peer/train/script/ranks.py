@@ -80,7 +80,7 @@ class LeaderRank(ScriptProcess):
         self._group.send(RankCommand.SHOW)
         with swapped(self.model, load):
             self._group.scatter(self._trainable)
-        self._group.keep_shown()
+            self._group.keep_shown()
 
     def showing(self, load: Callable[[], None]) -> AbstractContextManager[None]:  # noqa: ARG002  all ranks must show the same
         return self._group.showing_mixed()

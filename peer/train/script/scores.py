@@ -52,14 +52,13 @@ class ScoreDirection:
         self._num_not_below = 0  # scores, compared with the first one
         self._num_below_in_a_row = 0
         self._has_fallen = False
-        self._first_loss = math.nan
-        self._has_loss_risen = False
+        self.first_loss = self.last_loss = math.nan  # the mean training loss of a round
 
     def note_loss(self, loss: float) -> None:
         """Note the mean training loss of a round."""
-        if math.isnan(self._first_loss):
-            self._first_loss = loss
-        self._has_loss_risen = loss > self._first_loss
+        if math.isnan(self.first_loss):
+            self.first_loss = loss
+        self.last_loss = loss
 
     def note_score(self, score: float) -> None:
         """Note the score of a trained model. It has fallen if it stays below the first one for longer than above."""
@@ -86,7 +85,7 @@ class ScoreDirection:
         """Why the score seems to be a loss, or ""."""
         if self._stated != "unknown":
             return ""
-        if self._has_fallen and not self._has_loss_risen:
+        if self._has_fallen and not self.last_loss > self.first_loss:
             return f"The score {self._name} falls with the training loss"
         if self.first_score is not None and len(self._scores) == RECENT and min(self._scores) > self.first_score:
             return ""

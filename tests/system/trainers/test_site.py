@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 import trio
 
+from aggregation.sites import Weighting
 from peer.errors import TrainerError
 from peer.train.client.liveness import process_tree
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import config
 from tests.train.forked import fork_trainers
-from tests.train.samples import slot_of
+from tests.train.samples import slot_of, values
 from tests.waiting import OTHERS_GUARD_S, until
 from topology.registry import ComponentSpec
 
@@ -131,3 +132,21 @@ async def test_all_ranks_get_squares_and_sam_and_one_validates_alone(
     assert shared[0] != shared[-1]
     steps = [line for line in device.lines if line.startswith("step")]
     assert (len(steps), len(set(steps))) == (20, 10 if sharding == "ddp" else 20), "replicas stay equal"
+
+
+async def test_all_ranks_see_the_mean_of_two_rounds_and_not_the_next_start(
+    device: ProcessExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SHARDING", "ddp")
+    monkeypatch.setenv("FITTED", "1")
+    device.configure({"script_fit": "automatic", "site_weights": "rows", "round_momentum": 0.5, "mean_of_two": True})
+    site, means = Weighting(has_one_mean=True), []
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        for number in range(5):
+            trained = await device.do(Train(number, site))
+            means.append(float(values(trained.path)[:38].sum()))  # the running statistics follow
+            await device.do(Mix(number, number + 1, 0, site=site))
+        await device.aclose()
+    shared = [float(line.split()[1]) for line in device.lines if line.startswith("shared")][::5]
+    assert shared[4] - shared[1] == pytest.approx((means[3] + means[2]) / 2 - means[0], abs=1e-4)

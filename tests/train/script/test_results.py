@@ -128,6 +128,13 @@ def test_steps_that_give_nan_are_a_flaw_without_any_score(tmp_path):
     assert figures_of(one).script_flaw == "diverged"
 
 
+@pytest.mark.parametrize(("losses", "flaw"), [([0.5, 900.0, 5.1], "exploded"), ([0.5, 900.0, 4.9], ""), ([-1, 3], "")])
+def test_without_a_score_a_tenfold_loss_is_a_flaw(tmp_path, losses, flaw):
+    one = Site(tmp_path, new_swarm(), Script(nn.Linear(1, 1), 1, batch_size=1), losses)
+    play([one], new_swarm())
+    assert figures_of(one).script_flaw == flaw
+
+
 @pytest.mark.parametrize(
     ("flaws", "of_version"),
     [

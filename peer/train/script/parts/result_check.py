@@ -26,6 +26,7 @@ from peer.train.trainer.rounds import Trainer
 LOST_GAIN, LOST_SCORE = 0.4, 0.25  # a model is far worse if it lacks more than both shares of the own model's
 JUMP = 0.15  # of the gain and of the best score; a larger change in one round belongs to a swing
 RECENT, MIN_JUMPS = 6, 2  # scores, and their jumps in each direction
+EXPLODED = 10.0  # times the first training loss; only without a score, because an adversarial loss rises honestly
 WARM_UP = 20  # rounds without a notice, because the first means are always worse than the sites' own models
 
 
@@ -73,6 +74,9 @@ class ResultCheck(Part):
         """Return the key of `SCRIPT_FLAWS` for the model in `path`, or ""."""
         if self._learner.gradients.were_steps_undone:
             return "diverged"
+        direction = self._loop.direction
+        if math.isnan(score) and 0 < EXPLODED * direction.first_loss < direction.last_loss:
+            return "exploded"
         if self._swings:
             return "swings"
         if not self._is_far_worse(score):
