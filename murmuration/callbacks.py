@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from peer.errors import TrainerError
-from peer.train.script.moving_average import averages_of, is_copy_of
+from peer.train.script.moving_average import averages_of, is_copy_of, is_named_average
 from peer.train.script.process import Stateful
 from peer.train.script.script import Evaluate
 from peer.train.script.session import RoundsOver, ScriptSession, join_swarm
@@ -225,13 +225,15 @@ class LightningSwarm(SwarmCallback):
         self._join(module, loop)
 
     def _new_averages(self, trainer: Any, module: nn.Module) -> list[object]:
-        """Return the copies of the model that other callbacks have made since the last call, such as their EMA.
+        """Return the moving averages that other callbacks have made since the last call.
 
-        This callback then moves to the front, so that they get the swarm's model at each hook.
+        Only a name tells them from other copies, such as a frozen teacher. If there is one, this callback moves to the
+        front, so that the others get the swarm's model at each hook.
         """
         others = [one for one in trainer.callbacks if one is not self]
-        held = [value for one in others for value in vars(one).values() if is_copy_of(value, module)]
-        found = [one for one in held if not any(one is known for known in self._averages)]
+        held = [(f"{type(one).__name__}.{name}", value) for one in others for name, value in vars(one).items()]
+        named = [value for name, value in held if is_named_average(name, value) and is_copy_of(value, module)]
+        found = [one for one in named if not any(one is known for known in self._averages)]
         self._averages = [*self._averages, *found]
         if found:
             trainer.callbacks = [self, *others]

@@ -69,7 +69,7 @@ def digits(_sources: Sources) -> DataSet:
     pixels, classes = load_digits(return_X_y=True)
     images, labels = torch.tensor(pixels / 8 - 1).float(), torch.tensor(classes)
     order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
-    return DataSet(*((images[part], labels[part]) for part in order.split(1400)))
+    return DataSet(*((images[part], labels[part]) for part in torch.split(order, 1400)))
 
 
 def questions(sources: Sources) -> DataSet:

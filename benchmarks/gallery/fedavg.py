@@ -53,7 +53,8 @@ class FedAvg:
         self._is_over = not self._training
         total = sum(self._training.values())
         for place in range(0 if self._is_over else len(self._tensors[0])):
-            mean = sum(rows / total * self._tensors[site][place] for site, rows in self._training.items())
+            parts = [rows / total * self._tensors[site][place] for site, rows in self._training.items()]
+            mean = sum(parts[1:], parts[0])
             for tensors in self._tensors.values():
                 tensors[place].copy_(mean)
 

@@ -14,7 +14,7 @@ def outputs_of(model: nn.Module, inputs: Tensor) -> Tensor:
     """Return the outputs in evaluation mode."""
     was_training = model.training
     model.eval()
-    outputs = torch.cat([model(batch) for batch in inputs.split(256)])
+    outputs = torch.cat([model(batch) for batch in torch.split(inputs, 256)])
     model.train(was_training)
     return outputs
 

@@ -50,7 +50,7 @@ class Site(NamedTuple):
     def batches(self) -> Iterator[Rows]:
         """Yield the batches of one epoch."""
         inputs, targets = self.rows
-        for batch in torch.randperm(self.samples).split(self.batch_size):
+        for batch in torch.split(torch.randperm(self.samples), self.batch_size):
             yield inputs[batch], targets[batch]
 
     def path_of(self, name: str) -> Path:

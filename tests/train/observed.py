@@ -104,7 +104,6 @@ def assert_as_told(swarm, sites):
     observed, told = observe(swarm, sites)
     values = {name: getattr(told, name).value for name in observed}
     values["running_mean"] = told.running_mean or told.mean_of_two
-    values["momentum"] = min(values["momentum"], 0.5 if told.limits_momentum else 1.0)  # for two equal sites
     assert observed == values | {name: bool(values[name]) for name in ("running_mean", "half", "changes", "bound")}
     method = swarm.method
     asked = {

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from aggregation.param_space import ParamSpace
 from peer.errors import ConfigError
@@ -21,6 +22,15 @@ NUM_SAMPLED = 64  # entries of each tensor
 MAX_NAMED = 3
 UNDONE = 0.2  # a mix is undone if one step leaves less than this share of its change
 NUM_UNDONE = 3  # rounds in a row, because one large step may return by chance
+
+
+_once_trained = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # parameters as keys
+
+
+def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Return the parameters that need gradients, or did so in an earlier call. A GAN freezes its networks in turn."""
+    _once_trained.update({one: True for one in model.parameters() if one.requires_grad})  # type: ignore[no-untyped-call]
+    return [one for one in model.parameters() if one in _once_trained]
 
 
 def local_part(tensor: Tensor) -> Tensor:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
@@ -21,12 +22,13 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import TrainerError
-from peer.train.models.watch import local_part, sample_of
+from peer.train.models.watch import local_part, sample_of, trained_parameters
 
 NUM_WATCHED = 6  # tensors
 MAX_UNREAD = 256  # steps; reading their rates waits for the GPU
 OTHER_CHANGE = 0.01  # of the average's norm; a larger change that no rate explains is no rounding error
 STATISTICS = ("running_mean", "running_var")
+LIKE_AN_AVERAGE = re.compile(r"(?<![a-z])(ema|swa)(?![a-z])|EMA|Ema|[Aa]verag")
 
 
 class _Pair(NamedTuple):
@@ -77,7 +79,7 @@ class MovingAverage:
         """Take the present average as e⁰."""
         pairs = self._pairs(self._source)
         self._earlier = [local_part(pair.averaged).to("cpu", torch.float32, copy=True) for pair in pairs]
-        trained = [pair for pair in pairs if pair.source.requires_grad] or pairs
+        trained = [pair for pair in pairs if isinstance(pair.source, nn.Parameter)]
         self._watched = trained[:: -max(1, len(trained) // NUM_WATCHED)]
 
     def restart_samples(self) -> None:
@@ -111,9 +113,9 @@ class MovingAverage:
     def _pairs(self, source: nn.Module) -> list[_Pair]:
         """Return the tensors that training changes. They are looked up each time, because code may replace them."""
         weights, parameters = weights_in(self.copy, self._model), list(source.parameters())
-        if len(weights) < len(parameters):
-            parameters = [one for one in parameters if one.requires_grad]
-        pairs = [_Pair(*pair) for pair in zip(weights, parameters, strict=False) if pair[1].requires_grad]
+        trained = trained_parameters(source)
+        averages = dict(zip(parameters if len(weights) == len(parameters) else trained, weights, strict=False))
+        pairs = [_Pair(averages[one], one) for one in trained if one in averages]
         own = set(self._model.buffers())
         averaged = [one for one in _statistics_in(self.copy) if one not in own]
         if _shapes(averaged) == _shapes(statistics := _statistics_in(source)):
@@ -163,6 +165,11 @@ def is_copy_of(value: object, model: nn.Module) -> bool:
     return bool(_sources_for(value, model))
 
 
+def is_named_average(name: str, value: object) -> bool:
+    """Return whether the name of a variable, or its class, suggests a moving average."""
+    return bool(LIKE_AN_AVERAGE.search(f"{name} {type(value).__name__}"))
+
+
 def weights_in(value: Any, model: nn.Module) -> list[Tensor]:
     """Return the weights of a module that are not those of `model`, or the list that diffusers and torch-ema keep."""
     if inspect.getattr_static(value, "shadow_params", None) is not None:
@@ -182,7 +189,7 @@ def _fitted_rates(changes_TS: Tensor, ways_TS: Tensor) -> tuple[Tensor, Tensor]:
 def _sources_for(value: object, model: nn.Module) -> list[nn.Module]:
     shapes, found = _shapes(weights_in(value, model)), []
     for layer in model.modules() if shapes else ():
-        trained = [one for one in layer.parameters() if one.requires_grad]
+        trained = trained_parameters(layer)
         if trained and shapes in (_shapes(list(layer.parameters())), _shapes(trained)):
             found.append(layer)
     return found

@@ -6,7 +6,6 @@ import io
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
-from itertools import chain
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -16,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from peer.errors import TrainerError
 from peer.train.models.layout import unwrapped
-from peer.train.models.watch import local_part
+from peer.train.models.watch import local_part, trained_parameters
 from peer.train.script.batches import SampleCounter
 from peer.train.script.moving_average import MovingAverage
 from peer.train.script.optimizers import ScriptOptimizers
@@ -176,8 +175,7 @@ class SavedWeights:
     """A copy in main memory of the tensors that training changes in `model`, or of their local shards."""
 
     def __init__(self, model: nn.Module) -> None:
-        changing = chain((one for one in model.parameters() if one.requires_grad), model.buffers())
-        self._tensors = list(changing)
+        self._tensors = [*trained_parameters(model), *model.buffers()]
         self._values = [local_part(tensor).to("cpu", copy=True) for tensor in self._tensors]
 
     @torch.no_grad()

@@ -46,7 +46,7 @@ from peer.train.client.requests import TrainerOpened
 from peer.train.client.settings import LATER_JOIN_LINE, LOCAL_AVERAGE, MISSED, UNMIXED, TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights
-from peer.train.models.watch import OverwriteMonitor
+from peer.train.models.watch import OverwriteMonitor, trained_parameters
 from peer.train.script.adapters import adapter_of
 from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
 from peer.train.script.moving_average import MovingAverage, averages_of, following
@@ -521,6 +521,7 @@ def join_swarm(
     state = LoopState(keep, averages)
     _joins.append(state)
     model = as_one_module(model)
+    trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
     if not has_daemon:  # a rank on another machine; it ends when its connection to rank 0 does
         return FollowerSession(FollowerRank(model, evaluate, state, unfreezes))
     connection = _take_socket()

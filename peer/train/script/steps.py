@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from aggregation.features import Features
+from aggregation.stages.momentum import momentum_at
 from aggregation.steps.sam import SAM
 from aggregation.store import ITERATE, Store
 from peer.errors import ConfigError
@@ -211,6 +212,10 @@ class ScriptSteps(LocalSteps):
             features = features.without("mean_of_two", because="the script has the plain mean", is_expected=True)
         if features.limits_momentum and (learner.site.has_veto or self._vetoes_momentum):
             features = features.without("momentum", because=SEVERAL_OPTIMIZERS, is_expected=True)
+        if limited := momentum_at(learner.site, features):  # so that `status` shows the real value
+            features = msgspec.structs.replace(
+                features, momentum=msgspec.structs.replace(features.momentum, asked=limited)
+            )
         features = features.without("growth", because=self.length.why_not_counted, is_expected=True)
         if self.has_loop_ended and config.script_fit != "off":
             features = features.without("momentum", because="the script has ended", is_expected=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -12,9 +11,7 @@ from torch import Tensor, nn
 
 from peer.train.models.master_weights import MasterWeights, live_optimizers
 from peer.train.models.watch import named, sample_of
-from peer.train.script.moving_average import MovingAverage, is_copy_of, weights_in
-
-LIKE_AN_AVERAGE = re.compile(r"(?<![a-z])(ema|swa)(?![a-z])|EMA|Ema|[Aa]verage")
+from peer.train.script.moving_average import MovingAverage, is_copy_of, is_named_average, weights_in
 
 
 class UnmixedWatch:
@@ -50,7 +47,7 @@ class LocalAverageWatch:
 
     def __init__(self, model: nn.Module, kept: Sequence[object], followed: Sequence[MovingAverage]) -> None:
         names = {id(value): name for name, value in _variables()}
-        alike = [value for name, value in _variables() if LIKE_AN_AVERAGE.search(f"{name} {type(value).__name__}")]
+        alike = [value for name, value in _variables() if is_named_average(name, value)]
         copies = [one for one in (*kept, *alike) if is_copy_of(one, model)]
         optimizers = live_optimizers() if copies else ()
         known = {one for found in optimizers for group in getattr(found, "param_groups", ()) for one in group["params"]}

@@ -118,6 +118,19 @@ def test_shadows_follow_the_one_of_two_alike_modules_that_they_have_copied():
     torch.testing.assert_close(parameters_to_vector(shadows.shadow_params), first[20:])
 
 
+def test_a_network_that_is_frozen_for_a_while_is_still_followed_and_restored():
+    model = network()
+    average = AveragedModel(model)
+    averages = averages_of(average, model)
+    drift(model)
+    average.update_parameters(model)
+    model.requires_grad_(False)
+    averages[0].observe()
+    mix(model, averages, shared := torch.randn(len(vector(model))))
+    torch.testing.assert_close(vector(average), shared)
+    assert torch.equal(vector(model), shared + 0.01)
+
+
 def test_a_restart_between_the_steps_and_the_mix_loses_nothing():
     def script():
         model = network()

@@ -34,7 +34,7 @@ class SiteStatistics:
         """Write them into the model, if the script has asked for that."""
         if self.is_used and self.values is not None:
             tensors = self._tensors()
-            for tensor, values in zip(tensors, self.values.split([len(one) for one in tensors]), strict=True):
+            for tensor, values in zip(tensors, torch.split(self.values, [len(one) for one in tensors]), strict=True):
                 tensor.copy_(values)
 
     @contextlib.contextmanager

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections import deque
 from typing import cast
 
+import torch
+
 from peer.train.client.requests import SnapshotWritten
 from peer.train.client.settings import UNLIKE_STATISTICS
 from peer.train.script.parts.condition import Condition
@@ -56,7 +58,7 @@ class StatisticsWatch(Part):
         prefix = next(name for name, one in learner.model.named_modules() if one is layer)
         mixed = {segment.name: learner.x[segment.span] for segment in learner.space.segments}
         mean_C, variance_C = (mixed[f"{prefix}.running_{name}".lstrip(".")].cpu() for name in ("mean", "var"))
-        own_mean_C, own_variance_C, *_ = own.split(len(mean_C))
+        own_mean_C, own_variance_C, *_ = torch.split(own, len(mean_C))
         variance_C = variance_C + layer.eps
         ratio_C = (own_variance_C + layer.eps) / variance_C
         return float(((own_mean_C - mean_C).square() / variance_C + ratio_C - 1 - ratio_C.log()).mean()) / 2
