@@ -52,7 +52,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     smallness: float = 1.0  # n_mean / n_i, if that is above 1
     has_one_mean: bool = False  # the round ends with the same mean at all sites
     max_momentum: float = 1.0  # with more, a round would move the model further than the steps of all sites together
-    has_veto: bool = False  # a member's script bears no momentum
+    has_veto: bool = False  # a member's script rules out the momentum
     pacing: Pacing = Pacing()
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:

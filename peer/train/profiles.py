@@ -22,6 +22,7 @@ from topology.registry import ComponentSpec
 Sent = Literal["float32", "half", "changes"]
 
 LARGE_MODEL = 10_000_000  # trained parameters
+SCRIPT_CHANGES = 1_000_000  # parameters; built-in adapters have the same threshold as those of a script
 HALF_BYTES = 100_000  # from this size of a model, half precision saves noticeable time
 HALF_RATE, HALF_WEIGHT = 5e-4, 8.0  # below this rate, or above this weight, rounding could undo the steps of a round
 
@@ -62,15 +63,15 @@ PROFILES: Mapping[Kind, Profile] = {
     Kind.TABLE_NETWORK: _TABLE._replace(momentum=0.5),
     Kind.TABLE: _TABLE,  # it keeps no best model, so momentum would only make it overfit sooner
     Kind.PRETRAINED: _NETWORK._replace(momentum=0.7),
-    Kind.ADAPTERS: _NETWORK._replace(momentum=0.7, networks="half"),  # changes cost accuracy in `benchmarks.tuning`
-    Kind.LANGUAGE_ADAPTERS: Profile(networks="half"),
+    Kind.ADAPTERS: _NETWORK._replace(momentum=0.7, changes_from=SCRIPT_CHANGES, networks="half"),
+    Kind.LANGUAGE_ADAPTERS: Profile(changes_from=SCRIPT_CHANGES, networks="half"),
     Kind.SCRIPT: Profile(
         momentum=0.8,
         squares_every=4,
         mean_rounds=1,  # it gets the mean of two rounds, which hardly lags
         max_growth=2.0,
         leaves=False,
-        changes_from=1_000_000,
+        changes_from=SCRIPT_CHANGES,
         networks="float32",
     ),
     Kind.PLAIN: Profile(mean_rounds=1, leaves=False, changes_from=math.inf, half_from=math.inf, networks="float32"),

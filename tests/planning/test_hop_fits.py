@@ -98,7 +98,8 @@ def test_models_are_rounded_only_if_they_are_large_and_their_steps_survive_it(ch
     [
         ("text", {}, {}, False),
         ("images", {"train": "lora"}, {}, False),
-        ("text", {"train": "lora"}, LARGE, True),
+        ("text", {"train": "lora"}, {"trained": 999_999}, False),
+        ("text", {"train": "lora"}, {"trained": 1_000_000}, True),
         ("text", {"train": "all"}, {}, True),
         ("images", {}, {}, True),
     ],

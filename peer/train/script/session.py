@@ -96,8 +96,7 @@ class ScriptSession:
         if self._shows_shared:
             raise TrainerError("swarm.step was called inside `with swarm.shared()`, whose end would undo the step")
         self._state.steps += 1
-        for average in self._state.averages:
-            average.observe()
+        self._observe_averages()
 
     @property
     def is_fitted(self) -> bool:
@@ -126,9 +125,13 @@ class ScriptSession:
             self._shows_shared = False
 
     def follow_averages(self, averages: Sequence[MovingAverage]) -> None:
-        """For Lightning: let the averages follow the swarm that a callback has made after `join`."""
+        """For Lightning: add the averages that another callback has made after `join`."""
         if self._state in _joins:  # alone, an average needs no correction
             self._state.averages += averages
+
+    def _observe_averages(self) -> None:
+        for average in self._state.averages:
+            average.observe()
 
     def _note_mix(self) -> None:
         """Call this when the script has got other weights."""
@@ -212,8 +215,7 @@ class LeaderSession(ScriptSession):
 
     def finish(self) -> None:
         if self._pending is not None:
-            for average in self._state.averages:
-                average.observe()
+            self._observe_averages()
             self._site.broadcast(RankCommand.GATHER)
             self._end_loop(self._pending, is_current=True)
             self._answer()
@@ -470,8 +472,7 @@ class FollowerSession(ScriptSession):
             raise RoundsOver
 
     def finish(self) -> None:
-        for average in self._state.averages:
-            average.observe()
+        self._observe_averages()
         self._follow()
 
     def _showing_shared(self) -> AbstractContextManager[None]:

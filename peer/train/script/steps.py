@@ -213,9 +213,8 @@ class ScriptSteps(LocalSteps):
         if features.limits_momentum and (learner.site.has_veto or self._vetoes_momentum):
             features = features.without("momentum", because=SEVERAL_OPTIMIZERS, is_expected=True)
         if limited := momentum_at(learner.site, features):  # so that `status` shows the real value
-            features = msgspec.structs.replace(
-                features, momentum=msgspec.structs.replace(features.momentum, asked=limited)
-            )
+            momentum = msgspec.structs.replace(features.momentum, asked=limited)
+            features = msgspec.structs.replace(features, momentum=momentum)
         features = features.without("growth", because=self.length.why_not_counted, is_expected=True)
         if self.has_loop_ended and config.script_fit != "off":
             features = features.without("momentum", because="the script has ended", is_expected=True)

@@ -8,8 +8,8 @@ from topology.registry import ComponentSpec
 
 CASES = {
     "pretrained": ("text", "all", ("float32", "changes", "changes", "changes")),
-    "adapters": ("text", "lora", ("float32", "half", "half", "changes")),
-    "language adapters": ("language", "lora", ("float32", "float32", "float32", "changes")),
+    "adapters": ("text", "lora", ("float32", "half", "changes", "changes")),
+    "language adapters": ("language", "lora", ("float32", "float32", "changes", "changes")),
 }
 
 
