@@ -110,7 +110,7 @@ def join(
             score = validate(model)
 
     `average` is a moving average of the weights (EMA), or a list of them. It is a copy of the model or of one of its
-    modules, such as torch's `AveragedModel`, or it has `shadow_params`. The script updates it as usual. After each mix,
+    modules, such as torch's AveragedModel, or it has `shadow_params`. The script updates it as usual. After each mix,
     in `shared` and at the end, it has the average of the swarm's models instead of the local ones.
 
     With `statistics="local"`, batch normalisation keeps this site's running statistics, also in `shared` and at the
@@ -210,7 +210,7 @@ def lightning_callback(
 
     The arguments are as in `join`. By default, `samples` is the length of the training set. After a restart, the
     optimizers, the schedules and the epoch continue, unless the script passes `ckpt_path`. The averages of other
-    callbacks, such as `WeightAveraging`, follow the swarm without `average`.
+    callbacks, such as WeightAveraging, follow the swarm without `average`.
     """
     check_packages(FOR_TRAINING)
     from murmuration.callbacks import CallbackOptions, LightningSwarm, lightning_base

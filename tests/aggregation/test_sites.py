@@ -32,11 +32,15 @@ def test_a_cap_holds_and_cuts_no_more_than_it_must(rows, max_share):
 @pytest.mark.parametrize(
     ("way", "is_complete", "expected"),
     [
-        ("mix", True, {"rows": 100, "cap": 400, "smallness": 2.5, "has_one_mean": True}),
+        (
+            "mix",
+            True,
+            {"rows": 100, "cap": 400, "smallness": 2.5, "has_one_mean": True, "max_momentum": pytest.approx(0.32)},
+        ),
         ("mix", False, {"progress": 0.25, "typical": 544, "smallness": 2.5}),
         ("progress", True, {"progress": 0.25, "typical": 544, "smallness": 2.5}),
         ("gradient", True, {"gradient": 0.25}),
-        ("equal", True, {"has_one_mean": True}),
+        ("equal", True, {"has_one_mean": True, "max_momentum": 0.5}),
     ],
 )
 def test_a_site_counts_in_one_way_only(way, is_complete, expected):

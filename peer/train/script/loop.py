@@ -18,7 +18,7 @@ from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.train.client.settings import DOUBTED_SCORE
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ignore
-from peer.train.script.parts.statistics import SiteStatistics
+from peer.train.oracles.site_statistics import SiteStatistics
 from peer.train.script.scores import ScoreDirection
 from peer.train.script.script import Script
 
