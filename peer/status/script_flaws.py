@@ -54,7 +54,9 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
 
 def common_flaw(flaws: Sequence[str]) -> VersionFlaw:
     """Return the flaw of a version if half of the sites have one. `flaws` has a key, or "", for each site."""
-    serious = [one.of_version for key, one in SCRIPT_FLAWS.items() if one.of_version for flaw in flaws if flaw == key]
+    serious: list[VersionFlaw] = [
+        one.of_version for key, one in SCRIPT_FLAWS.items() if one.of_version for flaw in flaws if flaw == key
+    ]
     return max(serious, key=serious.count) if serious and 2 * len(serious) >= len(flaws) else ""
 
 

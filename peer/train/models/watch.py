@@ -24,12 +24,12 @@ UNDONE = 0.2  # a mix is undone if one step leaves less than this share of its c
 NUM_UNDONE = 3  # rounds in a row, because one large step may return by chance
 
 
-_once_trained = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # parameters as keys
+_once_trained = WeakIdKeyDictionary()  # parameters as keys
 
 
 def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
     """Return the parameters that need gradients, or did so in an earlier call. A GAN freezes its networks in turn."""
-    _once_trained.update({one: True for one in model.parameters() if one.requires_grad})  # type: ignore[no-untyped-call]
+    _once_trained.update({one: True for one in model.parameters() if one.requires_grad})
     return [one for one in model.parameters() if one in _once_trained]
 
 
