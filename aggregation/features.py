@@ -42,7 +42,9 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     bound: Feature = Feature()
     running_mean: Feature = Feature()
     mean_of_two: Feature = Feature()
+    pieces: Feature = Feature()
     squares_every: int = 0  # of the messages, which no `swarm set` changes; they have zeros while `squares` is off
+    holds_squares: bool = False  # they are first sent in the second round, and Adam gets them in every round
     keeps_best: bool = False  # a model with votes keeps its best mean
     limits_momentum: bool = False  # to `Weighting.max_momentum`
 

@@ -45,7 +45,7 @@ from aggregation.steps.gradient_step import LocalStep, Oracle
 from aggregation.steps.optimizers import Adam
 from aggregation.store import ANCHOR, Channel, Delivery, Store, model_alone
 from aggregation.weights import registry as weights
-from aggregation.weights.base import Weights, weigh, with_kept_shares
+from aggregation.weights.base import Weights, among, weigh, with_kept_shares
 from topology.registry import ComponentSpec
 from topology.traits import Trait, declared_traits
 
@@ -177,8 +177,10 @@ class Method:
         else:
             weighed = inbox.meta.weighed(inbox.shares.masked_fill(~usable_BK, 0.0))
         planned_BK = weighed.w
+        if inbox.counted is not None:
+            weighed = weighed.weighed(among(weighed.w, inbox.counted))
         if inbox.kept is not None:
-            weighed = weighed.weighed(with_kept_shares(planned_BK, inbox.kept.to(planned_BK)))
+            weighed = weighed.weighed(with_kept_shares(weighed.w, inbox.kept.to(planned_BK)))
         mix = self.algorithm.catch_up if catching_up else self.algorithm.mix
         reported: list[Tensor] = []
         mix(st, replace(inbox, meta=weighed), self.mixers, replace(ctx, on_weights=reported.append))
@@ -306,7 +308,8 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
         if features.squares_every:
             is_plain = Trait.LINEAR in declared_traits(type(rules["x"]))
             beta2 = step.config.beta2 if is_plain and isinstance(step, Adam) else None
-            algorithm = SharedSquares(features.squares_every, beta2, squares_packed, total_rounds)
+            every, holds = features.squares_every, features.holds_squares
+            algorithm = SharedSquares(every, beta2, squares_packed, total_rounds, holds)
             if beta2 is None:
                 features = features.without("squares", because=f"step {self.step.name!r} is not Adam")
         return Method(

@@ -311,6 +311,10 @@ class Inbox:
     """float64 [B, K]: the share of its weight that a stage leaves to each slot."""
     outliers: Outliers | None = None
     """The findings of `aggregation.stages.bound`."""
+    is_empty: Tensor | None = None
+    """bool [B, K]: the slot's author has no values of this piece (`aggregation.stages.pieces`)."""
+    counted: Tensor | None = None
+    """bool [B, 1 + K]: the models that share the whole weight, with the local one first. None: all."""
 
     def first(self, name: str) -> Tensor:
         """Return the first entry of channel `name` in each slot, [B, K]; NaN where the message came without it."""

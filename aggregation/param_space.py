@@ -261,6 +261,11 @@ class ParamSpace:
             raise SpaceError(f"expected [B, {self.width}], got {tuple(x.shape)}")
         return {s.name: x[:, s.span].view(x.shape[0], *s.shape) for s in self.segments}
 
+    def part(self, span: slice) -> ParamSpace:
+        """Return the layout of the tensors in `span`, which must begin and end with a tensor."""
+        inside = (one for one in self.segments if span.start <= one.offset < span.stop)
+        return ParamSpace([replace(one, offset=one.offset - span.start) for one in inside])
+
     def spans(self, *kinds: Kind) -> tuple[slice, ...]:
         """Return the spans of the segments of these kinds. Adjacent spans are joined."""
         return _joined(segment for segment in self.segments if segment.kind in kinds)
@@ -365,6 +370,14 @@ class ParamSpace:
 def is_frozen(tensor: Tensor) -> bool:
     """Return whether `tensor` is a parameter that needs no gradient."""
     return isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
+
+
+def plain_parts(tensor: Tensor) -> list[Tensor]:
+    """Return the tensors that store the values of `tensor`. A quantized one of torchao has its codes and its scales."""
+    flatten = getattr(tensor, "__tensor_flatten__", None)
+    if flatten is None:
+        return [tensor]
+    return [part for name in flatten()[0] for part in plain_parts(getattr(tensor, name))]
 
 
 def _is_mask(name: str, buffer: Tensor) -> bool:

@@ -13,7 +13,7 @@ from aggregation import Component
 from aggregation.errors import NeedsError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
-from aggregation.param_space import Kind, ParamSpace, is_frozen
+from aggregation.param_space import Kind, ParamSpace, is_frozen, plain_parts
 from aggregation.steps.gradient_step import Oracle
 from aggregation.store import Store
 from topology.errors import BadParameterError
@@ -129,7 +129,8 @@ def _hash_of(tensors: dict[str, Tensor]) -> bytes:
     digest = hashlib.sha256(b"murmuration/frozen/1\0")
     for name, tensor in tensors.items():
         digest.update(f"{name} {tuple(tensor.shape)} {tensor.dtype}\0".encode())
-        digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+        for part in plain_parts(tensor):
+            digest.update(part.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
     return digest.digest()
 
 

@@ -5,7 +5,7 @@ Murmuration never imports. pip has no option to leave a requirement out, so this
 
 PyPI's torch for Linux brings gigabytes of CUDA. So a machine without a GPU gets the CPU build from the index in the
 variable TORCH_INDEX, by default PyTorch's. An empty value leaves the choice to pip. That torch is built for CUDA 13,
-so an older driver or card of NVIDIA gets the build for CUDA 12.6.
+so an older driver or card of NVIDIA gets a build for CUDA 12.
 
 An installed torch stays if `pyproject.toml` admits it. A source that lacks the pinned one supplies an admitted one.
 """
@@ -25,12 +25,12 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
+sys.path.insert(0, str(ROOT))  # the project is not installed yet
+from peer.train.hardware.drivers import CUDA_13, build_for, numbers, nvidia_card, why_no_build  # noqa: E402
+
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 UNUSED = ("coincurve", "fastecdsa")  # the first cannot be built for Python 3.14; the second needs a compiler and GMP
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
-CUDA_12_INDEX = "https://download.pytorch.org/whl/cu126"
-CUDA_13_DRIVER, CUDA_13_CAPABILITY = 580, 7.5  # as in peer/train/hardware/drivers.py
-CUDA_12_DRIVER, CUDA_12_6_CAPABILITY = 525, 9.0
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 PINS = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
 PINNED_TORCH = next(line.removeprefix("torch==") for line in PINS if line.startswith("torch=="))
@@ -64,32 +64,19 @@ def has_gpu() -> bool:
     return shutil.which("nvidia-smi") is not None or Path("/dev/nvidiactl").exists()
 
 
-def nvidia_card() -> tuple[int, float] | None:
-    """Return the major version of the driver and the compute capability of the first card, if nvidia-smi has them."""
-    for fields in ("driver_version,compute_cap", "driver_version"):  # old drivers lack the capability
-        command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
-        try:
-            listed = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False)  # noqa: S603
-        except (OSError, subprocess.TimeoutExpired):
-            return None
-        if found := re.match(r"(\d+)[\d.]*(?:, (\d+\.\d+))?", listed.stdout):
-            return int(found[1]), float(found[2] or 0)
-    return None
-
-
 def index_for_gpu() -> str:
     """Return the index with a torch for this machine's NVIDIA GPU, or "" for the usual one. Say if that is unusable."""
     card = nvidia_card()
-    if card is None or (card[0] >= CUDA_13_DRIVER and card[1] >= CUDA_13_CAPABILITY):
+    if card is None or (build := build_for(card)) is CUDA_13:
         return ""
-    driver, capability = card
-    if driver < CUDA_12_DRIVER or capability > CUDA_12_6_CAPABILITY:
-        show(f"No torch can use this GPU with NVIDIA's driver {driver}. Update it to {CUDA_13_DRIVER} or newer.")
+    if build is None:
+        show(f"The usual torch cannot use this GPU. {why_no_build(card)}")
         return ""
-    show(f"With NVIDIA's driver {driver} and compute capability {capability}, torch must be built for CUDA 12.")
+    show(f"With NVIDIA's driver {card.driver}, this GPU needs a torch that is built for CUDA 12.")
+    index = build.index_url
     if not has_own_sources():
-        return CUDA_12_INDEX
-    show(f"pip has its own sources here. If their torch finds no GPU, uninstall it and set TORCH_INDEX={CUDA_12_INDEX}")
+        return index
+    show(f"pip has its own sources here. If their torch finds no GPU, uninstall it and set TORCH_INDEX={index}")
     return ""
 
 
@@ -108,11 +95,6 @@ def torch_index() -> str:
     if has_gpu():
         return index_for_gpu()
     return "" if has_own_sources() else CPU_INDEX
-
-
-def numbers(version: str) -> tuple[int, ...]:
-    """Return a version such as 2.9.1+rocm6.4 for comparisons."""
-    return tuple(map(int, re.findall(r"\d+", version.partition("+")[0])[:3]))
 
 
 def least_torch(extras: Iterable[str]) -> str:

@@ -8,12 +8,14 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from peer.errors import TrainerError
+from peer.train.oracles.base import ignore
 from peer.train.script.moving_average import averages_of, is_copy_of, is_named_average
-from peer.train.script.process import Stateful
+from peer.train.script.process import Stateful, swapped
 from peer.train.script.script import Evaluate
 from peer.train.script.session import RoundsOver, ScriptSession, join_swarm
 
@@ -58,8 +60,7 @@ class SwarmCallback:
         """Return a callback that is also an instance of the library's class `base`."""
         return type(cls.__name__, (cls, base), {})(options)
 
-    def _join(self, model: nn.Module, loop: Loop) -> int:
-        """Join the swarm, and return the number of steps so far."""
+    def _join(self, model: nn.Module, loop: Loop) -> ScriptSession:
         options = self._options
         if self._swarm is None:  # a library may begin again, for example with a smaller batch
             self._swarm = join_swarm(
@@ -76,7 +77,7 @@ class SwarmCallback:
                 average=loop.averages if options.average is None else options.average,
                 statistics=options.statistics,
             )
-        return self._swarm.steps
+        return self._swarm
 
     def _show_shared(self) -> None:
         """Give the model the swarm's weights until `_show_local`, because the library validates or saves it next."""
@@ -142,35 +143,58 @@ def _count_samples(loader: Any) -> int:
         raise TrainerError("the training data have no length: give the callback their number, `samples=...`") from None
 
 
+class _ScheduleAndBest:
+    """Saves a Trainer's best checkpoint so far, inside the state of its schedule. Older releases saved only that."""
+
+    KEY = "murmuration.best"
+
+    def __init__(self, schedule: Stateful, state: Any) -> None:
+        self._schedule, self._state = schedule, state
+
+    def state_dict(self) -> Any:
+        state = self._state
+        best = state.best_model_checkpoint, state.best_metric, getattr(state, "best_global_step", None)
+        return {**self._schedule.state_dict(), self.KEY: best}
+
+    def load_state_dict(self, saved: Any) -> None:
+        folder, metric, step = saved.pop(self.KEY, (None, None, None))
+        self._schedule.load_state_dict(saved)
+        if folder is not None and Path(folder).is_dir():  # a better one may have replaced it
+            state = self._state
+            state.best_model_checkpoint, state.best_metric, state.best_global_step = folder, metric, step
+
+
 class TransformersSwarm(SwarmCallback):
     """The hooks of `transformers.TrainerCallback`. They do not get the loss, so a hook on the model reads it."""
+
+    _loads_best = False  # the Trainer ends with its best checkpoint, and that has a model of the swarm
 
     def on_train_begin(self, args: Any, state: Any, _control: Any, *, model: nn.Module, **more: Any) -> None:
         if self._swarm is None:
             self._losses: list[Tensor] = []
+            self._are_losses_scaled = False
             # A lambda, because a deep copy of the model would also copy the object of a bound method.
             self._hook = model.register_forward_hook(lambda *call: self._note_loss(*call), with_kwargs=True)
-        self._args = args
         loader, is_resumed = more["train_dataloader"], state.global_step > 0
-        accumulated = args.gradient_accumulation_steps
+        accumulated, schedule = args.gradient_accumulation_steps, more["lr_scheduler"]
         loop = Loop(
             lambda: loader,
-            [more["optimizer"], more["lr_scheduler"]],
+            [more["optimizer"], _ScheduleAndBest(schedule, state) if args.load_best_model_at_end else schedule],
             is_resumed,
             by_epochs=args.max_steps <= 0,
             batch_size=args.train_batch_size * accumulated * args.world_size,
             epoch_steps=_epoch_steps(_length_of(loader), accumulated),
         )
-        steps = self._join(model, loop)
+        swarm = self._join(model, loop)
+        self._loads_best = args.load_best_model_at_end and swarm.is_fitted
         if not is_resumed:
-            state.global_step = steps  # the Trainer stops when this reaches `max_steps`, also with epochs
+            state.global_step = swarm.steps  # the Trainer stops when this reaches `max_steps`, also with epochs
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._show_local()
 
     def on_step_end(self, args: Any, _state: Any, control: Any, **_: Any) -> None:
-        losses, self._losses = self._losses, []
-        if not self._step(sum(losses) if losses else math.nan):
+        if not self._step(self._take_loss(args)):
             control.should_training_stop = True
         if control.should_training_stop:
             self._finish()  # now, so that the Trainer's last evaluation and checkpoint get the final model
@@ -178,6 +202,8 @@ class TransformersSwarm(SwarmCallback):
 
     def on_epoch_end(self, args: Any, _state: Any, control: Any, **_: Any) -> None:
         self._prepare_validation(args, control)
+        if self._loads_best:
+            self._show_shared()  # the Trainer may load its checkpoint next, which must not count as local steps
 
     def _prepare_validation(self, args: Any, control: Any) -> None:
         if control.should_evaluate and self._repeats_validation() and args.metric_for_best_model:
@@ -185,21 +211,38 @@ class TransformersSwarm(SwarmCallback):
         if control.should_evaluate or control.should_save:
             self._show_shared()
 
-    def on_train_end(self, *_: Any, **__: Any) -> None:
-        self._finish()
+    def on_evaluate(self, args: Any, state: Any, control: Any, *, metrics: Mapping[str, float], **_: Any) -> None:
+        """Save each best model, because the round may have no further evaluation."""
+        if self._loads_best:
+            score = metrics.get("eval_" + args.metric_for_best_model.removeprefix("eval_"))
+            sign = 1 if args.greater_is_better else -1
+            if score is not None and (state.best_metric is None or sign * score > sign * state.best_metric):
+                control.should_save = True
+
+    def on_train_end(self, _args: Any, state: Any, _control: Any, *, model: nn.Module, **_: Any) -> None:
+        has_loaded_best = self._loads_best and state.best_model_checkpoint is not None
+        with swapped(model, ignore) if has_loaded_best else nullcontext():
+            self._finish()
+        self._loads_best = False
         self._hook.remove()
 
     def _note_loss(self, model: nn.Module, _inputs: Any, named: Mapping[str, Any], outputs: Any) -> None:
-        """Note a batch's share of the step's loss. With `num_items_in_batch`, the model has already scaled it."""
+        """Note the loss of a batch. Under `DataParallel`, each GPU calls this with its part of the batch."""
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else None
         if model.training and loss is not None:
-            args = self._args
-            if "num_items_in_batch" in named:
-                self._losses.append(
-                    loss.detach().sum() * (args.world_size if args.average_tokens_across_devices else 1)
-                )
-            else:
-                self._losses.append(loss.detach().mean() / args.gradient_accumulation_steps)
+            self._are_losses_scaled = named.get("num_items_in_batch") is not None
+            self._losses.append(loss.detach().sum() if self._are_losses_scaled else loss.detach().mean())
+
+    def _take_loss(self, args: Any) -> Tensor | float:
+        """Return the loss of the last step, as the Trainer logs it."""
+        losses, self._losses = self._losses, []
+        if not losses:
+            return math.nan
+        total = sum(one.to(losses[0].device) for one in losses)
+        if not self._are_losses_scaled:
+            return total / len(losses)
+        scale: float = args.world_size if args.average_tokens_across_devices else 1 / max(1, args.n_gpu)
+        return total * scale
 
 
 class LightningSwarm(SwarmCallback):

@@ -22,6 +22,7 @@
 
 from __future__ import annotations
 
+import importlib.machinery
 import importlib.util
 import shlex
 import shutil
@@ -204,7 +205,8 @@ def not_installed(modules: Sequence[str]) -> str:
 def pip_install(packages: Iterable[str]) -> str:
     """Return the command that installs packages for this interpreter, even if the shell finds another `pip`."""
     python = Path(sys.executable)
-    if importlib.util.find_spec("pip") is None:  # as in environments that uv makes
+    # `importlib.util.find_spec` would also ask a hook of setuptools, which then can no longer be imported.
+    if importlib.machinery.PathFinder.find_spec("pip") is None:  # as in environments that uv makes
         command = f"uv pip install --python {shlex.quote(str(python))}"
     elif (pip := shutil.which("pip")) and Path(pip).parent == python.parent:
         command = "pip install"

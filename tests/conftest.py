@@ -76,6 +76,13 @@ def _no_waiting_counter() -> Iterator[None]:
         layers._global_forward_pre_hooks.clear()
 
 
+@pytest.fixture(autouse=True)
+def _no_handler_for_children() -> Iterator[None]:
+    """A DataLoader with workers leaves a handler of SIGCHLD. A child that ends with `trio.run` then fails a test."""
+    yield
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+
+
 @pytest.fixture
 def forked_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     """Daemons and other command lines that the test starts are forked, which spares each the imports."""

@@ -6,6 +6,7 @@ import importlib.metadata
 import importlib.util
 import re
 import shutil
+import subprocess
 import sys
 import tomllib
 from collections.abc import Callable
@@ -91,8 +92,15 @@ def test_the_command_is_for_the_python_that_runs(tmp_path: Path, monkeypatch: py
     assert errors.pip_install(["torch"]) == "pip install torch"
     monkeypatch.setattr(shutil, "which", lambda _: "/usr/bin/pip")
     assert errors.pip_install(["torch", "pyarrow"]) == f"'{python}' -m pip install torch pyarrow"
-    monkeypatch.setitem(sys.modules, "pip", None)
+    monkeypatch.setattr(sys, "path", [str(tmp_path)])
     assert errors.pip_install(["torch"]) == f"uv pip install --python '{python}' torch"
+
+
+def test_setuptools_can_be_imported_after_the_search_for_pip() -> None:
+    """torch imports it to build extensions."""
+    pytest.importorskip("setuptools")
+    code = "from peer.errors import pip_install; pip_install([]); import setuptools"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 def test_what_is_there_is_not_complained_about() -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import importlib.util
+import importlib.machinery
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -98,18 +99,20 @@ def test_gpu_keeps_the_usual_torch_unless_an_index_is_named(index: Path, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("driver", "capability", "is_older"),
+    ("driver", "capability", "build"),
     [
-        ("580.65.06", "8.6", False),
-        ("550.163.01", "8.6", True),
-        ("580.65.06", "7.0", True),
-        ("570.133.07", "12.0", False),
+        ("580.65.06", "8.6", ""),
+        ("550.163.01", "8.6", "cu126"),
+        ("580.65.06", "7.0", "cu126"),
+        ("570.133.07", "12.0", "cu128"),
+        ("540.4.0", "8.7", ""),
     ],
 )
-def test_an_older_driver_or_card_gets_the_build_for_cuda_12(index, monkeypatch, driver, capability, is_older):
+def test_an_older_driver_or_card_gets_a_build_for_cuda_12(index, monkeypatch, driver, capability, build):
     monkeypatch.setattr(install, "has_gpu", lambda: True)
+    monkeypatch.setattr(platform, "machine", lambda: "x86_64")
     monkeypatch.setenv("PATH", nvidia_driver(index, driver, capability)["PATH"])
-    assert install.torch_index() == (install.CUDA_12_INDEX if is_older else "")
+    assert install.torch_index().rpartition("/")[2] == build
 
 
 class Checkout:
@@ -117,8 +120,8 @@ class Checkout:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        (folder / "deploy").mkdir()
-        for name in ("deploy/install.py", "constraints.txt"):
+        for name in ("deploy/install.py", "constraints.txt", "peer/train/hardware/drivers.py"):
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, folder / name)
         (folder / "pyproject.toml").write_text(PROJECT)
         built = self.offer("built", "empty", "1")
@@ -127,7 +130,7 @@ class Checkout:
         self.offer("usual", "libp2p", re.search(r"^libp2p==(.*)", text_of("constraints.txt"), re.MULTILINE)[1])
         venv.create(folder / "env", symlinks=True)
         (self.packages,) = folder.glob("env/lib/*/site-packages")
-        (self.packages / "pip").symlink_to(Path(importlib.util.find_spec("pip").origin).parent)
+        (self.packages / "pip").symlink_to(Path(importlib.machinery.PathFinder.find_spec("pip").origin).parent)
 
     def offer(self, index: str, name: str, version: str, *needs: str, platform: str = "any") -> Path:
         path = self.folder / index / name / f"{name}-{version}-py3-none-{platform}.whl"

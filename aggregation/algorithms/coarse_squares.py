@@ -12,6 +12,7 @@ import struct
 from collections.abc import Sequence
 
 from aggregation.lazy_torch import Tensor, torch
+from aggregation.mixers import kernels
 from aggregation.param_space import ParamSpace
 from aggregation.vector_pool import PIECE_ENTRIES, in_pieces
 
@@ -34,6 +35,9 @@ def rounded(squares: Tensor, octaves: int) -> Tensor:
     """
     one, middle, power = (_bits_of(2.0**exponent) for exponent in (0, octaves / 2, octaves))
     step = power - one
+    powers = torch.empty_like(squares)
+    if kernels.on_entries("nearest_powers", (squares, powers), (middle, step, 2.0**MAX_EXPONENT)):
+        return powers
     bits = squares.clamp(2.0**-MAX_EXPONENT, 2.0**MAX_EXPONENT).float().view(torch.int32)
     bits.add_(step - middle).bitwise_and_(-step).add_(one)
     return bits.view(torch.float32).mul_(squares.sign().relu_())
@@ -61,17 +65,26 @@ def disclosed(squares_BD: Tensor, space: ParamSpace) -> Tensor:
     for segment in (one for one in space.segments if one.size):
         num_units = segment.shape[0] if segment.shape else 1
         squares_BUI = squares_BD[:, segment.span].reshape(len(squares_BD), num_units, -1)
-        unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
-        size_B11 = unit_BU1.mean(dim=1, keepdim=True)
-        pattern_B1I = squares_BUI.mean(dim=1, keepdim=True)  # of all units
-        kept_BUI = kept_BD[:, segment.span].view(squares_BUI.shape)
-        num_at_once = max(1, PIECE_ENTRIES // squares_BUI.shape[2])  # so that the passes stay in the cache
-        for units in (slice(first, first + num_at_once) for first in range(0, num_units, num_at_once)):
-            some_BUI, unit_of_some_BU1 = kept_BUI[:, units], unit_BU1[:, units]
-            torch.mul(unit_of_some_BU1 / size_B11, pattern_B1I, out=some_BUI)
-            torch.where(unit_of_some_BU1 < size_B11, some_BUI, squares_BUI[:, units], out=some_BUI)
-            some_BUI.mul_(some_BUI.minimum(unit_of_some_BU1).ge_(SMALL * size_B11)).div_(ROUNDING_GAIN)
+        _disclose(squares_BUI, kept_BD[:, segment.span].view(squares_BUI.shape))
     return kept_BD
+
+
+def _disclose(squares_BUI: Tensor, kept_BUI: Tensor) -> None:
+    """Write the `disclosed` squares of one tensor to `kept_BUI`."""
+    _, num_units, num_inputs = squares_BUI.shape
+    unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
+    size_B11 = unit_BU1.mean(dim=1, keepdim=True)
+    pattern_B1I = squares_BUI.mean(dim=1, keepdim=True)  # of all units
+    small_B11 = SMALL * size_B11
+    vectors = squares_BUI, unit_BU1, pattern_B1I, kept_BUI
+    if kernels.on_entries("disclose", vectors, (size_B11, small_B11, ROUNDING_GAIN, num_inputs)):
+        return
+    num_at_once = max(1, PIECE_ENTRIES // num_inputs)  # so that the passes stay in the cache
+    for units in (slice(first, first + num_at_once) for first in range(0, num_units, num_at_once)):
+        some_BUI, unit_of_some_BU1 = kept_BUI[:, units], unit_BU1[:, units]
+        torch.mul(unit_of_some_BU1 / size_B11, pattern_B1I, out=some_BUI)
+        torch.where(unit_of_some_BU1 < size_B11, some_BUI, squares_BUI[:, units], out=some_BUI)
+        some_BUI.mul_(some_BUI.minimum(unit_of_some_BU1).ge_(small_B11)).div_(ROUNDING_GAIN)
 
 
 def bounded_mean(members: Sequence[Tensor], w_BM: Tensor) -> Tensor:
@@ -99,14 +112,10 @@ def bounded_mean(members: Sequence[Tensor], w_BM: Tensor) -> Tensor:
     return mean_BE
 
 
-def usable(shared_BD: Tensor, local_BD: Tensor, disclosed_BD: Tensor, space: ParamSpace) -> Tensor:
-    """Return the squares for a site's next steps: the shared ones, but no less than a share of the local ones.
+def least_share(shared_BE: Tensor, local_BE: Tensor) -> Tensor:
+    """Return the share [B, 1] of a tensor's local squares that a site's next steps use at least.
 
-    The share is 1 for squares that the mean lacks: the withheld ones, and those of a site far above `MAX_RATIO`.
-    The result has the memory of `disclosed_BD`.
+    It is 1 for a site far above `MAX_RATIO`, because the mean lacks its squares.
     """
-    share_BD = disclosed_BD.le_(0.0)  # as numbers, because torch is slow with masks
-    for span in (segment.span for segment in space.segments):
-        ratio_B1 = local_BD[:, span].mean(dim=1, keepdim=True) / shared_BD[:, span].mean(dim=1, keepdim=True)
-        share_BD[:, span].clamp_min_((MIN_KEPT * (ratio_B1 / MAX_RATIO).square()).nan_to_num(1.0).clamp(MIN_KEPT, 1.0))
-    return share_BD.mul_(local_BD).clamp_min_(shared_BD)
+    ratio_B1 = local_BE.mean(dim=1, keepdim=True) / shared_BE.mean(dim=1, keepdim=True)
+    return (MIN_KEPT * (ratio_B1 / MAX_RATIO).square()).nan_to_num(1.0).clamp(MIN_KEPT, 1.0)

@@ -1,6 +1,6 @@
 """Gossip in which the sites also share the step sizes of Adam. The setting `method.squares_every` chooses it.
 
-    local squares ─ coarse ─▶ message ─ bounded_mean ─▶ shared squares ─ usable ─▶ the squares of the next steps
+    local squares ─ coarse ─▶ message ─ bounded_mean ─▶ shared squares ─ finish ─▶ the squares of the next steps
 
 A site sends the squares of its *local* gradients. If it sent the shared ones again, rounding would freeze them, and one
 site could raise them by the bound in each exchange. Adam has only one mean, so `ADDED` records the part from mixing.
@@ -8,12 +8,13 @@ site could raise them by the bound in each exchange. Adam has only one mean, so 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from aggregation.algorithms.coarse_squares import bounded_mean, coarse, disclosed, rounded, usable
+from aggregation.algorithms.coarse_squares import bounded_mean, coarse, disclosed, least_share, rounded
 from aggregation.algorithms.gossip import Gossip
 from aggregation.lazy_torch import Tensor, torch
+from aggregation.mixers import kernels
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Values
 from aggregation.param_space import ParamSpace
@@ -42,7 +43,8 @@ class SharedSquares(Gossip):
     not minimise the mean loss, and the majority erases a class that only one site has. With a common ŝ it does.
 
     `beta2` is that of the local step, or None if that is not Adam. Only the plain mean mixes ŝ, and otherwise zeros
-    are sent. Channels: x and s, LATEST.
+    are sent. With `holds`, ŝ is first mixed in the second round, and Adam gets it again after every round. Only the
+    messages of changes can follow that schedule. Channels: x and s, LATEST.
     Source: [Chen, Li & Li 2020, Toward Communication Efficient Adaptive Gradient Method].
     """
 
@@ -50,6 +52,7 @@ class SharedSquares(Gossip):
     beta2: float | None
     as_bytes: bool = False
     total_rounds: int = 0
+    holds: bool = False
 
     @property
     def channels(self) -> tuple[Channel, ...]:
@@ -65,7 +68,8 @@ class SharedSquares(Gossip):
 
     def is_due(self, round: int) -> bool:
         """Return whether the messages of `round` contain the squares."""
-        return (round + 1) % self.every == 0 or 0 < self.total_rounds <= round + 1
+        first = 1 if self.holds else self.every - 1
+        return (round - first) % self.every == 0 or 0 < self.total_rounds <= round + 1
 
     def outbox(self, st: Store, ctx: Ctx, k_out: Tensor) -> dict[str, Tensor]:
         sent_BD = torch.zeros_like(st["x"])
@@ -105,18 +109,24 @@ class SharedSquares(Gossip):
 
     def finish(self, st: Store, ctx: Ctx) -> None:
         """Pass the shared squares to Adam, once for all hops of a round."""
-        if SUMMED_FOR not in st or not (has_sum_B := has_sum(st)).any():
+        if SUMMED_FOR not in st or self.beta2 is None:
+            return
+        is_held_B = ~has_sum(st) & (st[MIXED_AT] > 0) & (_steps_since_mix(st) > 0) & self.holds
+        gets_them_B = has_sum(st) | is_held_B
+        if not gets_them_B.any():
             return
         filled_B1 = self._filled(st)
+        own_part_B1 = filled_B1.new_tensor([[1 - site.max_momentum] for site in ctx.sites] or [[0.0]])
+        own_part_B1 = own_part_B1 * is_held_B[:, None].to(filled_B1)
         for span, bundle in ctx.space.bundles:
-            local_BC = self.local_squares(st, span)
-            used_BC = usable(st.resting(SHARED)[:, span], local_BC, disclosed(local_BC, bundle), bundle)
-            for piece in in_pieces(slice(0, bundle.width)):
-                squares_BC, added_BC = st[SQUARES][:, span][:, piece], st.resting(ADDED)[:, span][:, piece]
-                squares_BC.copy_(_chosen(has_sum_B, used_BC[:, piece] * filled_B1, squares_BC))
-                added_BC.copy_(_chosen(has_sum_B, (used_BC[:, piece] - local_BC[:, piece]).mul_(filled_B1), added_BC))
-            del local_BC, used_BC  # before the next ones are made
-        st[MIXED_AT] = st[STEPS].where(has_sum_B, st[MIXED_AT])
+            shared_BC, local_BC = st.resting(SHARED)[:, span], self.local_squares(st, span)
+            vectors = shared_BC, local_BC, disclosed(local_BC, bundle), st[SQUARES][:, span], st[ADDED][:, span]
+            for part in (segment.span for segment in bundle.segments):
+                numbers = least_share(shared_BC[:, part], local_BC[:, part]), own_part_B1, filled_B1
+                for piece in in_pieces(part):
+                    _pass_to_adam([one[:, piece] for one in vectors], numbers, gets_them_B)
+            del local_BC, vectors  # before the next ones are made
+        st[MIXED_AT] = st[STEPS].where(gets_them_B, st[MIXED_AT])
         st[SUMMED_FOR] = torch.zeros_like(st[SUMMED_FOR])
 
     def local_squares(self, st: Store, span: slice) -> Tensor:
@@ -125,8 +135,10 @@ class SharedSquares(Gossip):
         left_B1, filled_B1 = self._left_after(_steps_since_mix(st)).to(all_BC), self._filled(st)
         local_BC = torch.empty_like(all_BC)
         for piece in in_pieces(slice(0, all_BC.shape[1])):
-            own_BC = (all_BC[:, piece] - added_BC[:, piece] * left_B1).clamp_min_(PRECISION * all_BC[:, piece])
-            torch.nan_to_num(own_BC.div_(filled_B1), out=local_BC[:, piece])
+            vectors = all_BC[:, piece], added_BC[:, piece], local_BC[:, piece]
+            if not kernels.on_entries("local_squares", vectors, (left_B1, filled_B1, PRECISION)):
+                own_BC = (all_BC[:, piece] - added_BC[:, piece] * left_B1).clamp_min_(PRECISION * all_BC[:, piece])
+                torch.nan_to_num(own_BC.div_(filled_B1), out=local_BC[:, piece])
         return local_BC
 
     def _sum_so_far(self, st: Store, span: slice, bundle: ParamSpace) -> Tensor:
@@ -151,6 +163,22 @@ def has_sum(st: Store) -> Tensor:
     """Return which nodes have mixed squares that Adam does not have yet, bool [B]."""
     steps_B = st[STEPS].cpu()
     return st.state(SUMMED_FOR, steps_B) == steps_B + 1
+
+
+def _pass_to_adam(vectors: Sequence[Tensor], numbers: Sequence[Tensor], gets_them_B: Tensor) -> None:
+    """Write one piece of the squares for a site's next steps: the shared ones, but no less than a share of the local.
+
+    The share is 1 for withheld squares, because the mean lacks them. Held squares also keep the site's own part,
+    because its gradients may have grown, and a new mean would have that part of them.
+    """
+    if kernels.on_entries("pass_to_adam", vectors, numbers):
+        return
+    shared_BC, local_BC, disclosed_BC, squares_BC, added_BC = vectors
+    least_B1, own_part_B1, filled_B1 = numbers
+    share_BC = disclosed_BC.le_(0.0).clamp_min_(least_B1)  # as numbers, because torch is slow with masks
+    used_BC = share_BC.mul_(local_BC).clamp_min_(shared_BC).clamp_min_(local_BC * own_part_B1)
+    squares_BC.copy_(_chosen(gets_them_B, used_BC * filled_B1, squares_BC))
+    added_BC.copy_(_chosen(gets_them_B, (used_BC - local_BC).mul_(filled_B1), added_BC))
 
 
 def _slots(received: Values, has_squares_BK: Tensor, last_BE: Tensor) -> Iterator[Tensor]:

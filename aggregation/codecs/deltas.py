@@ -29,7 +29,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
 from aggregation.param_space import ParamSpace
 from aggregation.store import ITERATE, Store
-from aggregation.vector_pool import in_pieces, release_files
+from aggregation.vector_pool import empty_like, in_pieces, release_files
 
 # B nodes, D entries of the model, P rounded parameters, M blocks, C entries of a piece
 
@@ -99,7 +99,8 @@ def base_name(base_D: Tensor, space: ParamSpace) -> bytes:
 def rounded_model(st: Store, row: int, space: ParamSpace) -> RoundedModel:
     """Return the v of one node. The state keeps its values."""
     stage, base_D = _stage_and_base(st, row)
-    values_P = torch.empty(sum(run.size for run in _runs(space)), dtype=torch.float16)
+    spare_D = empty_like(st["x"][row])  # the pool has the memory of a model, and new pages would cost more than a pass
+    values_P = spare_D.view(torch.float16)[: sum(run.size for run in _runs(space))]
     change = None
     if base_D is not None:
         scale, levels = change_fields(space)

@@ -315,6 +315,91 @@ static int32_t run_change(const change *c, job run) {
 int32_t round_change(const change *c) { return run_change(c, round_job); }
 int32_t add_change(const change *c) { return run_change(c, add_job); }
 
+/* The shared squares of one node. The compiler vectorizes the loops ---------------------------------------------------- */
+
+/* `kernels.on_entries` writes it. Each pass names its vectors and its numbers. */
+typedef struct {
+    int64_t num, threads;
+    float *vectors[5];
+    double numbers[4];
+} entries;
+
+#define SPAN(i) for (int64_t i = from; i < to; i++)
+
+/* `is_a ? a : b` without a branch, which would keep a loop from being vectorized. */
+static inline float either(int32_t is_a, float a, float b) { return float_of((bits_of(a) & -is_a) | (bits_of(b) & (is_a - 1))); }
+
+/* `torch.maximum`, which keeps NaN. */
+static inline float larger(float a, float b) { return either((a > b) | (a != a), a, b); }
+
+/* `SharedSquares.local_squares` */
+static int32_t local_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+    const entries *e = with;
+    float *restrict squares = e->vectors[0], *restrict added = e->vectors[1], *restrict out = e->vectors[2];
+    float left = e->numbers[0], filled = e->numbers[1], precision = e->numbers[2];
+    int32_t fine = 1;
+    SPAN(i) {
+        out[i] = larger(squares[i] - added[i] * left, precision * squares[i]) / filled;
+        fine &= out[i] - out[i] == 0;
+    }
+    return fine;
+}
+
+/* `coarse_squares._disclose` */
+static int32_t disclose_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+    const entries *e = with;
+    float size = e->numbers[0], small = e->numbers[1], gain = e->numbers[2];
+    for (int64_t inputs = e->numbers[3], first = from / inputs * inputs; first < to; first += inputs) {
+        float *restrict squares = e->vectors[0] + first, *restrict pattern = e->vectors[2], *restrict out = e->vectors[3] + first;
+        float unit = e->vectors[1][first / inputs], factor = unit < size ? unit / size : 1;
+        const float *source = unit < size ? pattern : squares;
+        for (int64_t i = from > first ? from - first : 0, end = fewer(inputs, to - first); i < end; i++) {
+            float shown = factor * source[i];
+            out[i] = shown * either((shown >= small) & (unit >= small), 1, 0) / gain;
+        }
+    }
+    return 1;
+}
+
+/* `coarse_squares.rounded` */
+static int32_t powers_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+    const entries *e = with;
+    float *restrict squares = e->vectors[0], *restrict out = e->vectors[1];
+    int32_t one = bits_of(1), middle = e->numbers[0], step = e->numbers[1], low = bits_of(1 / e->numbers[2]), high = bits_of(e->numbers[2]);
+    int32_t fine = 1;
+    SPAN(i) {
+        int32_t bits = bits_of(squares[i]), within = bits < low ? low : bits > high ? high : bits;
+        out[i] = either(bits > 0, float_of(((within + (step - middle)) & -step) + one), 0);
+        fine &= squares[i] == squares[i];
+    }
+    return fine;
+}
+
+/* `shared_squares._pass_to_adam` */
+static int32_t adam_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+    const entries *e = with;
+    float *restrict shared = e->vectors[0], *restrict local = e->vectors[1], *restrict disclosed = e->vectors[2];
+    float *restrict squares = e->vectors[3], *restrict added = e->vectors[4];
+    float least = e->numbers[0], own_part = e->numbers[1], filled = e->numbers[2];
+#pragma GCC ivdep
+    SPAN(i) {
+        float own = local[i], share = larger(either(disclosed[i] <= 0, 1, 0), least);
+        float used = larger(larger(share * own, shared[i]), own * own_part);
+        squares[i] = used * filled;
+        added[i] = (used - own) * filled;
+    }
+    return 1;
+}
+
+static int32_t run_entries(const entries *e, job run) {
+    return in_threads(&(neighbourhood){.K = 3, .threads = e->threads, .B = 1, .W = e->num}, run, e);
+}
+
+int32_t local_squares(const entries *e) { return run_entries(e, local_job); }
+int32_t disclose(const entries *e) { return run_entries(e, disclose_job); }
+int32_t nearest_powers(const entries *e) { return run_entries(e, powers_job); }
+int32_t pass_to_adam(const entries *e) { return run_entries(e, adam_job); }
+
 /* The squared lengths of `stats._add_lengths` -------------------------------------------------------------------------- */
 
 /* The sum of a block's squared differences. The second half is added to the first, until one number remains. */

@@ -75,6 +75,18 @@ def _change(num_entries: int, *fields: int) -> bytes:
     return array("q", (num_entries, torch.get_num_threads(), *fields)).tobytes()
 
 
+def on_entries(name: str, vectors: Sequence[Tensor], numbers: Sequence[Tensor | float]) -> bool:
+    """Run the pass `name` over the entries of the first vector. The C code lists the `vectors` and `numbers` of each.
+
+    The first axis of all tensors is that of the nodes, and C does only a single node.
+    """
+    if _library is None or len(vectors[0]) != 1 or not all(_is_plain(one) and one.is_contiguous() for one in vectors):
+        return False
+    pointers = array("q", (*(one.data_ptr() for one in vectors), 0, 0, 0)[:5])
+    given = array("q", (vectors[0].numel(), torch.get_num_threads())).tobytes() + pointers.tobytes()
+    return bool(getattr(_library, name)(given + array("d", (*map(float, numbers), 0)[:4]).tobytes()))
+
+
 def lengths(h: Neighbourhood, block: int) -> Tensor | None:
     """Return ‖v_j − x‖², float64 [B, K], summed in blocks of `block` columns as in `stats`."""
     if _library is None or not _fits(h):

@@ -4,10 +4,11 @@ from aggregation.stages.base import Stage
 from aggregation.stages.best_model import KeptModel
 from aggregation.stages.bound import Bound
 from aggregation.stages.momentum import Momentum
+from aggregation.stages.pieces import Turn
 from aggregation.stages.rounding import Rounding, WholeModels
 from aggregation.store import ITERATE
 
-STAGES: tuple[type[Stage], ...] = (Bound, Momentum, KeptModel, Rounding, WholeModels)
+STAGES: tuple[type[Stage], ...] = (Turn, Bound, Momentum, KeptModel, Rounding, WholeModels)
 """Each hook runs in this order."""
 
 RESTING = frozenset({ITERATE, *(name for stage in STAGES for name in stage.resting)})

@@ -164,7 +164,7 @@ def _keep_mean_of_two(st: Store, ctx: Ctx, features: Features) -> None:
     mixes_B += 1
     for piece in in_pieces(slice(0, x_BD.shape[1])):
         iterate_BD[:, piece] = x_BD[:, piece]
-        x_BD[:, piece] = y_BD[:, piece].lerp(last_BD[:, piece], weight_B1)
+        torch.lerp(y_BD[:, piece], last_BD[:, piece], weight_B1, out=x_BD[:, piece])
         last_BD[:, piece] = y_BD[:, piece]
 
 

@@ -60,6 +60,13 @@ def _by_rows(w_BK: Tensor, meta: Meta, ctx: Ctx) -> Tensor:
     return (counted_BK / total_B1).where(total_B1 > 0, w_BK)
 
 
+def among(w_BK: Tensor, is_counted_BM: Tensor) -> Tensor:
+    """Return the weights if only some models count. The local one is first in `is_counted_BM`, bool [B, 1 + K]."""
+    counted_BK = w_BK * is_counted_BM[:, 1:]
+    own_B1 = (1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0) * is_counted_BM[:, :1]
+    return (counted_BK / (own_B1 + counted_BK.sum(dim=1, keepdim=True))).nan_to_num()
+
+
 def with_kept_shares(w_BK: Tensor, kept_BK: Tensor) -> Tensor:
     """Return the weights after each slot has kept its share. All models of the mix divide the rest.
 

@@ -27,7 +27,7 @@ from topology.traits import Trait
 
 HIDDEN = "the swarm hides each site's data and size"
 HALF = ComponentSpec("half")
-OF_ROUNDS = ("momentum", "growth", "leaves", "squares", "changes", "bound", "running_mean", "mean_of_two")
+OF_ROUNDS = ("momentum", "growth", "leaves", "squares", "changes", "bound", "running_mean", "mean_of_two", "pieces")
 
 
 class SharedSettings(Protocol):
@@ -58,6 +58,7 @@ def features_of(settings: SharedSettings) -> Features:
     no_two = _first({f"method.mean_rounds is {method.mean_rounds}": method.mean_rounds > 1})
     may_be_half = method.codec == HALF or (method.codec is None and method.script_fit != "off")
     no_base = _first({"method.codec is not 'half'": not may_be_half, "method.outer is set": method.outer})
+    no_changes = no_hops or no_quorum or no_base
     features = Features(
         hops=Feature("hops", graph == "hops", no_hops),
         rows=Feature("weights by rows", method.site_weights == "rows", no_rows),
@@ -68,10 +69,11 @@ def features_of(settings: SharedSettings) -> Features:
         leaves=Feature("rounds.leaves", rounds.leaves, no_hops or no_quorum),  # a host would have to wait for its leaf
         squares=Feature("method.squares_every", method.squares_every, _why_no_squares(settings)),
         half=Feature("half precision", may_be_half),
-        changes=Feature("method.changes", method.changes, no_hops or no_quorum or no_base),
+        changes=Feature("method.changes", method.changes, no_changes),
         bound=Feature("method.max_change", method.max_change, _why_no_bound(settings)),
         running_mean=Feature("method.mean_rounds", _above_one(method.mean_rounds), no_mean),
         mean_of_two=Feature("method.mean_of_two", method.mean_of_two, no_mean or no_two),
+        pieces=Feature("method.pieces", method.pieces, no_changes or _why_no_pieces(settings)),
         squares_every=0 if _why_no_channel(settings) else method.squares_every,
         keeps_best=not no_mean,
         limits_momentum=method.limits_momentum and not method.round_momentum,
@@ -129,6 +131,14 @@ def _why_no_pace(settings: SharedSettings, no_hops: str) -> str:
         "a script has its own optimizer": is_script,
     }
     return _why_no_plain_exchanges(settings) or _why_no_shares(settings) or _first(reasons)
+
+
+def _why_no_pieces(settings: SharedSettings) -> str:
+    reasons = {
+        "method.changes is false": not settings.method.changes,
+        "a table's network votes on whole models": settings.task.params.get("embeds"),
+    }
+    return _first(reasons)
 
 
 def _why_no_channel(settings: SharedSettings) -> str:

@@ -168,7 +168,8 @@ class TrainSettings(Section, frozen=True, kw_only=True):
         setting(
             "Minimum time between two checkpoints. One is also written after the last round, at a pause and at a stop. "
             "Swarms with `[privacy]` always use 0, because a repeated round reveals more of the data. "
-            "With the default, a script in a new swarm saves more often in its first ten minutes.",
+            "With the default, a script in a new swarm saves more often in its first ten minutes, and less often if "
+            "saving would take over 5 % of its time.",
             unit="s",
             ge=0.0,
             le=86_400.0,

@@ -297,6 +297,16 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.7.0",
         ),
     ] = False
+    pieces: Annotated[
+        bool,
+        setting(
+            "Whether devices train during the exchange. Each round then sends one of up to eight pieces of the model, "
+            "and has an eighth of the local steps. This can cost accuracy on unlike sites. Only with changes.",
+            used_if="mixes_in_rounds",
+            since="0.8.0",
+            change="with a new trainer",
+        ),
+    ] = False
     exact_tensors: Annotated[
         bool,
         setting(
@@ -381,6 +391,43 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         bool,
         setting(
             "Whether the rounds of a script grow only up to local_epochs, so that it mixes as often as FedAvg.",
+            used_if="mixes_in_rounds",
+            since="0.8.0",
+        ),
+    ] = False
+    pairs_from: Annotated[
+        int,
+        setting(
+            "Size from which scripts that send changes add up their models in groups of two, unless the graph hops has "
+            "parameters. At any size, sums then count the steps of their members, so all scripts end after the same "
+            "round. 0: neither.",
+            unit="parameters",
+            ge=0,
+            le=10**15,
+            larger="fewer hops",
+            smaller="fewer bytes",
+            used_if="mixes_in_rounds",
+            since="0.8.0",
+        ),
+    ] = 0
+    held_squares_every: Annotated[
+        int,
+        setting(
+            "Replaces squares_every for scripts that send changes. They share the squares first in the second round, "
+            "and Adam gets them again in every round. 0: off.",
+            unit="rounds",
+            ge=0,
+            le=1_000_000,
+            larger="fewer bytes",
+            smaller="the squares follow the gradients sooner",
+            used_if="mixes_in_rounds",
+            since="0.8.0",
+        ),
+    ] = 0
+    half_start: Annotated[
+        bool,
+        setting(
+            "Whether scripts that send changes also send their random first weights in half precision.",
             used_if="mixes_in_rounds",
             since="0.8.0",
         ),

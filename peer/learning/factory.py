@@ -75,8 +75,8 @@ from peer.store.snapshots import committed
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.event_requests import KeepExchanges
 from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
-from peer.train.script_settings import size_limit
-from topology.families.hops import HopPlan
+from peer.train.script_settings import size_limit, with_hops_for
+from topology.families.hops import HopPlan, Hops
 from topology.samplers import registry as samplers
 from topology.traits import Trait
 
@@ -128,10 +128,7 @@ class LearningFactory:
         self._model: TrainerOpened | None = None
         self._restart = Backoff(peer.train.restart_backoff_s, peer.train.restart_backoff_max_s)
         self._num_published = 0
-        self._hops = hops_of(swarm)
         self._sites = self._make_sites()
-        pace = pace_of(swarm)
-        self._pacer = None if pace is None else Pacer(self._node, pace)
         committed(peer.store.folder / "snapshots")
         self._show_quarantined()
 
@@ -309,15 +306,16 @@ class LearningFactory:
             supervisor,
             needs_last_round=config.group,
             has_partners=has_partners,
+            sees_all_steps=bool(swarm.method.pairs_from and features_of(swarm).changes),
             is_final=lambda: app is not None and app.needs_no_more_mixing(),
         )
         weights = WeightRecord(supervisor.progress, script_end.has_ended_early)
-        observers = (weights, app, pause, RoundLog(supervisor.progress, self._on_round))
+        observers = (weights, app, pause, script_end, RoundLog(supervisor.progress, self._on_round))
         starts_from_newest = self._peer.swarm.start_from == "newest"
         return RoundParts(
             beginning=NewestModel(supervisor, self._content.newest, adoption) if starts_from_newest else None,
             gate=script_end if app is None else AppTurn(script_end, app),
-            gather=Overlap(supervisor).gather if config.overlap > 0 else RoundExchange.gathered,
+            gather=Overlap(supervisor, needs_pieces=not config.overlap).gather,
             observers=[observer for observer in observers if observer is not None],
             ending=self._ending(protocol, final, adoption, app),
         )
@@ -332,17 +330,20 @@ class LearningFactory:
         self, protocol: Rounds, supervisor: TrainerSupervisor, partners: RoundPartners | None, opened: TrainerOpened
     ) -> RoundExchange:
         node = self._node
-        core = self._core(protocol, opened)
+        sized = with_hops_for(self._swarm, opened.width)
+        hops, pace = hops_of(sized), pace_of(sized)
+        pacer = None if pace is None else Pacer(node, pace)
+        core = self._core(protocol, opened, pacer, has_hops=hops is not None)
         files = WholeFiles(node, supervisor)
         if isinstance(core, HopCore) and self._swarm.method.changes:
             files = ChangeFiles(node, supervisor, core)
         exchange: RoundExchange
-        if isinstance(core, HopCore) and self._pacer is not None:
-            exchange = PacedHops(node, core, self._sites, files, self._plan_hops, self._pacer)
+        if isinstance(core, HopCore) and pacer is not None:
+            exchange = PacedHops(node, core, self._sites, files, partial(self._plan_hops, hops), pacer)
         elif isinstance(core, HopCore):
-            exchange = HopExchange(node, core, self._sites, files, partial(self._plan_hops, {}))
-        elif self._pacer is not None:
-            exchange = PacedExchange(node, core, self._sites, files, self._pacer)
+            exchange = HopExchange(node, core, self._sites, files, partial(self._plan_hops, hops, {}))
+        elif pacer is not None:
+            exchange = PacedExchange(node, core, self._sites, files, pacer)
         elif opened.initial:
             await supervisor.retry_until_done(KeepExchanges(()))  # removes the copies from before a restart
             exchange = StreamExchange(node, core, self._sites, supervisor, opened.initial)
@@ -353,9 +354,9 @@ class LearningFactory:
         exchange.side_messages = get_args(GroupMessage)  # they may arrive before the local merge has begun
         return exchange
 
-    def _plan_hops(self, hosts: Mapping[PeerId, PeerId]) -> HopPlan[PeerId]:
-        assert self._hops is not None
-        return self._hops.plan(self._node.membership.learners(), self._swarm.seed, self._identity.peer_id, hosts)
+    def _plan_hops(self, hops: Hops | None, hosts: Mapping[PeerId, PeerId]) -> HopPlan[PeerId]:
+        assert hops is not None
+        return hops.plan(self._node.membership.learners(), self._swarm.seed, self._identity.peer_id, hosts)
 
     def _expects_others(self) -> bool:
         """Return whether this device has met a member, or was given the address of one."""
@@ -419,12 +420,12 @@ class LearningFactory:
             )
         self._model = opened
 
-    def _core(self, protocol: Rounds, opened: TrainerOpened) -> ExchangeCore:
+    def _core(self, protocol: Rounds, opened: TrainerOpened, pacer: Pacer | None, *, has_hops: bool) -> ExchangeCore:
         self._check_model(opened)
         rounds, timing = self._swarm.rounds, self._peer.net.timing
-        meter = None if self._pacer is None else self._pacer.meter
+        meter = None if pacer is None else pacer.meter
         with_hops = partial(HopCore, site=lambda: self._sites.newest, rows=self._sites.rows, meter=meter)
-        new_core = ExchangeCore if self._hops is None else with_hops
+        new_core = with_hops if has_hops else ExchangeCore
         return new_core(
             ExchangeConfig(
                 self._node.membership.config.swarm,
@@ -444,6 +445,7 @@ class LearningFactory:
                 request_timeout_s=timing.request_timeout_s + timing.stall_s,
                 fetch_retry=Backoff(timing.dial_backoff_s, timing.dial_backoff_max_s),
                 kept_snapshots=kept_snapshots(self._swarm.sampler),
+                whole_bytes=2 * opened.width if opened.num_pieces > 1 else 0,
             ),
             first_gossip_step=opened.round,
             is_authentic=lambda manifest, sender: peer_id_of(manifest.author) == sender and is_authentic(manifest),

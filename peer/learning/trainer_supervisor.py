@@ -73,6 +73,7 @@ class LearningProgress:
     last_error: str = ""
     round_s: float = 0.0  # duration of the last round
     round_time: RoundTime | None = None  # of the last exchange of the protocol `rounds`
+    ahead_s: float = 0.0  # of the next round's local steps that have run during this exchange
     round_began: float = -math.inf
     rest_s: float = 0.0  # from the start of this round to the start of the next, while the model does not improve
     first_round: int = 0  # at which the loop begins; set only in a swarm with versions, whose loops may wait long
@@ -121,6 +122,11 @@ class LearningProgress:
     def samples(self) -> int:
         """The size of the local training set; 0 until the trainer is open."""
         return 0 if self.opened is None else self.opened.samples
+
+    @property
+    def num_pieces(self) -> int:
+        """The rounds that send the model once."""
+        return 1 if self.opened is None else self.opened.num_pieces
 
     @property
     def main_metric(self) -> float | None:
@@ -270,6 +276,11 @@ class TrainerSupervisor:
     def is_free(self) -> bool:
         """Whether a sound trainer waits for its next request."""
         return not self._turn.locked() and not self.progress.num_failures
+
+    @property
+    def can_answer(self) -> bool:
+        """Whether a sound trainer is free, or does only work that makes way for other requests."""
+        return self.is_free or (self._makes_way and not self.progress.num_failures)
 
     def reset_backoff(self) -> None:
         """Reset the restart delay."""

@@ -37,6 +37,7 @@ from peer.monitoring.gradient_notices import note_gradients
 from peer.monitoring.metrics_history import LOOK_S
 from peer.monitoring.notice_texts import note_labels, notices_of_data, why_labels_are_unchecked
 from peer.monitoring.outlier_notices import note_outliers
+from peer.monitoring.transfer_notice import TransferNotice
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
 from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
@@ -183,6 +184,7 @@ class StatusReporter:
         self._reach = reach
         self._discovery = discovery
         self._notices = parts.notices
+        self._transfers = TransferNotice(parts.notices)
         self._pauses = pauses
         self._dht: Dht | None = discovery.dht if discovery is not None and peer.discovery.dht else None
         self._started = trio.current_time()
@@ -207,6 +209,7 @@ class StatusReporter:
         if progress.ready.next_gossip_step % self._gossip_steps == 0:
             self.metrics.round_seconds.observe(progress.round_s)
         self._note_outliers()
+        self._transfers.note(progress.round_time, self._swarm, self._features)
         note_labels(self._notices, progress.mixed.label_doubts, self._name)
         for slot in progress.ready.slots:
             self.metrics.mixed_age_seconds.observe(slot.age_s)
@@ -426,13 +429,16 @@ class StatusReporter:
         return tuple(rows)
 
     def _partners(self, now: float) -> tuple[NeighbourRow, ...]:
-        """Return the neighbours in a protocol without common rounds. `age_s` is the time since the last exchange."""
+        """Return the neighbours of a device that rests, or whose protocol has no common rounds.
+
+        `age_s` is the time since the last exchange of such a protocol.
+        """
         learning = self._learning
-        if not isinstance(learning, EventLearning) or self._peer_id not in self._node.graph:
+        if not isinstance(learning, EventLearning | RoundLearning) or self._peer_id not in self._node.graph:
             return ()
         rows = []
         for peer in self._node.graph.neighbours(self._peer_id):
-            met = learning.last_met.get(peer)
+            met = learning.last_met.get(peer) if isinstance(learning, EventLearning) else None
             path = self._transport.path(peer) or ""
             age_s = now - met if met is not None else None
             rows.append(NeighbourRow(peer=peer, linked=self._node.links.is_linked(peer), path=path, age_s=age_s))

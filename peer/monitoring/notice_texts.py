@@ -42,6 +42,7 @@ from peer.train.client.settings import (
     RISKY_GROWTH,
     RISKY_MOMENTUM,
     SCRIPT_FITTED,
+    SMALL_DISK,
     SWINGS,
     UNFITTED_SCRIPT,
     UNLIKE,
@@ -217,6 +218,7 @@ SCRIPT_NOTICES = {
         "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",
     ),
     RISKY_GROWTH: ("long rounds", "To mix after each epoch, use `murmuration swarm set method.max_growth 0`."),
+    SMALL_DISK: ("small disk", "Make room on it, or lower store.keep in peer.toml."),
     SWINGS: ("swing", SCRIPT_FLAWS["swings"].remedy),
     FAR_WORSE: ("worse than own", SCRIPT_FLAWS["far worse"].remedy),
     UNFITTED_SCRIPT: (

@@ -44,6 +44,8 @@ def _replaced_for_script(settings: Mapping[str, Any]) -> dict[str, Any]:
         replaced |= {"method.script_rounds": "assumed", "method.max_growth": 0.0}
     if "method.max_growth" in settings:
         replaced["method.limits_growth"] = False
+    if "method.squares_every" in settings:
+        replaced["method.held_squares_every"] = 0
     if "method.mean_rounds" in settings:
         replaced["method.mean_of_two"] = False
     if "method.round_momentum" in settings:

@@ -10,11 +10,14 @@ from peer.config.recipes import DEFAULT, PLAIN
 from peer.config.swarm_file import SwarmFile
 from peer.train.client.trial import Trial
 from peer.train.profiles import LARGE_MODEL, PROFILES, Kind, ModelFacts, codec_for, kind_of
+from peer.train.script_settings import PAIRS
 from topology.families.hops import MAX_GROUP
 from topology.registry import ComponentSpec
 
 CHANGE_SHARE = 4.5 / 32  # of the bytes of float32: four bits, and a scale for each block
 SCRIPT_LOCAL_EVERY = 4  # rounds; a version is compared with the site's own model, also after a short run
+PAIRS_FROM = 2_250_000  # parameters, whose change takes `HOP_S` on the usual line
+HELD_SQUARES_EVERY = 16  # rounds
 USUAL_LINE_BYTES_PER_S = 2.5e6
 HOP_S = 0.5  # that a further hop may take besides its transfer: round trips, and writing, checking and mixing a file
 
@@ -35,6 +38,7 @@ def with_profile(swarm: SwarmFile, kind: Kind) -> SwarmFile:
         method = replace(method, round_momentum=0.0, script_momentum=profile.momentum, changes=True)
         method = replace(method, script_squares="all", mean_of_two=True, limits_momentum=True, limits_growth=True)
         method = replace(method, evaluate_local_every=SCRIPT_LOCAL_EVERY)
+        method = replace(method, pairs_from=PAIRS_FROM, held_squares_every=HELD_SQUARES_EVERY, half_start=True)
     return replace(swarm, method=method, rounds=replace(swarm.rounds, leaves=profile.leaves))
 
 
@@ -78,7 +82,7 @@ def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:
 
     faster = [members for members in range(MAX_GROUP, 2 * MAX_GROUP + 1) if saved_s(members) <= HOP_S]
     if not faster and swarm.method.changes:  # a quorum needs larger groups, and rules out changes
-        return replace(swarm, topology=ComponentSpec("hops", {"complete_up_to": 3, "group": 2}))
+        return replace(swarm, topology=PAIRS)
     return replace(swarm, topology=ComponentSpec("hops", {"complete_up_to": max(faster, default=MAX_GROUP)}))
 
 

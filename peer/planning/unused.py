@@ -27,4 +27,6 @@ def warnings_of_swarm(swarm: SwarmFile, features: Features | None = None) -> lis
     if lines and not REGISTRIES["mixer"].is_builtin(mixer) and not traits_in(swarm.method, "mixer"):
         command = f"murmuration swarm set method.mixer.name {mixer}"
         lines.append(f"mixer {mixer!r} has no recorded traits; if its class declares some, `{command}` records them")
+    if swarm.rounds.total and (features or features_of(swarm)).pieces:
+        lines.append("with method.pieces, each round of rounds.total has only an eighth of the local steps")
     return lines

@@ -257,9 +257,10 @@ def round_time_line(status: Status, names: Mapping[str, str]) -> str:
     if (time := status.round_time) is None:
         return ""
     line = f"{time.training_s:.1f} s training, {time.transfer_s:.1f} s transfer, {time.waiting_s:.1f} s waiting"
-    if not time.waited_for or time.longest_wait_s < MIN_NAMED_WAIT_S:
-        return line
-    return f"{line}, longest for {names.get(time.waited_for) or short_id(time.waited_for)}"
+    if time.waited_for and time.longest_wait_s >= MIN_NAMED_WAIT_S:
+        line += f", longest for {names.get(time.waited_for) or short_id(time.waited_for)}"
+    others = {"mixing": time.mixing_s, "checkpoints": time.saving_s}
+    return ", ".join([line, *(f"{part_s:.1f} s {name}" for name, part_s in others.items() if round(part_s, 1))])
 
 
 def version_line(status: Status) -> str:

@@ -7,13 +7,15 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from peer.config.components import allows_codec
-from peer.config.features import HALF
+from peer.config.features import HALF, features_of
 from peer.config.swarm_file import LimitSettings, MethodSettings, SwarmFile
 from peer.train.profiles import PROFILES, SCRIPT_KINDS, ModelFacts, codec_for
+from topology.registry import ComponentSpec
 
 M = TypeVar("M", bound=MethodSettings)
 
 MIB = 1024**2
+PAIRS = ComponentSpec("hops", {"complete_up_to": 3, "group": 2})
 
 
 def with_codec_for(method: M, protocol: str, width: int) -> M:
@@ -21,6 +23,13 @@ def with_codec_for(method: M, protocol: str, width: int) -> M:
     sent = codec_for(PROFILES[SCRIPT_KINDS[method.script_fit]], ModelFacts(width), allows_changes=method.changes)
     halved = replace(method, codec=HALF)
     return halved if method.codec is None and sent != "float32" and allows_codec(halved, protocol) else method
+
+
+def with_hops_for(swarm: SwarmFile, width: int) -> SwarmFile:
+    """Return the settings with the groups for a script of this size. They need only links that the graph has."""
+    is_large = 0 < swarm.method.pairs_from <= width
+    has_choice = swarm.topology == ComponentSpec("hops") and features_of(swarm).changes  # a quorum needs larger groups
+    return replace(swarm, topology=PAIRS) if is_large and has_choice else swarm
 
 
 def size_limit(swarm: SwarmFile, size_bytes: int) -> int:

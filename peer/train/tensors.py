@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
+import psutil
 import safetensors.torch
 import torch
 from torch import Tensor, nn
@@ -36,6 +37,7 @@ from peer.train.models.statistics import BoundedSpace
 
 PIECE_BYTES = 16 << 20
 FREE_FILES = 32  # free disk space for a resting vector, so that checkpoints of all of them still fit
+WRITING_IN_PLACE = ("ext2", "ext3", "ext4", "xfs", "tmpfs", "overlay")  # unlike btrfs, ZFS, APFS and network disks
 
 
 class OutsideMemory:
@@ -94,14 +96,27 @@ def copy_to_file(store: Store, folder: Path) -> Store:
 
 
 def new_mapped_file(folder: Path, size_bytes: int) -> mmap.mmap:
-    """Map a new file of zeros in `folder`, which has no name. Raises `OSError` unless the disk has ample room."""
+    """Map a new file of zeros in `folder`, which has no name. Raises `OSError` unless the disk has ample room.
+
+    If a write to a mapped file needs a block of a full disk, the process dies of SIGBUS. So all blocks are reserved,
+    and a file system that needs new ones for each write is refused.
+    """
     if shutil.disk_usage(folder).free < FREE_FILES * size_bytes:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    if _file_system_of(folder) not in WRITING_IN_PLACE:
+        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
     with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
         zeros = memoryview(bytes(PIECE_BYTES))
-        while (missing := size_bytes - file.tell()) > 0:  # a hole would end the process if the disk fills up
+        while (missing := size_bytes - file.tell()) > 0:
             file.write(zeros[:missing])
         return mmap.mmap(file.fileno(), size_bytes)
+
+
+def _file_system_of(folder: Path) -> str:
+    """Return the type of the file system that has `folder`, or ""."""
+    real = folder.resolve()
+    types = {Path(one.mountpoint): one.fstype for one in psutil.disk_partitions(all=True)}
+    return next((types[one] for one in (real, *real.parents) if one in types), "")
 
 
 def map_copies(store: Store, file: IO[bytes], layout: FileLayout, prefix: str = "") -> Store:
@@ -178,7 +193,7 @@ def packet_in(whole: Tensor, fields: Sequence[Field], width: int, layout: FileLa
     """Return views of the tensors in `whole`, the bytes of a file."""
     tensors = {}
     for field in fields:
-        begin, end = layout.place(field.name)
+        begin, end = layout.place(field.name) if field.num_bytes else (0, 0)  # an empty tensor is not aligned
         tensors[field.name] = whole[begin:end].view(getattr(torch, field.dtype)).view(1, *field.shape)
     return Packet(width, tensors)
 
@@ -222,13 +237,18 @@ def check_model(model: Tensor | Values, space: ParamSpace) -> tuple[str, float]:
     """
     models = VectorValues([model], len(model)) if isinstance(model, Tensor) else model
     size = _norm_of(models, space.parameters)
-    if not (math.isfinite(size) and math.isfinite(_norm_of(models, space.spans("buffer")))):
-        return "not_finite", size
+    return check_statistics(models, space) if math.isfinite(size) else "not_finite", size
+
+
+def check_statistics(models: Values, space: ParamSpace) -> str:
+    """Check the running statistics of the first slot. Return the reason to reject it, or ""."""
+    if not math.isfinite(_norm_of(models, space.spans("buffer"))):
+        return "not_finite"
     bounds = space.bounds if isinstance(space, BoundedSpace) else ()
     if any(float(models.slot(0, span, CPU).abs().max()) > bound for span, bound in bounds):
-        return "norm_too_large", size
+        return "norm_too_large"
     is_negative = any(bool((models.slot(0, span, CPU) < 0).any()) for span in space.variances)
-    return "negative_variance" if is_negative else "", size
+    return "negative_variance" if is_negative else ""
 
 
 def check_message(row: Tensor, form: MessageLayout, space: ParamSpace) -> tuple[str, float]:
@@ -294,14 +314,15 @@ class EncodedSnapshots:
         return narrower
 
 
-def distances(x: Tensor, others: Values, spans: Sequence[slice] | None = None) -> list[float]:
+def distances(x: Tensor, others: Values, spans: Sequence[slice] | None = None, *, num_parts: int = 1) -> list[float]:
     """Return ||v - x|| for each slot v of `others`.
 
     Only the contiguous `spans` count, if given. Above `MANY_ENTRIES`, an eighth of the entries gives an estimate.
+    That limit applies to the whole model, if `x` is one of its `num_parts`.
     """
     pieces = list(_chunks(spans if spans is not None else (slice(0, len(x)),)))
     num_entries = sum(piece.stop - piece.start for piece in pieces)
-    if num_entries > MANY_ENTRIES:
+    if num_entries * num_parts > MANY_ENTRIES:
         pieces = [slice(piece.start, (piece.start + piece.stop + 1) // 2) for piece in pieces[::4]]
     seen = sum(piece.stop - piece.start for piece in pieces)
     found = []

@@ -21,7 +21,7 @@ from peer.train.client.version_requests import WriteModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY, HISTORY_SHARE, VersionFiles
 
-WRITTEN_BYTES_PER_S = 1e6  # a large best model is replaced less often, to spare the disk
+WRITTEN_BYTES_PER_S = 1e6  # a large model is written less often, to spare the disk and the trainer
 
 
 class BestModel:
@@ -64,9 +64,9 @@ class BestModel:
         return await self._files.add_model(written, name, self._learning.round, progress.opened.space, pin)
 
     async def look(self) -> None:
-        """Note the newest round, if one has ended since the last call."""
+        """Note the newest round, if one has ended since the last call. With pieces, a whole cycle must have ended."""
         learning = self._learning
-        if learning.round <= self._round or is_secret(self._swarm.protocol):
+        if self._cycle_of(learning.round) <= self._cycle_of(self._round) or is_secret(self._swarm.protocol):
             return
         num_rounds = learning.round - self._round
         self._round = learning.round
@@ -76,6 +76,9 @@ class BestModel:
         else:
             learning.monitor.note_loss(num_rounds, await self._keep_if_better())
         await self._add_to_history()
+
+    def _cycle_of(self, round: int) -> int:
+        return round // self._learning.progress.num_pieces
 
     async def _keep_if_better(self) -> float | None:
         """Return the loss of the newest model, and keep the model if it is the best one."""
@@ -120,7 +123,9 @@ class BestModel:
             return
         if self._history_round is None:
             self._history_round = max((stored.root.round for stored in await self._files.history()), default=0)
-        if is_history_due(self._round, self._history_round, trio.current_time() - self._history_at):
+        waited_s = trio.current_time() - self._history_at
+        is_due = is_history_due(self._cycle_of(self._round), self._cycle_of(self._history_round), waited_s)
+        if is_due and waited_s >= snapshot_size(opened.width) / WRITTEN_BYTES_PER_S:
             self._history_round = self._round
             self._history_at = trio.current_time()
             await self.write_newest(HISTORY, None)

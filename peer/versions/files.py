@@ -11,7 +11,7 @@ no pin                  older versions and the history; the store evicts them wh
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from peer.core.versions.history import least_needed
 from peer.core.versions.log import LogEntry, Version, VersionLog
 from peer.errors import FetchError, NetError
 from peer.identity import Identity
-from peer.net.content.download import FetchSpec
+from peer.net.content.download import FetchProgress, FetchSpec
 from peer.node.node import Node
 from peer.store.content_folder import as_store_errors
 from peer.store.content_index import PROVISIONAL_VERSION, VERSION_LOG
@@ -41,6 +41,8 @@ MAX_PROVIDERS = 6  # that one fetch tries
 MAX_ENTRY_BYTES = 2 * 1024**2
 SET_ASIDE = "set aside"
 HISTORY = "history"  # the name of its models
+
+OnProgress = Callable[[FetchProgress], None]
 
 
 class VersionFiles:
@@ -68,15 +70,22 @@ class VersionFiles:
                     await self._offload(write_record, self.state_folder / LEDGER_FILE, ledger)
                 self.ledger = ledger
 
-    async def fetch(self, digest: bytes, holders: Iterable[PeerId], pin: str, max_bytes: int) -> StoredObject:
+    async def fetch(
+        self,
+        digest: bytes,
+        holders: Iterable[PeerId],
+        pin: str,
+        max_bytes: int,
+        on_progress: OnProgress = lambda _: None,
+    ) -> StoredObject:
         """Pin a file durably. If it is missing, download it from `holders` or a linked member. Raises `NetError`."""
         if await self._offload(self._store.info, digest) is None:
-            await self._download(FetchSpec(digest, max_bytes=max_bytes), holders)
+            await self._download(FetchSpec(digest, max_bytes=max_bytes), holders, on_progress)
         await self._offload(self._store.pin, digest, pin)
         stored: StoredObject = await self._offload(self._store.get, digest)
         return stored
 
-    async def _download(self, wanted: FetchSpec, holders: Iterable[PeerId]) -> None:
+    async def _download(self, wanted: FetchSpec, holders: Iterable[PeerId], on_progress: OnProgress) -> None:
         links = self._node.links
         membership = self._node.membership
         nearest = sorted(holders, key=lambda peer: not links.is_linked(peer))[:MAX_PROVIDERS]
@@ -84,7 +93,7 @@ class VersionFiles:
         for peer in dict.fromkeys([*nearest, *links.peers()[:MAX_PROVIDERS]]):
             if peer != membership.own_id and await links.reach(peer, membership.addresses_of(peer)):
                 try:
-                    await self._node.fetcher.fetch(wanted, [peer])
+                    await self._node.fetcher.fetch(wanted, [peer], on_progress=on_progress)
                 except FetchError as error:
                     cause = str(error)
                 else:

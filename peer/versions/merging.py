@@ -34,6 +34,7 @@ from peer.core.versions.trust import deserves_approval, is_approved
 from peer.errors import NetError
 from peer.identity import Identity
 from peer.learning.shell import LearningLoop
+from peer.node.node import Node
 from peer.status.site_figures import favours_earlier_models
 from peer.store.content_index import NEXT_VERSION
 from peer.store.content_objects import StoredObject
@@ -65,6 +66,7 @@ class MemberParts(NamedTuple):
     """The parts of a device that outlive a learning loop."""
 
     identity: Identity
+    node: Node
     board: PostBoard
     files: VersionFiles
     planner: VersionPlanner

@@ -56,6 +56,7 @@ class VersionService:
         is_attacker = device.peer.attack.attack is not None
         self._parts = MemberParts(
             device.identity,
+            device.node,
             self._board,
             self._files,
             self._voter.planner,

@@ -52,6 +52,7 @@ class VersionedTraining:
         self._best = BestModel(learning, swarm, parts.files, self._evaluator)
         self.merge = VersionMerge(parts, learning, swarm, self._best, self._evaluator)
         self._site = SiteReporter(parts, learning, swarm)
+        self._start = CommonStart(parts, learning, self._best, swarm.rounds.start_members)
         self._review = parts.review
         self._board = parts.board
         self._files = parts.files
@@ -140,7 +141,7 @@ class VersionedTraining:
         if self._board.survey().current is not None:
             await self._files.release(FIRST_WEIGHTS)
         elif opened.needs_start:
-            await CommonStart(self._board, self._files, self._learning, self._best).take()
+            await self._start.take(opened)
         async with trio.open_nursery() as resting:
             resting.start_soon(self._repeat, self._follow_version, self._board.changed)
             ends_script = self._swarm.task.name == SCRIPT_TASK

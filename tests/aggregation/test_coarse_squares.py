@@ -5,14 +5,17 @@ import torch
 from torch import nn
 
 from aggregation.algorithms.coarse_squares import MAX_RATIO, bounded_mean, rounded
-from aggregation.algorithms.shared_squares import SHARED, SQUARES, STEPS, SharedSquares
+from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SHARED, SQUARES, STEPS, SUMMED_FOR, SharedSquares
 from aggregation.codecs import registry as codecs
 from aggregation.codecs.models import ModelCodec
 from aggregation.method import Composition
+from aggregation.mixers import kernels
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
+from aggregation.sites import Weighting
 from aggregation.store import MessageLayout, Store
 from peer.system.atomic import atomic_write
+from peer.system.native import MIXING
 from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.stored.records import recognised
 from peer.train.trainer.snapshots import MultiChannelFormat
@@ -108,6 +111,33 @@ def test_rounding_by_bits_equals_rounding_of_the_logarithm(octaves):
     exponents = (squares.double().log2() / octaves + 0.5).floor() * octaves
     assert torch.equal(rounded(squares, octaves), exponents.clamp(-120, 120).exp2().float())
     assert rounded(torch.tensor([0.0, -1.0]), octaves).tolist() == [0.0, 0.0]
+
+
+@pytest.mark.skipif(bool(MIXING.why_none()), reason=MIXING.why_none())
+@pytest.mark.parametrize("odd", [0.0, 1e-42, 3e38, torch.inf, torch.nan])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_c_gives_the_squares_of_torch(is_held, odd, monkeypatch):
+    torch.manual_seed(0)
+    space = ParamSpace.from_module(nn.Sequential(nn.Linear(301, 70), nn.Linear(70, 3)))
+    squares, shared, added = ((3 * torch.randn(1, space.width)).exp() for _ in range(3))
+    squares[0, :3010] *= 1e-3  # small units
+    squares[0, 5::1000] = odd
+    shared[0, ::3] = 0.0
+    counters = {STEPS: 90, MIXED_AT: 50, SUMMED_FOR: 0 if is_held else 91}
+    start = Store({"x": squares, SQUARES: squares, SHARED: shared, ADDED: added - 1})
+    start |= {name: torch.tensor([count]) for name, count in counters.items()}
+    algorithm = SharedSquares(1, 0.99, as_bytes=True, holds=True)
+    ctx = Ctx.single(t=1, lr=0.1, neighbours=1, space=space, rng=None, site=Weighting(max_momentum=0.75))
+
+    def results(library):
+        monkeypatch.setattr(kernels, "_library", library)
+        store = start.copied()
+        sent = algorithm.outbox(store, ctx, None)["s"]
+        algorithm.finish(store, ctx)
+        assert store[MIXED_AT] == 90
+        return torch.cat([sent, store[SQUARES], store[ADDED]]).nan_to_num(-1.0, torch.inf).view(torch.int32)
+
+    assert torch.equal(results(MIXING.loaded()), results(None))
 
 
 def test_rounding_does_not_freeze_the_squares():

@@ -4,7 +4,7 @@
     python -m tests.node.hop_worlds --seed 17    play one
 
 With nine devices, each failure takes the swarm to the complete graph and back. The rounds outlast the faults. Odd seeds
-send changes in four bits, and half of these have groups of two.
+send changes in four bits, and half of these have groups of two. `tests.node.piece_worlds` sends the model in pieces.
 
 Further invariant: all surviving devices end with the same mean. With changes, it has the same bits.
 """

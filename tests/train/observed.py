@@ -104,6 +104,9 @@ def assert_as_told(swarm, sites):
     observed, told = observe(swarm, sites)
     values = {name: getattr(told, name).value for name in observed}
     values["running_mean"] = told.running_mean or told.mean_of_two
+    if told.squares and told.holds_squares:  # Adam first gets them after two rounds, and then after each one
+        assert sites[0].rounds_with_new_squares[: ROUNDS - 2] == list(range(2, ROUNDS))
+        values["squares"] = 2
     assert observed == values | {name: bool(values[name]) for name in ("running_mean", "half", "changes", "bound")}
     method = swarm.method
     asked = {

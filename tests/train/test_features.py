@@ -104,7 +104,7 @@ def scripts(folder, parameters, step, settings=None, **params):
     ("parameters", "step", "momentum", "squares", "has_changes"),
     [
         (999_000, "adam", 0.5, 4, False),
-        (10**6, "adam", 0.5, 4, True),
+        (10**6, "adam", 0.5, 2, True),
         (999_000, "sgd", 0, 0, False),
         (10**6, "sgd", 0, 0, True),
     ],

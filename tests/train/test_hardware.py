@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 import re
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ import torch
 
 from peer.errors import TrainerError
 from peer.monitoring.notice_texts import note_report
+from peer.train.hardware import drivers
 from peer.train.hardware.devices import CPU, choose_device
 from peer.train.hardware.precision import converted, has_bfloat16, uses_bfloat16
 from tests.gpu import nvidia_driver
@@ -95,6 +97,38 @@ def test_auto_skips_a_gpu_that_cannot_compute(monkeypatch: pytest.MonkeyPatch) -
         choose_device("cuda")
 
 
+@pytest.mark.parametrize(
+    ("machine", "driver", "capability", "installed", "advice"),
+    [
+        ("x86_64", "550.54.15", "8.0", "2.12.1", "torch==2.12.1+cu126"),
+        ("x86_64", "550.54.15", "8.0", "2.16.0", "torch==2.14.1+cu126"),
+        ("x86_64", "550.54.15", "8.0", "2.13.0a0+git1234", "torch==2.14.1+cu126"),
+        ("x86_64", "580.65.06", "12.0", "2.6.0+cu124", "torch==2.14.1+cu130"),
+        ("x86_64", "580.65.06", "8.9", "2.13.0+cu130", "That build suits this GPU"),
+        ("x86_64", "470.256.02", "6.1", "2.13.0", "from 470 to 525"),
+        ("x86_64", "470.256.02", "3.7", "2.13.0", "No known build"),
+        ("aarch64", "580.65.06", "7.5", "2.13.0", "No known build"),
+        ("aarch64", "540.4.0", "8.7", "2.13.0+cu126", "JetPack"),
+        ("aarch64", "580.65.06", "12.1", "2.13.0", "torch==2.13.0+cu130"),
+    ],
+)
+def test_the_advice_names_a_build_that_exists(tmp_path, monkeypatch, machine, driver, capability, installed, advice):
+    monkeypatch.setenv("PATH", nvidia_driver(tmp_path, driver, capability)["PATH"])
+    monkeypatch.setattr(platform, "machine", lambda: machine)
+    monkeypatch.setattr(drivers, "version", lambda _: installed)
+    assert advice in drivers.remedy("NVIDIA")
+
+
+@pytest.mark.skipif(not hasattr(torch.cuda, "PYTORCH_RELEASES_CODE_CC"), reason="this torch has no table of kernels")
+@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+@pytest.mark.parametrize(("build", "cuda"), [(drivers.CUDA_12_6, "12.6"), (drivers.CUDA_13, "13.0")])
+def test_the_kernels_of_a_build_are_those_that_torch_lists(monkeypatch, machine, build, cuda):
+    monkeypatch.setattr(platform, "machine", lambda: machine)
+    built = torch.cuda.PYTORCH_RELEASES_CODE_CC[cuda][machine]
+    for card in (35, 50, 52, 53, 60, 61, 62, 70, 72, 75, 80, 86, 87, 89, 90, 100, 103, 110, 120, 121):
+        assert build.supports(card) == any(card in torch.cuda.DEVICE_REQUIREMENT[one] for one in built), card
+
+
 @pytest.mark.skipif(torch.version.cuda is not None, reason="this torch may have a GPU that works")
 @pytest.mark.parametrize(
     ("driver", "capability", "remedy"),
@@ -103,10 +137,11 @@ def test_auto_skips_a_gpu_that_cannot_compute(monkeypatch: pytest.MonkeyPatch) -
         ("550.163.01", "8.6", "whl/cu126"),
         ("580.65.06", "6.1", "whl/cu126"),
         ("470.256.02", "7.0", "Update the driver"),
-        ("570.133.07", "12.0", "Update the driver"),
+        ("570.133.07", "12.0", r"torch==2.11.0\+cu128"),
     ],
 )
 def test_status_names_the_torch_for_a_gpu_that_is_not_found(tmp_path, monkeypatch, driver, capability, remedy):
+    monkeypatch.setattr(platform, "machine", lambda: "x86_64")
     monkeypatch.setenv("PATH", nvidia_driver(tmp_path, driver, capability)["PATH"])
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     said = []

@@ -175,6 +175,8 @@ def test_an_unusual_pair_gets_a_notice_with_the_remedy(tmp_path, parts, kind, re
 @pytest.mark.parametrize("wrapped", ["torch.jit.script({})", "torch.compile({}, backend='aot_eager')"])
 @pytest.mark.parametrize(("last", "kind"), [("nn.Sigmoid()", "probabilities"), ("nn.ReLU()", "logits")])
 def test_compiled_models_show_their_operations(tmp_path, wrapped, last, kind):
+    if "jit" in wrapped and not hasattr(torch.jit, "script"):
+        pytest.skip("this torch has no TorchScript")
     model = wrapped.format(f"nn.Sequential(nn.Linear(4, 1), nn.Tanh(), nn.Linear(1, 1), {last})")
     task, model = built(tmp_path, source(1, "z") + f"def model(): return {model}")
     assert (doubt_about(task, model), task.outputs) == ("", kind)

@@ -7,6 +7,7 @@ Each peer measures its speeds, and all peers know the published ones at once.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 
 from aggregation.sites import UNWEIGHTED, Weighting
@@ -42,7 +43,7 @@ class _Paced(dict[Weighting, Weighting]):
 class HopPeer(RoundPeer):
     """The shell of one peer."""
 
-    __slots__ = ("_delayed", "_hosts", "_is_relayed", "_meter")
+    __slots__ = ("_delayed", "_hosts", "_is_relayed", "_meter", "_steps_ahead_s")
     protocol: HopProtocol
 
     def __init__(self, protocol: HopProtocol, index: int, config: ExchangeConfig, interval_s: float) -> None:
@@ -50,14 +51,16 @@ class HopPeer(RoundPeer):
         self._hosts: Mapping[PeerId, PeerId] = {}  # of the leaves in the newest plan
         self._delayed: list[tuple[int, FileRequest]] = []  # until the next mix gives their base
         self._meter = SpeedMeter()  # outlasts a crash, as a daemon's published speeds do
+        self._steps_ahead_s = 0.0  # the time of the local steps that began during an exchange
         population = self.world.population
         others = (other for other in range(len(population.names)) if other != index) if population.has_nats else ()
         self._is_relayed = is_mostly_relayed([population.needs_relay(index, other) for other in others])
 
     def make_core(self) -> HopCore:
         protocol = self.protocol
+        self._interval_s = self.world.scenario.rounds.interval_s / protocol.num_pieces
         return HopCore(
-            self._config,
+            replace(self._config, whole_bytes=protocol.whole_bytes),
             first_gossip_step=self._gossip_step,
             is_authentic=self._is_authentic,
             rng=self.rng,
@@ -74,6 +77,7 @@ class HopPeer(RoundPeer):
 
     def stop(self) -> None:
         super().stop()
+        self._ahead_at, self._steps_ahead_s = None, 0.0
         self._delayed.clear()
 
     def send(self, to: int, message: Message) -> None:
@@ -128,9 +132,18 @@ class HopPeer(RoundPeer):
     def _trained(self) -> None:
         core, pace, world = self.core, self.protocol.pace, self.world
         if isinstance(core, HopCore) and pace is not None and not core.hop:
-            self._meter.note_steps(world.learning.num_steps(self.index, core.round), world.queue.now - self._began_at)
+            steps = world.learning.num_steps(self.index, core.round)
+            self._meter.note_steps(steps, self._steps_ahead_s or world.queue.now - self._began_at)
             self._follow_speeds(core, pace)
+        if self.protocol.num_pieces > 1 and core is not None and core.has_local_steps:
+            world.learning.train(self.index, core.round)  # a round without steps also sends the earlier ones
         super()._trained()
+
+    def _begin_steps(self, core: ExchangeCore, now: float) -> None:
+        """With pieces, start the next local steps in the first hop."""
+        if self.protocol.num_pieces > 1 and core.has_local_steps_next and self._ahead_at is None:
+            self._steps_ahead_s = self.world.training_time(self.index, core.gossip_step + 1)
+            self._ahead_at = now + self._steps_ahead_s
 
     def _exchange(self, core: ExchangeCore, now: float) -> None:
         if core.hop == 0:  # so that the retries of one round do not change the jitter of later ones
@@ -185,6 +198,19 @@ class HopProtocol(RoundProtocol):
         """The bases of all peers, if they send changes."""
         learning = self.world.learning
         return learning.bases if isinstance(learning, PlannedRounds) else None
+
+    @cached_property
+    def num_pieces(self) -> int:
+        learning = self.world.learning
+        return learning.turns.count if isinstance(learning, PlannedRounds) else 1
+
+    @property
+    def whole_bytes(self) -> int:
+        """As in `ExchangeConfig`."""
+        learning = self.world.learning
+        if not isinstance(learning, PlannedRounds) or not learning.turns.has_pieces:
+            return 0
+        return 2 * sum(piece.space.width for piece in learning.turns.pieces)
 
     def _online(self) -> list[int]:
         return [peer.index for peer in self.peers if peer.is_online]

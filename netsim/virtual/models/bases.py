@@ -21,6 +21,7 @@ class _Sent(NamedTuple):
     name: int
     base: int
     change_bytes: int
+    piece: int
 
 
 @dataclass
@@ -42,27 +43,31 @@ class _Peer:
 
 
 class BaseNames:
-    """The bases of all peers, and of the snapshots that have a change."""
+    """The bases of all peers, and of the snapshots that have a change. Each piece of a model has its own."""
 
-    def __init__(self, num_peers: int, *, start_alike: bool) -> None:
+    def __init__(self, num_peers: int, num_pieces: int, *, start_alike: bool) -> None:
         self._new_names = count(num_peers)
-        self._peers = [_Peer(0 if start_alike else peer, peer) for peer in range(num_peers)]
+        self._peers = [
+            [_Peer(0 if start_alike else peer, peer) for _ in range(num_pieces)] for peer in range(num_peers)
+        ]
         self._sent: dict[Version, _Sent] = {}
 
-    def base_of(self, peer: int) -> int:
-        return self._peers[peer].base
+    def base_of(self, peer: int, piece: int = 0) -> int:
+        return self._peers[peer][piece].base
 
     def change_bytes(self, peer: int, version: Version) -> int | None:
         """Return the size of the change that `peer` can fetch instead of a snapshot, or None."""
         sent = self._sent.get(version)
-        return sent.change_bytes if sent is not None and sent.base == self._peers[peer].base else None
+        return sent.change_bytes if sent is not None and sent.base == self.base_of(peer, sent.piece) else None
 
-    def train(self, peer: int) -> None:
-        self._peers[peer].model = next(self._new_names)
-        self._peers[peer].stage = OWN_MODEL
+    def train(self, peer: int, piece: int) -> None:
+        one = self._peers[peer][piece]
+        one.model = next(self._new_names)
+        one.stage = OWN_MODEL
 
-    def publish(self, peer: int, version: Version, change_bytes: int) -> None:
-        self._sent[version] = _Sent(self._peers[peer].sent, self._peers[peer].offered_base, change_bytes)
+    def publish(self, peer: int, piece: int, version: Version, change_bytes: int) -> None:
+        one = self._peers[peer][piece]
+        self._sent[version] = _Sent(one.sent, one.offered_base, change_bytes, piece)
 
     def drop(self, version: Version) -> None:
         self._sent.pop(version, None)
@@ -70,11 +75,11 @@ class BaseNames:
     def replace(self, peer: int) -> None:
         """Record that a peer has a model that no other one has."""
         name = next(self._new_names)
-        self._peers[peer] = _Peer(name, name)
+        self._peers[peer] = [_Peer(name, name) for _ in self._peers[peer]]
 
-    def mix(self, peer: int, degree: int, received: Sequence[ReceivedSlot]) -> bool:
+    def mix(self, peer: int, piece: int, degree: int, received: Sequence[ReceivedSlot]) -> bool:
         """Mix one hop. Return whether it has a model of another base."""
-        one, slots = self._peers[peer], [slot for slot in received if not slot.age_rounds]
+        one, slots = self._peers[peer][piece], [slot for slot in received if not slot.age_rounds]
         if not slots and one.stage == OWN_MODEL:
             return False
         names = {self._sent[slot.version].name if slot.version in self._sent else -slot.version for slot in slots}
@@ -87,8 +92,8 @@ class BaseNames:
         one.stage = SUM_OF_OTHER_BASES if has_other_base or one.stage == SUM_OF_OTHER_BASES else SUM
         return has_other_base
 
-    def finish(self, peer: int, round: int, *, has_momentum: bool) -> None:
-        one = self._peers[peer]
+    def finish(self, peer: int, piece: int, round: int, *, has_momentum: bool) -> None:
+        one = self._peers[peer][piece]
         follows = has_momentum and 0 < one.next_round == round
         one.base = hash((one.model, one.last_mean)) if follows else one.model
         if has_momentum:

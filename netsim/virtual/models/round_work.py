@@ -14,6 +14,8 @@ import numpy.typing as npt
 from aggregation.sites import Weighting
 from netsim.virtual.model_interface import ReceivedSlot
 
+WHOLE = -1
+
 
 class Training(msgspec.Struct, frozen=True):
     """The local steps of one round."""
@@ -44,6 +46,9 @@ class Mixing(msgspec.Struct, frozen=True):
     is_bare: bool  # all its snapshots are
     has_shares: bool  # it is a hop
     has_other_base: bool  # one of its snapshots could not be fetched as a change
+    piece: int  # the number of the piece that is mixed; `WHOLE` for the whole model
+    empty: tuple[bool, ...]  # for each slot, if any of them has no values
+    falls_behind: bool  # all its pieces become outdated first
 
 
 class Crafting(msgspec.Struct, frozen=True):
@@ -79,9 +84,9 @@ def slot_mask(work: Sequence[Mixing]) -> npt.NDArray[np.bool_]:
     return np.asarray(np.arange(counts_B.max()) < counts_B[:, None])
 
 
-def kind_of(one: Mixing) -> tuple[bool, bool, bool, bool, int]:
+def kind_of(one: Mixing) -> tuple[bool, bool, bool, bool, int, int, bool]:
     """Return the key of mixes that fit into one call: the same flags, and a similar number of slots."""
     size_class = (len(one.slots) - 1).bit_length() if one.slots else -1
     if one.has_shares and size_class > 1:  # the groups of a hop are small
         size_class = 1
-    return one.last, one.catching_up, one.is_bare, one.has_shares, size_class
+    return one.last, one.catching_up, one.is_bare, one.has_shares, size_class, one.piece, one.falls_behind

@@ -34,6 +34,7 @@ from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbo
 from aggregation.privacy import GaussianMechanism
 from aggregation.seeding import derived_seed, peer_number
 from aggregation.sites import UNWEIGHTED, Weighting
+from aggregation.stages.pieces import Turns
 from aggregation.stages.reach import Sender, reach_of
 from aggregation.step_counts.base import StepCount
 from aggregation.store import ITERATE, MessageLayout, Store, model_channel
@@ -41,13 +42,14 @@ from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
 from netsim.virtual.models.bases import BaseNames
 from netsim.virtual.models.checks import are_valid, norms, sizes
-from netsim.virtual.models.round_work import Averaging, Crafting, Encoding, Mixing, Training, kind_of, slot_mask
+from netsim.virtual.models.pieces import file_sizes
+from netsim.virtual.models.round_work import WHOLE, Averaging, Crafting, Encoding, Mixing, Training, kind_of, slot_mask
 from netsim.virtual.models.work import MIN_WINDOW, DeferredModels, ModelRows, batches, put_rows
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.tally import WeightTally
 from peer.train.tensors import check_message, mean_of, norm, packet_layout
 from peer.train.trainer.mixing import VIEW
-from peer.train.trainer.parts.deltas import message_layouts
+from peer.train.trainer.parts.deltas import half_codec
 from peer.train.trainer.snapshots import MultiChannelFormat, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
@@ -84,6 +86,8 @@ class _Snapshot(msgspec.Struct, frozen=True):
     level: int
     size_bytes: int
     is_bare: bool = False  # it has only the model, although the algorithm has further channels
+    round: int = 0
+    is_empty: bool = False  # it is an outdated piece
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,6 +127,8 @@ class PlannedRounds(DeferredModels):
         super().__init__(
             cohort, method, swarm=swarm, seed=seed, names=names, total_rounds=total_rounds, window=window, sites=sites
         )
+        self.turns = Turns(cohort.space, has_pieces=bool(method.features.pieces))
+        self._outdated: list[set[int]] = [set() for _ in range(n)]  # the numbers of each peer's pieces
         self._tally = tally or WeightTally(n)
         self._numbers = [peer_number(name) for name in names]
         self._norm_cap = effects.norm_cap_factor
@@ -138,7 +144,7 @@ class PlannedRounds(DeferredModels):
         self._message = MessageLayout(method.algorithm.channels, cohort.space)
         self._model_only = MessageLayout([model_channel()], cohort.space)
         self._is_bare = cache(self._lacks_squares)
-        self._level = cache(partial(self._message.level, num_exchanges=total_rounds * method.gossip_steps))
+        self._level = cache(self._level_of)
         is_mean = all(type(mixer) is Linear for mixer in method.mixers.values()) and method.ledger is None
         is_gossip = self._squares is not None or type(method.algorithm) is Gossip
         self._is_plain = is_mean and is_gossip and not (self._codec and self._codec.sends_part)
@@ -161,13 +167,12 @@ class PlannedRounds(DeferredModels):
         self.model_bytes, self._sizes_bytes = form.size_bytes, form.sizes_bytes
         self.difference_bytes = 0 if self._public is None else self._difference_bytes(self._public)
         self.bases: BaseNames | None = None
-        self._change_bytes: list[int] = []  # without and with the squares
         if method.features.changes:
             assert self._codec is not None
             first_BD = self._rows.matrix[self._row_of[:2]]
-            self.bases = BaseNames(n, start_alike=torch.equal(first_BD[0], first_BD[-1]))
-            _, layouts = message_layouts(self._codec, cohort.space, has_squares=self._squares is not None)
-            self._change_bytes = [packet_layout(fields).size_bytes for fields in layouts]
+            self.bases = BaseNames(n, self.turns.count, start_alike=torch.equal(first_BD[0], first_BD[-1]))
+        pieces = self.turns.pieces if method.features.changes else ()
+        self._file_sizes = [file_sizes(one, self.turns, has_squares=self._squares is not None) for one in pieces]
         self.num_refused = 0
         self._has_hops = False  # until the first one is mixed
         self._newest_round = 0
@@ -176,7 +181,7 @@ class PlannedRounds(DeferredModels):
     def _init_state(self) -> None:
         ids = torch.arange(len(self._names))
         sub = Store(x=self._rows.matrix.index_select(0, torch.tensor(self._row_of)))
-        self._method.init(sub, self._round_ctx(ids.tolist(), [0] * len(ids), [0] * len(ids)))
+        self.turns.init(self._method, sub, self._round_ctx(ids.tolist(), [0] * len(ids), [0] * len(ids)))
         if self._codec is not None:
             self._codec.init(sub)
         if self._public is not None:
@@ -212,14 +217,15 @@ class PlannedRounds(DeferredModels):
             steps = self._method.algorithm.local_steps(self._mixed_state(peer), round, steps, self._cohort.space)
         if steps and self._step_counts is not None:
             steps = self._step_counts.of(peer, round, steps)
-        return site.shortened(steps)
+        steps, stretch = site.shortened(steps)
+        return self.turns.steps(steps, round, self._total_rounds), stretch
 
     def train(self, peer: int, round: int) -> None:
         if self._trained[peer] == round:
             return  # after a crash the model already has these steps
         self._trained[peer] = round
         if self.bases is not None:
-            self.bases.train(peer)
+            self.bases.train(peer, round % self.turns.count)
         if self._has_hops and round > self._newest_round:
             self._newest_round = round
             self._compute_whole_levels()  # a full window would split the batches of all hops
@@ -250,9 +256,14 @@ class PlannedRounds(DeferredModels):
             lengths = algorithm.lengths(self._mixed_state(peer), round // self._method.gossip_steps, self._cohort.space)
             size_bytes = self._format.size_with(self._level(round), lengths)
         row, level = self._written(peer, round)
-        version = self._new_snapshot(peer, row, level, size_bytes, is_bare=self._is_bare(round))
-        if self.bases is not None and not self._is_final(round):
-            self.bases.publish(peer, version, self._change_bytes[0 if self._is_bare(round) else -1])
+        piece, with_squares = round % self.turns.count, 0 if self._is_bare(round) else -1
+        is_empty = self._piece_in(round) in self._outdated[peer]
+        if self._piece_in(round) != WHOLE:
+            size_bytes = self._file_sizes[piece].empty if is_empty else self._file_sizes[piece].snapshots[with_squares]
+        version = self._new_version()
+        self._snapshots[version] = _Snapshot(peer, row, level, size_bytes, self._is_bare(round), round, is_empty)
+        if self.bases is not None and not (self._is_final(round) or is_empty):
+            self.bases.publish(peer, piece, version, self._file_sizes[piece].changes[with_squares])
         if not self._attackers:
             return version
         if peer in self._sent:
@@ -266,9 +277,19 @@ class PlannedRounds(DeferredModels):
     def _is_final(self, round: int) -> bool:
         return 0 < self._total_rounds <= round
 
+    def _piece_in(self, round: int) -> int:
+        """Return the number of the piece that `round` sends, or `WHOLE`."""
+        return self.turns.piece(round).number if self.turns.has_pieces and not self._is_final(round) else WHOLE
+
+    def _cycle_of(self, round: int) -> int:
+        return round if self._is_final(round) else round // self.turns.count
+
+    def _level_of(self, exchange: int) -> int:
+        return self._message.level(self._cycle_of(exchange), self._total_rounds * self._method.gossip_steps)
+
     def _lacks_squares(self, round: int) -> bool:
         """Return whether the honest messages of `round` leave out the shared squares."""
-        return self._squares is not None and not self._squares.is_due(round)
+        return self._squares is not None and not self._squares.is_due(self._cycle_of(round))
 
     def _rows_of(self, is_bare: bool) -> ModelRows:
         """Return the rows of bare snapshots, or those of the others."""
@@ -310,9 +331,9 @@ class PlannedRounds(DeferredModels):
         self._note_outstanding()
         return into, level
 
-    def _new_snapshot(self, peer: int, row: int, level: int, size_bytes: int, *, is_bare: bool = False) -> Version:
+    def _new_snapshot(self, peer: int, row: int, level: int, size_bytes: int) -> Version:
         version = self._new_version()
-        self._snapshots[version] = _Snapshot(peer, row, level, size_bytes, is_bare)
+        self._snapshots[version] = _Snapshot(peer, row, level, size_bytes)
         return version
 
     def _craft(self, peer: int, round: int) -> Version:
@@ -354,6 +375,20 @@ class PlannedRounds(DeferredModels):
     def mix(
         self, peer: int, round: int, degree: int, received: Sequence[ReceivedSlot], *, last: bool, catching_up: bool
     ) -> None:
+        piece, falls_behind = self._piece_in(round), False
+        if piece != WHOLE:
+            final = [slot for slot in received if self._is_final(self._snapshots[slot.version].round)]
+            falls_behind = catching_up and any(self._snapshots[slot.version].round > round for slot in received)
+            received = [slot for slot in received if self._piece_in(self._snapshots[slot.version].round) == piece]
+            if final and (catching_up or (last and self._is_final(round + 1))):
+                piece, received, catching_up, falls_behind = WHOLE, final, True, False
+            elif falls_behind:
+                received = []
+        empty = tuple(self._snapshots[slot.version].is_empty for slot in received)
+        if falls_behind:
+            self._outdated[peer] = set(range(self.turns.count))
+        elif not all(empty) or (last and not catching_up):
+            self._outdated[peer].discard(piece)
         slots, level = [], self._ready[peer]
         has_shares = bool(received) and received[0].share is not None
         self._has_hops |= has_shares
@@ -386,12 +421,16 @@ class PlannedRounds(DeferredModels):
             site,
             is_bare,
             has_shares,
-            has_other_base=self.bases is not None and self.bases.mix(peer, degree, received),
+            has_other_base=self.bases is not None and self.bases.mix(peer, max(0, piece), degree, received),
+            piece=piece,
+            empty=empty if any(empty) else (),
+            falls_behind=falls_behind,
         )
         if self.bases is not None and catching_up:
             self.bases.replace(peer)
         elif self.bases is not None and last:
-            self.bases.finish(peer, round, has_momentum=site.has_one_mean and bool(self._method.features.momentum))
+            has_momentum = site.has_one_mean and bool(self._method.features.momentum)
+            self.bases.finish(peer, max(0, piece), self._cycle_of(round), has_momentum=has_momentum)
         self._add_work(level, Mixing, mixing)
         self._last_mix[peer] = level
         self._ready[peer] = level
@@ -443,11 +482,14 @@ class PlannedRounds(DeferredModels):
                 level.get(kind, []).sort(key=attrgetter("peer"))
         for averaging in level.get(Averaging, ()):
             self._average(averaging)
-        if trainings := level.get(Training):
-            self._train(trainings)
+        trainings = level.get(Training, [])
+        for piece in sorted({self._piece_in(one.round) for one in trainings}):
+            self._train([one for one in trainings if self._piece_in(one.round) == piece])
         for crafting in level.get(Crafting, ()):
             self._do_craft(crafting)
-        for encodings in batches(level.get(Encoding, ()), lambda one: self._is_bare(one.round)):
+        for encodings in batches(
+            level.get(Encoding, ()), lambda one: (self._is_bare(one.round), self._piece_in(one.round))
+        ):
             self._encode(encodings)
         for mixings in batches(level.get(Mixing, ()), kind_of):
             self._mix(mixings)
@@ -505,7 +547,10 @@ class PlannedRounds(DeferredModels):
         mixed = self._take_back(sub["x"], ahead, [work[b].start for b in ahead]) if ahead else None
         before = sub["x"].clone() if self._noise is not None else sub["x"]
         weighted = replace(ctx.stretched([one.stretch for one in work]), sites=[one.site for one in work])
-        loss = self._cohort.train(self._method, sub, peers, weighted, [one.steps for one in work])
+        worker = self.turns.worker(self._method, sub) if self.turns.has_pieces else sub
+        loss = self._cohort.train(self._method, worker, peers, weighted, [one.steps for one in work])
+        if self.turns.has_pieces:  # unlike a device's, these steps already have the squares of the last exchange
+            self.turns.hand_over(self._method, sub, worker, ctx)
         if self._noise is not None:
             self._noise.hide(before, sub["x"], ctx, [b for b, peer in enumerate(peers) if self._cohort.num_steps(peer)])
         if mixed is not None:
@@ -536,6 +581,8 @@ class PlannedRounds(DeferredModels):
         if self._public is not None:
             self._public.send(sub, ctx)
             values, _ = self._public.snapshot(sub)
+        elif self._piece_in(work[0].round) != WHOLE:
+            values = self._with_rounded_piece(sub, ctx)
         elif self._codec is None or self._has_own_rows:
             if (steps := self._method.gossip_steps) > 1:  # an outbox sees the round, not the exchange
                 ctx = self._round_ctx(peers, [one.round // steps for one in work], [0] * len(work))
@@ -552,14 +599,30 @@ class PlannedRounds(DeferredModels):
         for one in work:
             self._rows.release(one.row)
 
-    def _decoded(self, sub: Store, x_BD: Tensor, ctx: Ctx) -> tuple[Tensor, Tensor | None]:
-        """Return the models as receivers decode them, and which entries were sent."""
-        assert self._codec is not None
-        packet = self._codec.encode(sub, x_BD, ctx)
+    def _with_rounded_piece(self, sub: Store, ctx: Ctx) -> Tensor:
+        """Return whole messages [B, W], of which receivers read only this round's piece."""
+        values_BW = sub["x"].new_zeros(sub.num_nodes, self._message.width)
+        values_BW[:, self._message.spans["x"]] = sub["x"]
+        span = self.turns.piece(int(ctx.t[0])).span
+        with self.turns.within(sub, ctx) as (part, turn):
+            channels = self._method.outbox(part, turn, torch.ones_like(ctx.t))
+            channels["x"], _ = self._decoded(part, channels["x"], turn, half_codec(turn.space))
+        for name, sent_BC in channels.items():
+            values_BW[:, self._message.spans[name]][:, span] = sent_BC
+        self._message.shorten(values_BW, torch.tensor([self._level(round) for round in ctx.t.tolist()]))
+        return values_BW
+
+    def _decoded(
+        self, sub: Store, x_BD: Tensor, ctx: Ctx, codec: ModelCodec | None = None
+    ) -> tuple[Tensor, Tensor | None]:
+        """Return the models as receivers decode them, and which entries were sent. A piece has its own `codec`."""
+        codec = codec or self._codec
+        assert codec is not None
+        packet = codec.encode(sub, x_BD, ctx)
         for row, round in enumerate(ctx.t.tolist()) if self.bases is not None else ():
             if not self._is_final(round) and "values" in packet.fields:  # all tensors may be exact
-                packet.fields["values"][row] = deltas.rounded_model(sub, row, self._cohort.space).values
-        return self._codec.decode(packet)
+                packet.fields["values"][row] = deltas.rounded_model(sub, row, ctx.space).values
+        return codec.decode(packet)
 
     def _mix(self, work: Sequence[Mixing]) -> None:
         peers, rounds = [one.peer for one in work], [one.round for one in work]
@@ -592,12 +655,28 @@ class PlannedRounds(DeferredModels):
             self._codec.note_sent(sub, sub["x"], ctx)
         if self._public is not None:
             self._move(self._public, sub, torch.tensor([one.sent for one in work]))
-        weights = self._method.mix(sub, inbox, ctx, last=first.last, catching_up=first.catching_up)
+        if first.piece == WHOLE:
+            weights = self._method.mix(sub, inbox, ctx, last=first.last, catching_up=first.catching_up)
+        else:
+            weights = self._mix_piece(work, sub, inbox, ctx)
         self._count_weights(work, weights, meta.ok, too_few_B)
         self._put(peers, torch.tensor([one.into for one in work]), sub)
         if self.probe is not None:
             ended = [self.probe.round_after(one.round, last=one.last, catching_up=one.catching_up) for one in work]
             self.probe.mixed(peers, ended, sub["x"])
+
+    def _mix_piece(self, work: Sequence[Mixing], sub: Store, inbox: Inbox, ctx: Ctx) -> SlotWeights:
+        first = work[0]
+        if first.falls_behind:
+            self.turns.init(self._method, sub, ctx, is_behind=True)
+        is_empty_BK = torch.zeros_like(inbox.meta.ok)
+        for row, one in enumerate(work):
+            is_empty_BK[row, : len(one.empty)] = torch.tensor(one.empty, dtype=torch.bool)
+        span = self.turns.pieces[first.piece].span
+        channels = {name: values.columns(span) for name, values in inbox.channels.items()}
+        inbox = replace(inbox, channels=channels, is_empty=is_empty_BK)
+        with self.turns.within(sub, ctx) as (part, turn):
+            return self._method.mix(part, inbox, turn, last=first.last, catching_up=first.catching_up)
 
     def _add_sums(self, work: Sequence[Mixing], x_BD: Tensor) -> None:
         """Mix a hop that needs only the models and their shares, which saves the context and the metadata."""

@@ -339,7 +339,8 @@ class HopCore(ExchangeCore):
         was_wanted = feed is not None and feed.state is FeedState.WANTED
         super().receive_message(header, sender, now)
         if self._meter is not None and feed is not None and was_wanted and feed.state is FeedState.CHECKING:
-            took_s = min(now - feed.current_at, MAX_TRANSFER_S)
+            to_whole = max(1.0, self.config.whole_bytes / max(1, header.size_bytes))
+            took_s = min((now - feed.current_at) * to_whole, MAX_TRANSFER_S)
             self._meter.note_transfer(took_s / self._num_sharing(sender), is_upload=False)
             self.delivery.send(sender, Arrival(took_s))
 

@@ -82,6 +82,7 @@ class ExchangeConfig:
     request_timeout_s: float = 30.0  # plus the transfer time at `min_rate_bytes_s`
     min_rate_bytes_s: float = 4096.0  # the slowest rate that the content protocol allows
     kept_snapshots: int = KEPT  # a receiver may lag by this number of gossip steps minus one
+    whole_bytes: int = 0  # of the model, if each snapshot has only a piece of it
     offer_retry: Backoff = Backoff(base_s=1.0, cap_s=30.0)
     fetch_retry: Backoff = Backoff(base_s=0.2, cap_s=10.0)
 

@@ -116,6 +116,7 @@ class FirstWeights(msgspec.Struct, frozen=True, array_like=True):
     """The weights with which a member's script has begun. The member keeps their file until the first version."""
 
     model: Annotated[Digest, Source.MODEL]
+    rounded: Annotated[bytes, Source.MODEL] = b""  # the tensors that it has taken from a file in half precision
 
 
 class MemberPosts(NamedTuple):

@@ -1,4 +1,4 @@
-"""The option `overlap`: the next local steps start while models are still being transferred."""
+"""Starts the next local steps while models are still being transferred: `protocol.overlap` and `method.pieces`."""
 
 from __future__ import annotations
 
@@ -12,30 +12,42 @@ from peer.learning.protocols.events import SLICE_S
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.event_requests import BeginSteps, ContinueSteps
+from peer.train.client.requests import TrainerAck
+
+LONG_SLICE_S = 10.0  # a script stands still between two slices, and a waiting request ends one earlier
 
 
 class Overlap:
-    """Its method `gather` is a `Gather` that keeps the trainer busy."""
+    """Its method `gather` is a `Gather` that keeps the trainer busy. With `needs_pieces`, only one that has them."""
 
-    def __init__(self, supervisor: TrainerSupervisor) -> None:
+    def __init__(self, supervisor: TrainerSupervisor, *, needs_pieces: bool = False) -> None:
         self._supervisor = supervisor
+        self._needs_pieces = needs_pieces
 
     async def gather(self, exchange: RoundExchange) -> RoundReady:
-        if not exchange.core.has_local_steps_next:
+        progress = self._supervisor.progress
+        if not exchange.core.has_local_steps_next or (self._needs_pieces and progress.num_pieces == 1):
             return await exchange.gathered()
+        site = exchange.weighting(progress.samples) if self._needs_pieces else exchange.sites.newest
         async with trio.open_nursery() as nursery:
             gathered = trio.Event()
-            nursery.start_soon(self._begin_steps, exchange, exchange.core.gossip_step + 1, gathered)
+            nursery.start_soon(self._run_steps, BeginSteps(exchange.core.gossip_step + 1, 0.0, site), gathered)
             ready = await exchange.gathered()
             gathered.set()
             self._supervisor.executor.hurry()
         return ready
 
-    async def _begin_steps(self, exchange: RoundExchange, gossip_step: int, gathered: trio.Event) -> None:
-        """Run the local steps of `gossip_step` until `gathered` is set. The remaining steps run after mixing."""
+    async def _run_steps(self, begin: BeginSteps, gathered: trio.Event) -> None:
+        """Run local steps until `gathered` is set. The remaining steps run after mixing."""
         with contextlib.suppress(TrainerError):  # already logged; the next trainer repeats the steps
-            await self._supervisor.call(BeginSteps(gossip_step, 0.0, exchange.sites.newest))
+            await self._supervisor.call(begin)
             while not gathered.is_set():
-                answer = await self._supervisor.call(ContinueSteps(SLICE_S), makes_way=True)
+                answer = await self._supervisor.call(self._run_slice, makes_way=True)
                 if answer.is_done:
                     return
+
+    async def _run_slice(self) -> TrainerAck:
+        began = trio.current_time()
+        answer = await self._supervisor.executor.do(ContinueSteps(LONG_SLICE_S if self._needs_pieces else SLICE_S))
+        self._supervisor.progress.ahead_s += trio.current_time() - began
+        return answer

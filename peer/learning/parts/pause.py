@@ -20,7 +20,7 @@ MAX_SEEN = 10_000  # members that `RoundPause` remembers
 
 
 class RoundPause(Observer):
-    """A `Gate` that starts rounds at least `interval_s` apart.
+    """A `Gate` that starts rounds at least `interval_s` apart. With pieces, a whole cycle counts as one round.
 
     `monitor` lengthens the pause while the model does not improve.
     A longer pause ends early when a neighbour publishes a snapshot of this round, when a new member joins, or
@@ -38,13 +38,13 @@ class RoundPause(Observer):
 
     async def until_due(self, exchange: RoundExchange) -> None:
         began = self._supervisor.progress.round_began
-        if (next_round_at := began + self._interval_s) > trio.current_time():
+        if (next_round_at := began + self._interval_s / self._supervisor.progress.num_pieces) > trio.current_time():
             self._supervisor.progress.wait_for(Wait.NEXT_ROUND)
             await trio.sleep_until(next_round_at)
         if self._plateau is None:
             return
         self._notice_new_members()
-        if (rest_until := began + self._monitor.rest_s) > trio.current_time():
+        if (rest_until := began + self._monitor.rest_s / self._supervisor.progress.num_pieces) > trio.current_time():
             at = clock_time(time.time() + rest_until - trio.current_time())
             self._supervisor.progress.wait_for(Wait.PLATEAU, at)
             with trio.move_on_at(rest_until) as self._pause_scope:
@@ -57,7 +57,7 @@ class RoundPause(Observer):
         self._pause_scope.cancel()
 
     def step_ended(self, exchange: RoundExchange, result: RoundResult) -> None:
-        if ends_round(exchange, result):
+        if ends_round(exchange, result) and result.ready.next_gossip_step % self._supervisor.progress.num_pieces == 0:
             rounds_without = result.mixed.rounds_without_progress
             has_end = bool(exchange.core.config.total_rounds)  # the founder then wants all rounds soon
             self.round_ended(None if has_end else rounds_without)

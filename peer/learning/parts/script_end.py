@@ -6,6 +6,10 @@
 
 Such a device must not run ahead, because a neighbour that catches up would lose its local steps. A neighbour has
 stopped training if the number of steps in its manifests no longer grows.
+
+If each mix has the steps of all members and gives all the same model, they end after the same round instead: the second
+one without any steps. Each judges their agreement slightly differently, and a further round would change the last bits.
+If the model is sent in pieces, each piece needs these rounds.
 """
 
 from __future__ import annotations
@@ -19,12 +23,13 @@ import trio
 from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore
 from peer.learning.protocols.round_exchange import RoundExchange
-from peer.learning.protocols.round_parts import Gate
+from peer.learning.protocols.round_parts import Gate, Observer, RoundResult
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.status.waiting import Wait
 
 CONSENSUS_DISTANCE = 1e-3  # mean of ||v - x|| / ||x|| over the neighbours
 MAX_QUIET_ROUNDS = 20  # compressed or personal models never agree
+QUIET_ROUNDS = 2  # a script that has ended early takes back its last pull in the second one
 LOOK_S = 1.0  # between two checks whether the neighbours have changed
 
 log = structlog.get_logger()
@@ -38,12 +43,13 @@ class _Seen(NamedTuple):
     trains: bool | None
 
 
-class ScriptEnd:
+class ScriptEnd(Observer):
     """A `Gate` that decides when a device without local steps starts a round. Until then, `inner` decides.
 
     `is_final()` says that all scripts end in the same round, and with the same model.
     With `needs_last_round`, a merge follows the rounds, so the device is not done earlier. With `has_partners`, the
-    neighbours change in each round, so the device cannot wait for them.
+    neighbours change in each round, so the device cannot wait for them. With `sees_all_steps`, the manifests of a
+    mix have the steps of all members.
     """
 
     def __init__(
@@ -53,12 +59,15 @@ class ScriptEnd:
         *,
         needs_last_round: bool,
         has_partners: bool,
+        sees_all_steps: bool = False,
         is_final: Callable[[], bool] = lambda: False,
     ) -> None:
         self._inner = inner
         self._supervisor = supervisor
         self._needs_last_round = needs_last_round
         self._has_partners = has_partners
+        self._sees_all_steps = sees_all_steps
+        self._all_steps = -1  # in the newest mix
         self._is_final = is_final
         self._seen: dict[PeerId, _Seen] = {}
         self._last_step: int | None = None  # the last gossip step without local steps
@@ -71,6 +80,12 @@ class ScriptEnd:
             await self._inner.until_due(exchange)
         elif not exchange.core.skips_exchange:
             await self._follow(exchange)
+
+    def step_ended(self, exchange: RoundExchange, result: RoundResult) -> None:  # noqa: ARG002  the interface
+        if self._sees_all_steps and result.written is not None:
+            all_steps = result.written.steps + sum(slot.manifest.steps for slot in result.ready.slots)
+            self._num_quiet = self._num_quiet + 1 if all_steps == self._all_steps else 0
+            self._all_steps = all_steps
 
     async def _follow(self, exchange: RoundExchange) -> None:
         """Return when the next round without local steps is due."""
@@ -113,9 +128,14 @@ class ScriptEnd:
 
     def _note_agreement(self, core: ExchangeCore) -> None:
         progress = self._supervisor.progress
+        has_sent_all = self._num_quiet >= QUIET_ROUNDS * progress.num_pieces
+        if self._sees_all_steps:
+            self._note_done(core, is_done=has_sent_all and not self._needs_last_round)
+            return
         is_quiet = all(self._trains(peer) is False for peer in core.senders)
         self._num_quiet = self._num_quiet + 1 if is_quiet else 0
         agrees = is_quiet and progress.mixed is not None and progress.mixed.disagreement < CONSENSUS_DISTANCE
+        agrees = agrees and (has_sent_all or progress.num_pieces == 1)
         is_done = (agrees or self._num_quiet >= MAX_QUIET_ROUNDS) and not self._needs_last_round
         self._note_done(core, is_done=is_done)
 

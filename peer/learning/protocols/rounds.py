@@ -142,6 +142,7 @@ class RoundLearning:
         if exchange.core.skips_exchange:
             await self._round_without_exchange(exchange)
             return
+        began = trio.current_time()
         written = await self._train(exchange)
         degree = self._publish(exchange, written, isolation)
         ready = hop = await self._gather(exchange)
@@ -151,7 +152,7 @@ class RoundLearning:
             hop = await self._gather(exchange)
             ready = ready.followed_by(hop)
             mixed = _followed_by(mixed, await self._mix(exchange, hop, degree))
-        self.progress.round_time = self._time
+        self.progress.round_time = self._time.with_saving(mixed.saving_s).completed(trio.current_time() - began)
         self._report(exchange, ready, mixed, written)
 
     async def _wait(self, exchange: RoundExchange) -> None:
@@ -172,8 +173,12 @@ class RoundLearning:
         began = trio.current_time()
         request = requests.Train(exchange.core.gossip_step, exchange.weighting(progress.samples))
         written = await self._writer.write(request, exchange.core.gossip_step, exchange.files)
-        self._time = RoundTime(training_s=trio.current_time() - began)
-        exchange.note_steps(0 if before is None else written.steps - before.steps, self._time.training_s)
+        took_s = trio.current_time() - began
+        steps_s = took_s if written.steps_s is None else written.steps_s
+        has_pieces = progress.num_pieces > 1  # most steps have then run during the last exchange
+        self._time = RoundTime(max(0.0, steps_s - progress.ahead_s * has_pieces), saving_s=written.saving_s)
+        progress.ahead_s = 0.0
+        exchange.note_steps(0 if before is None else written.steps - before.steps, steps_s if has_pieces else took_s)
         if written.samples is not None:
             self.sites.in_round(written.samples, {})
         progress.note_trained(written)
@@ -201,9 +206,9 @@ class RoundLearning:
 
     async def _gather(self, exchange: RoundExchange) -> RoundReady:
         """Wait for the quorum or the deadline."""
-        began = trio.current_time()
+        began, ahead_s = trio.current_time(), self.progress.ahead_s
         ready = await self._parts.gather(exchange)
-        self._time = self._time.with_gathering(ready, trio.current_time() - began)
+        self._time = self._time.with_gathering(ready, trio.current_time() - began, self.progress.ahead_s - ahead_s)
         return ready
 
     async def _mix(self, exchange: RoundExchange, ready: RoundReady, degree: int) -> Mixed:
@@ -256,7 +261,7 @@ class RoundLearning:
             if exchange.reported_at > since:  # the start of a gossip step was a report too
                 since = exchange.reported_at
                 continue
-            if self.supervisor.has_worked() or (core.phase is Phase.GATHERING and self.supervisor.is_free):
+            if self.supervisor.has_worked() or (core.phase is Phase.GATHERING and self.supervisor.can_answer):
                 exchange.report_work()
             since = trio.current_time()
 

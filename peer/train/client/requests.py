@@ -97,6 +97,8 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     samples: int | None = None  # the weight of a Flower client's model in this round; 0 if the client has failed
     features: Features | None = None  # of the next mix
     vetoes_momentum: bool = False  # for all members
+    steps_s: float | None = None  # the time of the local steps of this request; None: unknown
+    saving_s: float = 0.0  # the time that this request has waited for a checkpoint
 
 
 class SnapshotVerdict(msgspec.Struct, frozen=True):
@@ -149,6 +151,7 @@ class Mixed(msgspec.Struct, frozen=True):
     rounds_without_progress: int | None = None  # by the held-out loss of all sites; None: no best model is kept
     base: bytes = b""  # names the model from which the next local steps start, if the swarm sends changes
     outliers: dict[PeerId, ModelChange] = {}  # how far each single model is from being one; sums are not listed
+    saving_s: float = 0.0  # as in `SnapshotWritten`
 
 
 class Train(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
@@ -255,8 +258,10 @@ class TrainerOpened(msgspec.Struct, frozen=True):
     layout: ModelLayout | None = None  # to compare with that of a member
     has_heartbeats: bool = True  # during the local steps; False: they are one call of a Flower client
     needs_start: bool = False  # a script has drawn its first weights itself, and answers `TakeStart`
+    has_half_start: bool = False  # it answers `WriteHalfStart` and `TakeHalfStart` instead
     features: Features | None = None
     vetoes_momentum: bool = False  # as in `SnapshotWritten`
+    num_pieces: int = 1  # above 1: each round sends one of them, and `BeginSteps` may start the next round's steps
 
 
 class Executor(Protocol):

@@ -105,6 +105,7 @@ DOUBTED_OUTPUTS: Final = "outputs_doubted"
 
 ASSUMED_BATCHES: Final = "script_batches_assumed"
 DOUBTED_SCORE: Final = "script_score_doubted"
+SMALL_DISK: Final = "script_disk_small"
 UNMIXED: Final = "script_trains_unmixed"
 LATER_JOIN: Final = "script_joins_again"
 LOCAL_AVERAGE: Final = "script_averages_locally"

@@ -95,6 +95,27 @@ class TakeStart(TrainerRequest[TrainerAck], frozen=True, tag=True):
     path: Path
 
 
+class WriteHalfStart(TrainerRequest[OutgoingFile], frozen=True, tag=True):
+    """Write a script's first weights in half precision. Its own stay exact."""
+
+
+class StartTaken(msgspec.Struct, frozen=True):
+    """The result of `TakeHalfStart`."""
+
+    rounded: bytes  # a bit for each tensor that half precision rounds: the script has taken it from the file
+    base: bytes  # as in `Mixed`
+
+
+class TakeHalfStart(TrainerRequest[StartTaken], frozen=True, tag=True):
+    """Replace a script's random tensors with those in `path`, a file of `WriteHalfStart`.
+
+    The author of the file gets the `rounded` of the other members, because only they can tell its random tensors.
+    """
+
+    path: Path
+    rounded: tuple[bytes, ...] = ()
+
+
 class SetResult(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Let a script's last lines get the model in `path`, a file of `WriteModel`. The trainer's state is unchanged."""
 

@@ -27,6 +27,7 @@ from peer.train.local_task import (
     size_of,
     targets_of,
 )
+from peer.train.models.modes import in_mode
 
 TRIED = 8  # samples that the model computes
 MAX_TARGETS = 256  # samples whose targets are looked at
@@ -140,12 +141,6 @@ def tried_batch(model: nn.Module, samples: list[Any], collate: Collate, at_once:
 @contextlib.contextmanager
 def undisturbed(model: nn.Module) -> Iterator[None]:
     """Evaluate `model` in this block. Afterwards its layers have their modes again, and the CPU its random state."""
-    modes = [(layer, layer.training) for layer in model.modules()]
-    try:
-        with torch.random.fork_rng(devices=[]), torch.no_grad():
-            torch.default_generator.manual_seed(0)
-            model.eval()
-            yield
-    finally:
-        for layer, is_training in modes:
-            layer.training = is_training
+    with torch.random.fork_rng(devices=[]), torch.no_grad(), in_mode(model, is_training=False):
+        torch.default_generator.manual_seed(0)
+        yield

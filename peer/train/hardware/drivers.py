@@ -1,24 +1,25 @@
 """Finds a GPU's driver without torch, and names the build of torch that suits it.
 
-CUDA 13 needs NVIDIA's driver 580 and a card of compute capability 7.5. `deploy/install.py` has the same rule.
+`deploy/install.py` imports this file before any package is installed, so it may use only the standard library.
 """
 
 from __future__ import annotations
 
 import os
+import platform
 import re
 import shlex
 import shutil
 import subprocess
 import sys
+from collections.abc import Mapping
 from importlib.metadata import version
 from typing import NamedTuple
 
 TOOLS = {"nvidia-smi": "NVIDIA", "rocm-smi": "AMD", "xpu-smi": "Intel"}  # programs that come with a driver
 INDEX = "https://download.pytorch.org/whl"
-CUDA_13_DRIVER, CUDA_12_DRIVER = 580, 525
-CUDA_13_CAPABILITY = 7.5
-CUDA_12_6_CAPABILITY = 9.0  # the newest cards that the build for CUDA 12.6 knows
+ALL_BUILDS = "https://pytorch.org/get-started"
+JETSONS = (53, 62, 72, 87)  # compute capabilities that only NVIDIA's own builds support
 QUERY_S = 10.0
 
 
@@ -29,9 +30,44 @@ class UnusedGpu(NamedTuple):
     do: str
 
 
-class _Card(NamedTuple):
+class Card(NamedTuple):
+    """A GPU of NVIDIA."""
+
     driver: int
-    capability: float
+    capability: int  # 86 means 8.6; 0: the driver is too old to report it
+
+
+class Build(NamedTuple):
+    """A build of torch on PyTorch's index, and the releases that are known to have it."""
+
+    name: str
+    oldest: str
+    newest: str
+    driver: int = 0  # the oldest one of NVIDIA
+    kernels: Mapping[str, tuple[int, ...]] = {}  # the compute capabilities, for each kind of processor
+
+    @property
+    def index_url(self) -> str:
+        return f"{INDEX}/{self.name}"
+
+    def supports(self, capability: int) -> bool:
+        """Return whether it has kernels for a card. They also run on later cards of the same generation."""
+        built = self.kernels.get(platform.machine(), ())
+        return capability not in JETSONS and any(one // 10 == capability // 10 and one <= capability for one in built)
+
+    def release_for(self, installed: str) -> str:
+        """Return the `installed` release if it has this build, or else the newest one that has it."""
+        release = installed.partition("+")[0]
+        is_final = re.fullmatch(r"\d+\.\d+\.\d+", release) is not None
+        return release if is_final and numbers(self.oldest) <= numbers(release) <= numbers(self.newest) else self.newest
+
+
+# Sources: `PYTORCH_RELEASES_CODE_CC` in torch.cuda, and PyTorch's issue 190385 and pull request 175253.
+CUDA_13 = Build("cu130", "2.9.0", "2.14.1", 580, {"x86_64": (75, 80, 90, 100, 120), "aarch64": (80, 90, 100, 110, 120)})
+CUDA_12_6 = Build("cu126", "2.6.0", "2.14.1", 525, {"x86_64": (50, 60, 70, 80, 90), "aarch64": (80, 90)})
+CUDA_12_8 = Build("cu128", "2.7.0", "2.11.0", 570, {"x86_64": (100, 120), "aarch64": (100, 120)})  # for Blackwell
+CUDA_BUILDS = (CUDA_13, CUDA_12_6, CUDA_12_8)  # the best one first
+INTEL = Build("xpu", "2.6.0", "2.14.1")
 
 
 def unused_gpu() -> UnusedGpu | None:
@@ -45,24 +81,44 @@ def unused_gpu() -> UnusedGpu | None:
 def remedy(maker: str) -> str:
     """Return the sentence that tells how to get a torch for this machine's GPU."""
     if maker != "NVIDIA":
-        return _install("xpu") if maker == "Intel" else "Install torch for this GPU: https://pytorch.org/get-started"
-    card = _nvidia_card()
+        return _install(INTEL) if maker == "Intel" else f"Install torch for this GPU: {ALL_BUILDS}"
+    card = nvidia_card()
     if card is None:
         return "nvidia-smi finds no GPU either. Check the driver, and restart the machine after an update."
-    if card.driver >= CUDA_13_DRIVER and card.capability >= CUDA_13_CAPABILITY:
-        return _install("cu130")
-    if card.driver >= CUDA_12_DRIVER and card.capability <= CUDA_12_6_CAPABILITY:
-        return _install("cu126")
-    return f"Update the driver from {card.driver} to {CUDA_13_DRIVER} or newer."
+    build = build_for(card)
+    return why_no_build(card) if build is None else _install(build)
 
 
-def _install(build: str) -> str:
-    wanted = f"torch=={version('torch').partition('+')[0]}+{build}"
-    command = f"{shlex.quote(sys.executable)} -m pip install {wanted} --index-url {INDEX}/{build}"
+def build_for(card: Card) -> Build | None:
+    """Return the best build that works with this card and its driver."""
+    return next((one for one in CUDA_BUILDS if one.supports(card.capability) and card.driver >= one.driver), None)
+
+
+def why_no_build(card: Card) -> str:
+    """Return the remedy for a card without a build."""
+    if card.capability in JETSONS:
+        return "PyTorch's builds have no kernels for this Jetson. Install the torch that NVIDIA makes for its JetPack."
+    drivers = [one.driver for one in CUDA_BUILDS if not card.capability or one.supports(card.capability)]
+    if drivers:
+        return f"Update the driver from {card.driver} to {min(drivers)} or newer."
+    return f"No known build of torch has kernels for compute capability {card.capability / 10}; see {ALL_BUILDS}"
+
+
+def numbers(release: str) -> tuple[int, ...]:
+    """Return a version such as 2.9.1+rocm6.4 for comparisons."""
+    return tuple(map(int, re.findall(r"\d+", release.partition("+")[0])[:3]))
+
+
+def _install(build: Build) -> str:
+    installed = version("torch")
+    wanted = f"{build.release_for(installed)}+{build.name}"
+    if wanted == installed:
+        return "That build suits this GPU. Check that this user or container may use the GPU."
+    command = f"{shlex.quote(sys.executable)} -m pip install torch=={wanted} --index-url {build.index_url}"
     return f"Install the build of torch for this GPU: `{command}`"
 
 
-def _nvidia_card() -> _Card | None:
+def nvidia_card() -> Card | None:
     """Return the first card. A driver that cannot report its capability is too old for any build."""
     for fields in ("driver_version,compute_cap", "driver_version"):
         command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
@@ -71,5 +127,5 @@ def _nvidia_card() -> _Card | None:
         except (OSError, subprocess.TimeoutExpired):
             return None
         if found := re.match(r"(\d+)[\d.]*(?:, (\d+\.\d+))?", done.stdout):
-            return _Card(int(found[1]), float(found[2] or 0))
+            return Card(int(found[1]), round(10 * float(found[2] or 0)))
     return None

@@ -108,9 +108,21 @@ def _is_mask(buffer: Tensor) -> bool:
     return not buffer.is_meta and bool((buffer.float().nan_to_num(posinf=0, neginf=0).abs() >= HUGE).any())
 
 
+def local_part(tensor: Tensor) -> Tensor:
+    """Return the values of a tensor without its gradient. Of a sharded tensor, it returns the local shard."""
+    local: Tensor = tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor.data  # type: ignore[attr-defined]
+    return local
+
+
+def is_quantized(value: object) -> bool:
+    """Return whether `value` only poses as a tensor, as those of torchao do. They support few operations."""
+    return isinstance(value, Tensor) and type(local_part(value)).__torch_dispatch__ is not Tensor.__torch_dispatch__
+
+
 def unfreezable_parameters(model: nn.Module, unfreezes: bool | None) -> list[nn.Parameter]:
     """Return the frozen parameters that a script may train later. See `murmuration.join` for `unfreezes`."""
     frozen = [one for one in model.parameters() if not one.requires_grad and one.is_floating_point()]
+    frozen = [one for one in frozen if not is_quantized(one)]
     if unfreezes is None:
         has_adapters = any("lora_" in name for name, _ in model.named_parameters())
         num_trained = sum(one.numel() for one in model.parameters() if one.requires_grad)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from peer.train.models.layout import is_quantized
 from peer.train.models.watch import sample_of
 
 
@@ -80,11 +81,23 @@ class MasterWeights:
 
 def live_optimizers() -> list[torch.optim.Optimizer]:
     """Return all torch optimizers of this process."""
+    found = _unfrozen_optimizers()
+    if not found and gc.get_freeze_count():  # `gc.freeze` hides objects from the search
+        gc.collect()  # frozen garbage would never be freed
+        gc.unfreeze()
+        found = _unfrozen_optimizers()
+        gc.freeze()
+    return found
+
+
+def _unfrozen_optimizers() -> list[torch.optim.Optimizer]:
     return [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
 
 
 def _is_copy(value: object, parameter: nn.Parameter) -> bool:
     if not isinstance(value, Tensor) or not value.is_floating_point() or value.layout != torch.strided:
+        return False
+    if is_quantized(value) or is_quantized(parameter):
         return False
     if value.numel() != parameter.numel() or value.dtype.itemsize < parameter.dtype.itemsize:
         return False

@@ -14,12 +14,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from aggregation.param_space import ParamSpace
+from aggregation.param_space import ParamSpace, plain_parts
 from peer.errors import ConfigError
-from peer.train.models.layout import unwrapped
+from peer.train.models.layout import local_part, unwrapped
 
 NUM_SAMPLED = 64  # entries of each tensor
 MAX_NAMED = 3
+ROUNDING = 1e-5  # of the largest entry; a layer may add its adapter to a frozen weight, and subtract it again
 UNDONE = 0.2  # a mix is undone if one step leaves less than this share of its change
 NUM_UNDONE = 3  # rounds in a row, because one large step may return by chance
 
@@ -33,15 +34,9 @@ def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
     return [one for one in model.parameters() if one in _once_trained]
 
 
-def local_part(tensor: Tensor) -> Tensor:
-    """Return the values of a tensor without its gradient. Of a sharded tensor, it returns the local shard."""
-    local: Tensor = tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor.data  # type: ignore[attr-defined]
-    return local
-
-
 def sample_of(tensor: Tensor) -> Tensor:
     """Return a copy of evenly spaced entries, on the tensor's device. Of a sharded tensor, it reads the local shard."""
-    flat = local_part(tensor).reshape(-1)
+    flat = plain_parts(local_part(tensor))[0].reshape(-1)
     return flat[:: len(flat) // NUM_SAMPLED | 1].clone()  # an odd stride visits all columns of usual matrices
 
 
@@ -88,8 +83,11 @@ def _bits(tensor: Tensor) -> Tensor:
 
 
 def _is_same(before: Tensor, now: Tensor) -> bool:
-    """Compare two samples. A conversion to another type is no change."""
-    return torch.equal(before.to(now.dtype), now)
+    """Compare two samples. Neither a conversion to another type nor a rounding error of float32 is a change."""
+    before = before.to(now.dtype)
+    if not now.is_floating_point() or before.shape != now.shape or not len(now):
+        return torch.equal(before, now)
+    return bool((now.double() - before.double()).abs().max() <= ROUNDING * before.double().abs().max())
 
 
 class OverwriteMonitor:
@@ -120,6 +118,7 @@ class OverwriteMonitor:
         rests = _distances((now[name], trained[name]) for name in names)
         if not any(changes):
             return
+        rests = [rest if change else 0.0 for rest, change in zip(rests, changes, strict=True)]  # other pieces
         self._num_undone = self._num_undone + 1 if sum(rests) < UNDONE * sum(changes) else 0
         if self._num_undone >= NUM_UNDONE:
             undone = [name for name, rest, change in zip(names, rests, changes, strict=True) if rest < UNDONE * change]

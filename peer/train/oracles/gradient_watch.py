@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
 
 import torch
 
@@ -39,10 +40,11 @@ class GradientWatch:
         self._finite_rounds = 0
         self.health = GradientHealth(has_nan=True)
 
-    def note_steps(self, algorithm: Algorithm, before: Store, after: Store) -> None:
+    def note_steps(self, algorithm: Algorithm, before: Store, after: Store, span: slice | None = None) -> None:
         """Measure the steps that led to `after`, and restart Adam there if corrected data has far smaller gradients.
 
         Adam would otherwise remember the wrong scale, and this site would hardly learn for thousands of steps.
+        If the model is sent in pieces, all members measure the one at `span`.
         """
         self._finite_rounds += 1
         scale = None
@@ -51,7 +53,8 @@ class GradientWatch:
                 for name in after.keys() & {*Adam.moments, ADDED, MIXED_AT, SHARED}:
                     after[name].zero_()
             is_due = self._has_new_data or self._num_rounds % LARGE_EVERY == 0 or after["x"].nbytes < LARGE_BYTES
-            scale = _rounded_root(_mean_square(algorithm, after)) if is_due else self.health.scale
+            with nullcontext(after) if span is None else after.within(span) as measured:
+                scale = _rounded_root(_mean_square(algorithm, measured)) if is_due else self.health.scale
         self._num_rounds += 1
         self._has_new_data = False
         self.health = GradientHealth(scale, has_nan=self._finite_rounds < REMEMBERED_ROUNDS)

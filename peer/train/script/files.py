@@ -45,6 +45,8 @@ class PeftAdapter(msgspec.Struct, frozen=True, array_like=True):
 
     config: str  # the content of adapter_config.json
     names: tuple[tuple[str, str], ...]  # each tensor's name in peft's file, and its canonical name in the model
+    encoder: tuple[tuple[str, str], ...] = ()  # the same for the tensors of a module that computes a prompt
+    constants: bytes = b""  # a safetensors file with the tensors that no step changes
 
 
 class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):

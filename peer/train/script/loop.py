@@ -6,6 +6,7 @@ Shapes: D exchanged parameters, M models.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -17,8 +18,11 @@ from aggregation.store import Store
 from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.train.client.settings import DOUBTED_SCORE
+from peer.train.hardware.defaults import script_defaults
+from peer.train.models.modes import rewriting
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ignore
 from peer.train.oracles.site_statistics import SiteStatistics
+from peer.train.script.process import swapped
 from peer.train.script.scores import ScoreDirection
 from peer.train.script.script import Script
 
@@ -38,7 +42,8 @@ class ScriptLoop(GradientOracle):
         self._doubt = ""
         self._measure = None if script.client is None else script.client.measure
         self.stretch = 1.0  # the factor of this round's progress
-        self.progress: Tensor | None = None  # of the last round with steps, bfloat16 [D]
+        self.progress: dict[ParamSpace, Tensor] = {}  # of each piece in its last round with steps, bfloat16
+        self.has_local_model = False  # the module has steps that later pieces will send
         self.has_exited = False  # the script's last lines may have changed its model and released its data
 
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:  # noqa: ARG002
@@ -49,28 +54,34 @@ class ScriptLoop(GradientOracle):
         return torch.ones(len(t), dtype=torch.float64)
 
     def step(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx, direction: Direction | None = None) -> Tensor:  # noqa: ARG002
-        """Copy the script's model into `st["x"]` [1, D]. Return the mean loss, float64 [1]."""
-        if self.num_steps:
-            self._take_model(st["x"][0])
-        return self.sum_of_losses.cpu().double().reshape(1) / max(1, self.num_steps)
+        """Copy the script's model into `st["x"]` [1, D], unless `H` is 0. Return the mean loss, float64 [1]."""
+        if H.any():
+            self._take_model(st["x"][0], ctx.space)
+        return torch.tensor([self.mean_loss], dtype=torch.float64)
 
-    def _take_model(self, x: Tensor) -> None:
+    @property
+    def mean_loss(self) -> float:
+        """The mean loss of this round's steps."""
+        return float(self.sum_of_losses) / max(1, self.num_steps)
+
+    def _take_model(self, x: Tensor, space: ParamSpace) -> None:
         progress = -x  # a new tensor
-        self._space.flatten(self._model, out=x)
+        space.flatten(self._model, out=x)
         progress += x
         if self.stretch > 1:
-            for span in self._space.parameters:
+            for span in space.parameters:
                 x[span].add_(progress[span], alpha=self.stretch - 1)
-        self.progress = progress.mul_(self.stretch).bfloat16()
+        if self.num_steps or space not in self.progress:
+            self.progress[space] = progress.mul_(self.stretch).bfloat16()
 
-    def begin_at(self, x: Tensor) -> None:
-        """Start a round with the model `x` [D]."""
+    def begin_round_of_script(self) -> None:
+        """Count the steps and the losses from now on."""
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())
-        self.load(x)
 
-    def load(self, x: Tensor) -> None:
-        """Give the script the model `x` [D], with the site's statistics if it has asked for them."""
-        self._space.unflatten_(self._model, x)
+    def load(self, x: Tensor, space: ParamSpace | None = None) -> None:
+        """Give the script the model `x` [D], or a piece with `space`. It gets its own statistics if it has asked."""
+        with rewriting(self._model):
+            (space or self._space).unflatten_(self._model, x)
         self.statistics.apply()
 
     def accuracy(self, x: Tensor) -> Accuracy:
@@ -85,7 +96,8 @@ class ScriptLoop(GradientOracle):
     def _result(self, x: Tensor) -> EvaluationResult | None:
         if self._measure is not None:
             self._space.unflatten_(self._model, x)
-            return self._measure()
+            with script_defaults():
+                return self._measure()
         if self._evaluate is None:
             return None
         score = self.evaluated(x)
@@ -114,8 +126,11 @@ class ScriptLoop(GradientOracle):
             return result.value
         if self._evaluate is None:
             raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
-        self.load(x)
-        return self._evaluate(self._model)
+        if not self.has_local_model:
+            self.load(x)
+            return self._evaluate(self._model)
+        with swapped(self._model, partial(self.load, x)):
+            return self._evaluate(self._model)
 
     def stop_evaluating(self) -> None:
         self._evaluate = self._measure = None

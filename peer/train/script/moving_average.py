@@ -22,7 +22,8 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import TrainerError
-from peer.train.models.watch import local_part, sample_of, trained_parameters
+from peer.train.models.layout import local_part
+from peer.train.models.watch import sample_of, trained_parameters
 
 NUM_WATCHED = 6  # tensors
 MAX_UNREAD = 256  # steps; reading their rates waits for the GPU

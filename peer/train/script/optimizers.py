@@ -10,6 +10,7 @@ from typing import NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from peer.train.models.layout import is_quantized
 from peer.train.models.master_weights import live_optimizers
 
 SQUARES = "exp_avg_sq"
@@ -79,6 +80,8 @@ def _parameters_of(optimizer: Optimizer) -> list[Tensor]:
 
 
 def _adam_states(optimizer: Optimizer) -> Iterator[AdamState]:
+    if any(is_quantized(state.get(SQUARES)) for state in optimizer.state.values()):
+        return  # only its small tensors have plain squares
     for group in optimizer.param_groups:
         if "betas" not in group or group.get("amsgrad"):  # its maximum would keep the local squares
             continue

@@ -13,9 +13,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from aggregation.param_space import ParamSpace
 from peer.errors import TrainerError
-from peer.train.models.layout import unwrapped
-from peer.train.models.watch import local_part, trained_parameters
+from peer.train.hardware.defaults import script_defaults
+from peer.train.models.layout import local_part, unwrapped
+from peer.train.models.modes import in_mode, rewriting
+from peer.train.models.watch import trained_parameters
 from peer.train.script.batches import SampleCounter
 from peer.train.script.moving_average import MovingAverage
 from peer.train.script.optimizers import ScriptOptimizers
@@ -29,16 +32,18 @@ class RankCommand(IntEnum):
     """The commands that rank 0 broadcasts to the other processes of a script."""
 
     CONTINUE = 0  # run the next step
-    START = 1  # receive the model from rank 0, then run the next step
+    START = 1  # run the next step, which is the first of a round
     GATHER = 2  # send the model's shards to rank 0
-    EVALUATE = 3  # receive the model and evaluate it
-    OVER = 4  # receive the final model and leave the loop
+    EVALUATE = 3  # evaluate the model
+    OVER = 4  # leave the loop, because the model is final
     LEAVE = 5  # exit
     SAVE = 6  # send the `LoopState` to rank 0
     RESUME = 7  # receive a `LoopState` from rank 0
     SQUARES = 8  # receive Adam's squares from rank 0
     SHARPEN = 9  # receive the radius of SAM from rank 0
-    SHOW = 10  # receive the model for `shared`, which differs from that of the next START
+    SHOW = 10  # keep the model for `shared`, because it differs from that of the next START
+    LOAD = 11  # receive the model from rank 0
+    VERIFY = 12  # send hashes of the model to rank 0
 
 
 @runtime_checkable
@@ -57,12 +62,13 @@ class LoopState:
         self.parts = [*parts, *averages]
         self.averages = list(averages)
         self.steps = 0
-        self.round = 0  # finished rounds; the trainer saves it
+        self.round = 0  # finished rounds, or cycles with pieces; the trainer saves it
         self.is_fitted = False  # `method.script_fit` is on
 
     def dump(self) -> bytes:
         file = io.BytesIO()
-        torch.save((self.steps, [part.state_dict() for part in self.parts]), file)
+        with script_defaults():
+            torch.save((self.steps, [part.state_dict() for part in self.parts]), file)
         return file.getvalue()
 
     def load(self, dumped: bytes) -> None:
@@ -93,6 +99,9 @@ class ScriptProcess:
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
         """Yield the parameters that the optimizers train, by their canonical names."""
         return unwrapped(self._trained).named_parameters()
+
+    def note_exchanged(self, space: ParamSpace) -> None:
+        """Note the tensors that the trainer mixes. Some selectors include frozen parameters."""
 
     def spread_squares(self) -> None:
         """Give the other processes the squares of this one's Adam."""
@@ -125,7 +134,7 @@ class ScriptProcess:
         """Wrap `evaluate` so that it runs in evaluation mode and returns a float."""
 
         def evaluator(model: nn.Module) -> float:
-            with evaluating(model):
+            with script_defaults(), in_mode(model, is_training=False):
                 return float(evaluate(model))
 
         return evaluator
@@ -175,13 +184,14 @@ class SavedWeights:
     """A copy in main memory of the tensors that training changes in `model`, or of their local shards."""
 
     def __init__(self, model: nn.Module) -> None:
+        self._model = model
         self._tensors = [*trained_parameters(model), *model.buffers()]
         self._values = [local_part(tensor).to("cpu", copy=True) for tensor in self._tensors]
 
-    @torch.no_grad()
     def restore(self) -> None:
-        for tensor, values in zip(self._tensors, self._values, strict=True):
-            local_part(tensor).copy_(values)
+        with rewriting(self._model):
+            for tensor, values in zip(self._tensors, self._values, strict=True):
+                local_part(tensor).copy_(values)
 
 
 @contextmanager
@@ -193,15 +203,3 @@ def swapped(model: nn.Module, load: Callable[[], None]) -> Iterator[None]:
         yield
     finally:
         own.restore()
-
-
-@contextmanager
-def evaluating(model: nn.Module) -> Iterator[None]:
-    """Switch all layers to evaluation mode, and restore each layer's mode afterwards."""
-    modes = {layer: layer.training for layer in model.modules()}
-    model.eval()
-    try:
-        yield
-    finally:
-        for layer, mode in modes.items():
-            layer.training = mode

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+import atexit
+import hashlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
-from typing import cast
+from itertools import chain
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from aggregation.param_space import is_frozen
-from peer.train.models.layout import unfreezable_parameters, unwrapped
+from aggregation.param_space import ParamSpace, is_frozen
+from peer.errors import ConfigError, TrainerError
+from peer.train.hardware.defaults import script_defaults
+from peer.train.models.layout import local_part, unfreezable_parameters, unwrapped
 from peer.train.models.master_weights import MasterWeights
+from peer.train.models.modes import in_mode, rewriting
+from peer.train.models.replica import replica_of
+from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.batches import SampleCounter
 from peer.train.script.optimizers import ScriptOptimizers
@@ -22,13 +30,14 @@ from peer.train.script.process import (
     RankCommand,
     SavedWeights,
     ScriptProcess,
-    evaluating,
     sharpened,
     swapped,
     unwrap_model,
 )
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
+
+T = TypeVar("T")
 
 
 class LeaderRank(ScriptProcess):
@@ -38,10 +47,19 @@ class LeaderRank(ScriptProcess):
         super().__init__(model, state)
         self.counter = SampleCounter(model, dist.get_world_size())
         self._group = _Group(model, unfreezes)
-        whole = self._group.gather(frozen_too=True)
-        self.model = cpu_replica(self._group.model, whole, {})
-        frozen = {name for name, tensor in self.model.named_parameters() if is_frozen(tensor)}
-        self._trainable = {name: tensor for name, tensor in whole.items() if self._group.thaws or name not in frozen}
+        live, changing = self._group.tensors(), self._group.changing_names()
+        copied = {*changing, *(name for name, tensor in live.items() if _is_sharded(tensor))}
+        whole = self._group.gather([name for name in live if name in copied])
+        copies = {live[name]: _copy_like(live[name], values) for name, values in whole.items()}
+        self.model = replica_of(self._group.model, copies)
+        self._sent = {name: copies[live[name]].detach() for name in changing}  # the replica's tensors
+        self._has_trained = False
+        self._is_verified = False  # all ranks had the right weights after the first mix
+
+    def note_exchanged(self, space: ParamSpace) -> None:
+        exchanged = {self.model.get_parameter(one.name) for one in space.segments if one.is_frozen}
+        parameters = unwrapped(self.model).named_parameters()
+        self._sent |= {name: one.detach() for name, one in parameters if one in exchanged}
 
     @property
     def has_whole_optimizers(self) -> bool:
@@ -55,32 +73,35 @@ class LeaderRank(ScriptProcess):
     def sharpen(self, ball: Ball | None) -> None:
         super().sharpen(ball)
         self._group.send(RankCommand.SHARPEN)
-        self._group.spread_ball(ball)
+        self._group.spread(ball)
 
     def evaluated(self, evaluate: Evaluate) -> Evaluate:
 
         def evaluate_on_ranks(_replica: nn.Module) -> float:
+            self._load_on_ranks()
             self._group.send(RankCommand.EVALUATE)
-            self._group.scatter(self._trainable)
             return self._group.evaluate_on_ranks(evaluate)
 
         return evaluate_on_ranks
 
     def broadcast(self, command: RankCommand) -> None:
+        gives_model = command in (RankCommand.START, RankCommand.OVER)
+        if gives_model:
+            self._load_on_ranks()
+            self._verify_ranks()
         self._group.send(command, self.state.round, self.state.is_fitted)
-        if command is RankCommand.GATHER:
-            for name, tensor in self._group.gather().items():
-                if name in self._trainable:  # the trainer rejects others that are trained
-                    self._trainable[name].copy_(tensor)
-        elif command in (RankCommand.START, RankCommand.OVER):
-            self._group.scatter(self._trainable)
+        if gives_model:
             self._group.keep_mixed()
+        elif command is RankCommand.GATHER:
+            self._has_trained = True
+            for name, tensor in self._group.gather(list(self._sent)).items():
+                self._sent[name].copy_(tensor)
 
     def spread_shared(self, load: Callable[[], None]) -> None:
-        self._group.send(RankCommand.SHOW)
         with swapped(self.model, load):
-            self._group.scatter(self._trainable)
-            self._group.keep_shown()
+            self._load_on_ranks()
+        self._group.send(RankCommand.SHOW)
+        self._group.keep_shown()
 
     def showing(self, load: Callable[[], None]) -> AbstractContextManager[None]:  # noqa: ARG002  all ranks must show the same
         return self._group.showing_mixed()
@@ -100,12 +121,31 @@ class LeaderRank(ScriptProcess):
         self._group.scatter_states([states[rank % len(states)] for rank in range(num_ranks)])
 
     def update_alone(self) -> bool:
-        current = {} if self._group.is_sharded else unwrapped(self._group.model).state_dict()
-        if any(name not in current or current[name].shape != tensor.shape for name, tensor in self._trainable.items()):
+        current = {} if self._group.is_sharded else self._group.tensors()
+        if any(name not in current or current[name].shape != tensor.shape for name, tensor in self._sent.items()):
             return False
-        for name, tensor in self._trainable.items():
-            tensor.copy_(current[name])
+        for name, tensor in self._sent.items():
+            tensor.copy_(current[name].detach())
         return True
+
+    def _load_on_ranks(self) -> None:
+        self._group.send(RankCommand.LOAD)
+        self._group.scatter(self._sent)
+
+    def _verify_ranks(self) -> None:
+        """Compare the weights of all ranks with the replica's, up to the first mix. Raises `ConfigError`."""
+        if self._is_verified:
+            return
+        self._group.send(RankCommand.VERIFY)
+        live = self._group.tensors()
+        sent = {name: _digest(tensor.to(live[name].dtype)) for name, tensor in self._sent.items()}
+        for rank, found in enumerate(self._group.gather_digests(list(sent))):
+            if wrong := [name for name, digest in found.items() if digest != sent.get(name)]:
+                raise ConfigError(
+                    f"rank {rank} of the script does not have the swarm's values of {named(wrong)}; "
+                    "all ranks must build the same model, and train it with DistributedDataParallel or fully_shard"
+                )
+        self._is_verified = self._has_trained
 
 
 class FollowerRank:
@@ -115,7 +155,7 @@ class FollowerRank:
         self.state = state
         self._group = _Group(model, unfreezes)
         self._masters = MasterWeights(model)
-        self._group.gather(frozen_too=True)
+        self._group.gather()
         self._evaluate = evaluate
         self._optimizers = ScriptOptimizers(self._group.model)
         self._second_gradient: SecondGradient | None = None
@@ -137,18 +177,19 @@ class FollowerRank:
             elif command is RankCommand.SQUARES:
                 self._group.spread_squares(self._optimizers)
             elif command is RankCommand.SHARPEN:
-                ball = self._group.spread_ball(None)
+                ball = self._group.spread(None)
                 self._second_gradient = sharpened(self._group.model, self._second_gradient, ball)
-            elif command is RankCommand.SHOW:
+            elif command is RankCommand.LOAD:
                 self._group.scatter({})
+            elif command is RankCommand.VERIFY:
+                self._group.gather_digests()
+            elif command is RankCommand.SHOW:
                 self._group.keep_shown()
             elif command is RankCommand.EVALUATE:
-                self._group.scatter({})
                 if self._evaluate is not None:
                     self._group.evaluate_on_ranks(self._evaluate)
             else:
                 if command in (RankCommand.START, RankCommand.OVER):
-                    self._group.scatter({})
                     self._group.keep_mixed()
                     self._masters.follow()
                     self.state.round = round
@@ -157,21 +198,55 @@ class FollowerRank:
 
 
 class _Group:
-    """The collective operations of a script. All ranks call each method together.
+    """The collective operations of a script. All ranks call each method together, and rank 0 has the arguments.
 
-    The FSDP and checkpoint modules of torch are imported late, because they would delay every script by a second.
+    Whole tensors travel between the CPUs, so no rank has to choose a GPU. Shards travel on the GPUs that hold them.
+    torch's functions for distributed checkpoints are not used, because they fail for `channels_last` and 8-bit layers.
+    Its modules for sharding are imported late, because they would delay every script by a second.
     """
 
     def __init__(self, model: nn.Module, unfreezes: bool | None) -> None:
-        from torch.distributed.fsdp import FSDPModule
-
         self.model = unwrap_model(model)
-        self.thaws = bool(unfreezable_parameters(self.model, unfreezes))
-        self.is_sharded = any(isinstance(layer, FSDPModule) for layer in self.model.modules())
+        # The parameters show FSDP 1 even if the script passes the module inside its wrapper, as Lightning does.
+        if any(getattr(one, "_fsdp_flattened", False) for one in self.model.parameters()):
+            raise TrainerError(
+                "murmuration.join cannot read a model in FullyShardedDataParallel (FSDP 1); use `fully_shard` or DDP: "
+                'fsdp_version=2 in transformers and accelerate, ModelParallelStrategy or "ddp" in Lightning'
+            )
+        self._unfreezes = unfreezes
+        self.is_sharded = any(map(_is_sharded, self.tensors().values()))
         # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
         self._commands = dist.new_group(backend="gloo", timeout=timedelta(days=365))
         self._mixed: SavedWeights | None = None
         self._shown: SavedWeights | None = None  # for the next round
+        atexit.register(self._close)
+
+    def _close(self) -> None:
+        """End the threads of gloo. One that frees a tensor while Python shuts down would abort the process."""
+        with suppress(ValueError):  # the script has destroyed all groups
+            dist.destroy_process_group(self._commands)
+        del self._commands
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return this rank's parameters and saved buffers, by their canonical names."""
+        self._shard()
+        plain = unwrapped(self.model)
+        buffers = [
+            (f"{prefix}.{name}".lstrip("."), buffer)
+            for prefix, layer in plain.named_modules(remove_duplicate=False)
+            for name, buffer in layer.named_buffers(recurse=False)
+            if name not in layer._non_persistent_buffers_set and buffer.layout == torch.strided
+        ]
+        return dict(chain(plain.named_parameters(remove_duplicate=False), buffers))
+
+    def changing_names(self) -> list[str]:
+        """Return the first name of each tensor that training may change."""
+        tensors, thawing = self.tensors(), set(unfreezable_parameters(self.model, self._unfreezes))
+        names: dict[Tensor, str] = {}
+        for name, tensor in tensors.items():
+            if tensor in thawing or not is_frozen(tensor):
+                names.setdefault(tensor, name)
+        return list(names.values())
 
     def keep_shown(self) -> None:
         """Copy this rank's model, which then replaces the start of the next round in `showing_mixed`."""
@@ -189,38 +264,48 @@ class _Group:
             self._shard()
 
     def send(self, command: RankCommand, round: int = 0, is_fitted: bool = False) -> None:
-        dist.broadcast(torch.tensor([int(command), round, int(is_fitted)]), src=0, group=self._commands)
+        message = torch.tensor([int(command), round, int(is_fitted)], device="cpu")
+        dist.broadcast(message, src=0, group=self._commands)
 
     def receive(self) -> tuple[RankCommand, int, bool]:
         """Return the next command, with the `round` and `is_fitted` of `LoopState` if it gives the script a model."""
-        message = torch.tensor([0, 0, 0])
+        message = torch.tensor([0, 0, 0], device="cpu")
         dist.broadcast(message, src=0, group=self._commands)
         command, round, is_fitted = message.tolist()
         return RankCommand(command), round, bool(is_fitted)
 
-    def gather(self, *, frozen_too: bool = False) -> dict[str, Tensor]:
-        """Gather the model's tensors on the CPU of rank 0. The other ranks get an empty dict."""
-        from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+    def spread(self, value: T) -> T:
+        """Return the `value` of rank 0."""
+        values = [value]
+        dist.broadcast_object_list(values, src=0, group=self._commands)
+        return values[0]
 
-        self._shard()
-        skips_frozen = not (frozen_too or self.thaws)
-        options = StateDictOptions(full_state_dict=True, cpu_offload=True, ignore_frozen_params=skips_frozen)
-        found = get_model_state_dict(self.model, options=options)
-        return {name: tensor for name, tensor in found.items() if isinstance(tensor, Tensor)}
+    def gather(self, names: Sequence[str] = ()) -> dict[str, Tensor]:
+        """Return these tensors whole on rank 0. Those without shards are the model's own."""
+        return {name: whole for name, whole in self._whole(names) if dist.get_rank() == 0}
 
-    def scatter(self, whole: dict[str, Tensor]) -> None:
+    def gather_digests(self, names: Sequence[str] = ()) -> list[dict[str, bytes]]:
+        """Return on rank 0 each rank's hashes of these tensors. Its other trained parameters have an empty hash."""
+        trained = {name: b"" for name, one in unwrapped(self.model).named_parameters() if one.requires_grad}
+        return self._collect(trained | {name: _digest(whole) for name, whole in self._whole(names)})
+
+    def scatter(self, whole: Mapping[str, Tensor]) -> None:
         """Load the tensors `whole` of rank 0 into the model. Other tensors are unchanged."""
-        from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
-
-        self._shard()
-        options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True, strict=False)
-        set_model_state_dict(self.model, {**whole}, options=options)  # a copy, because the call changes the dict
+        live = self.tensors()
+        forms = self.spread({name: (one.shape, one.dtype) for name, one in whole.items()})
+        with rewriting(self.model):
+            for name, (shape, dtype) in forms.items():
+                values = whole[name] if name in whole else torch.empty(shape, dtype=dtype, device="cpu")
+                if name in live and _is_sharded(live[name]):
+                    local_part(live[name]).copy_(_own_shard(values, live[name]))
+                    continue
+                values = self._broadcast(values)
+                if name in live:  # rank 0 may have further layers
+                    live[name].copy_(values)
 
     def gather_states(self, state: LoopState) -> list[bytes]:
         """Return the loop states of all ranks on rank 0."""
-        states = [b""] * dist.get_world_size()
-        dist.gather_object(state.dump(), states if dist.get_rank() == 0 else None, dst=0, group=self._commands)
-        return states
+        return self._collect(state.dump())
 
     def scatter_states(self, states: list[bytes] | None) -> bytes:
         """Return this rank's entry of the `states` of rank 0."""
@@ -232,15 +317,25 @@ class _Group:
         """Copy the squares of Adam from rank 0 to all ranks, whose replicas would otherwise drift apart."""
         optimizers.search()
         for state in optimizers.adam_states():
-            squares = state.squares.cpu()
-            dist.broadcast(squares, src=0, group=self._commands)
-            state.squares.copy_(squares)
+            state.squares.copy_(self._broadcast(state.squares))
 
-    def spread_ball(self, ball: Ball | None) -> Ball | None:
-        """Return the `ball` of rank 0."""
-        balls = [ball]
-        dist.broadcast_object_list(balls, src=0, group=self._commands)
-        return balls[0]
+    def _broadcast(self, tensor: Tensor) -> Tensor:
+        """Return the values of rank 0 on the CPU. gloo sends raw memory, so all ranks must use the same order."""
+        values = tensor.cpu().contiguous()
+        dist.broadcast(_bytes_of(values), src=0, group=self._commands)
+        return values
+
+    def _collect(self, value: T) -> list[T]:
+        values = [value] * dist.get_world_size()
+        dist.gather_object(value, values if dist.get_rank() == 0 else None, dst=0, group=self._commands)
+        return values
+
+    def _whole(self, names: Sequence[str]) -> Iterator[tuple[str, Tensor]]:
+        """Yield the tensors that rank 0 names. Shards are joined one tensor at a time, which spares the GPU."""
+        live = self.tensors()
+        for name in self.spread(list(names)):
+            if name in live:
+                yield name, _joined_shards(live[name]) if _is_sharded(live[name]) else live[name].detach()
 
     def _shard(self) -> None:
         """Reshard the model, because an evaluation leaves some layers gathered."""
@@ -252,32 +347,42 @@ class _Group:
 
     @torch.no_grad()
     def evaluate_on_ranks(self, evaluate: Evaluate) -> float:
-        with evaluating(self.model):
+        with script_defaults(), in_mode(self.model, is_training=False):
             return float(evaluate(self.model))
 
 
-def cpu_replica(
-    layer: nn.Module, whole: dict[str, Tensor], made: dict[nn.Parameter, nn.Parameter], at: str = ""
-) -> nn.Module:
-    """Return a module tree of the same classes with the tensors in `whole`. It can be inspected but not called."""
-    from torch.distributed.fsdp import FSDPModule
+def _is_sharded(tensor: Tensor) -> bool:
+    return hasattr(tensor, "device_mesh")
 
-    for name, inner in layer.named_children():
-        if name in ("_orig_mod", "_checkpoint_wrapped_module"):  # torch omits these wrappers from the names in `whole`
-            return cpu_replica(inner, whole, made, at)
-    kind = next(kind for kind in type(layer).__mro__ if not issubclass(kind, FSDPModule))
-    replica = cast("nn.Module", object.__new__(kind))
-    nn.Module.__init__(replica)
-    for name, parameter in layer._parameters.items():
-        replica._parameters[name] = None
-        if parameter is not None:
-            if parameter not in made:
-                made[parameter] = nn.Parameter(whole[at + name], parameter.requires_grad)
-            replica._parameters[name] = made[parameter]
-            whole[at + name] = made[parameter].detach()  # layers may share a parameter
-    for name, buffer in layer._buffers.items():
-        replica._buffers[name] = whole.get(at + name, buffer)
-    replica._non_persistent_buffers_set = set(layer._non_persistent_buffers_set)
-    for name, child in layer._modules.items():
-        replica._modules[name] = None if child is None else cpu_replica(child, whole, made, f"{at}{name}.")
-    return replica
+
+def _on_mesh(values: Tensor, sharded: Any) -> Tensor:
+    """Move `values` to the device on which the shards of `sharded` travel. Offloaded shards rest on the CPU."""
+    kind = sharded.device_mesh.device_type
+    return values.to(sharded.device if sharded.device.type == kind else kind)
+
+
+def _joined_shards(sharded: Tensor) -> Tensor:
+    moved: Any = _on_mesh(sharded.detach(), sharded)
+    whole: Tensor = moved.full_tensor().cpu()
+    return whole
+
+
+def _own_shard(values: Tensor, sharded: Any) -> Tensor:
+    """Return this rank's part of the `values` of rank 0."""
+    from torch.distributed.tensor import distribute_tensor
+
+    return distribute_tensor(_on_mesh(values, sharded), sharded.device_mesh, sharded.placements).to_local()
+
+
+def _copy_like(tensor: Tensor, values: Tensor) -> Tensor:
+    """Return a contiguous copy of `values` on the CPU. It is a parameter if `tensor` is one."""
+    copy = values.to("cpu", memory_format=torch.contiguous_format, copy=True)
+    return nn.Parameter(copy, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else copy
+
+
+def _bytes_of(contiguous: Tensor) -> Tensor:
+    return contiguous.flatten().view(torch.uint8)
+
+
+def _digest(tensor: Tensor) -> bytes:
+    return hashlib.sha256(_bytes_of(tensor.cpu().contiguous()).numpy().data).digest()

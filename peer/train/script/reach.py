@@ -26,12 +26,12 @@ class ScriptReach:
         self._optimizers = optimizers
         self._has_searched = False
         self._rows = rows
+        self._rate = math.inf
         self._highest_rate = 0.0  # so far, because the schedule of another site may be behind
         self._totals: dict[PublicKey, int] = {}  # each author's steps up to its last model; least recent first
 
     def of(self, slots: Sequence[Slot], site: Weighting, own_steps: int) -> list[float]:
         """Return the reach of each slot in a mix. `own_steps` are those of a round at this site."""
-        rate = self._rate()
         usual = _stretched(own_steps, self._rows, site)
         found = []
         for slot in slots:
@@ -39,20 +39,21 @@ class ScriptReach:
                 steps = usual if site.typical else math.inf  # the sizes behind it are unknown
             else:
                 steps = max(usual, _stretched(self._new_steps(slot.manifest), slot.manifest.samples, site))
-            found.append(rate * steps * SURGE)
+            found.append(self._rate * steps * SURGE)
         return found
 
-    def _rate(self) -> float:
-        """Return the highest learning rate. It is infinite unless all optimizers are relatives of Adam."""
+    def note_rate(self) -> None:
+        """Read the highest learning rate. It is infinite unless all optimizers are relatives of Adam."""
         if not self._has_searched or self._optimizers.are_outdated:
             self._has_searched = True
             self._optimizers.search()
         groups = [group for one in self._optimizers.alive() for group in getattr(one, "param_groups", ())]
         if not all("betas" in group for group in groups):
-            return math.inf
+            self._rate = math.inf
+            return
         rates = (float(group.get(key) or 0.0) for group in groups for key in RATES)
         self._highest_rate = max([self._highest_rate, *rates])
-        return self._highest_rate or math.inf
+        self._rate = self._highest_rate or math.inf
 
     def _new_steps(self, manifest: Manifest) -> float:
         """Return an author's steps since its last model here, or else its mean steps in a round."""

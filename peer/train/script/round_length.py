@@ -32,11 +32,16 @@ class RoundLength:
         self._batch_size = script.batch_size
         self._epoch_steps = script.epoch_steps
         self._total = 0  # steps of this process
-        self._first = 0  # `_total` at the start of the round
+        self._first = 0  # `_total` at the start of the round, or with pieces of the cycle
+        self._turn = -1  # the rounds of this cycle before the current one
+        self._first_of_turn = 0
 
     def begin(self) -> None:
         """Start a round."""
-        self._first = self._total
+        self._turn = (self._turn + 1) % self._learner.turns.count
+        self._first_of_turn = self._total
+        if not self._turn:
+            self._first = self._total
         if not self._total and self._batch_size is None and self._script.client is None:
             self._counter.start()
 
@@ -59,8 +64,14 @@ class RoundLength:
             self._look_for_last_batch(seen, max(1, counted.batches // passes))
 
     @property
-    def steps(self) -> int:
+    def steps_of_turn(self) -> int:
         """The steps of this round."""
+        due = -(-self.steps * (self._turn + 1) // self._learner.turns.count)
+        return max(0, self._first + due - self._first_of_turn)
+
+    @property
+    def steps(self) -> int:
+        """The steps between two mixes of a weight."""
         common = self._common_steps
         if not self._follows_rows:
             return common

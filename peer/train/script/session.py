@@ -24,7 +24,7 @@ import os
 import socket
 import sys
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -45,6 +45,7 @@ from peer.train.client.process import SOCKET_VARIABLE
 from peer.train.client.requests import TrainerOpened
 from peer.train.client.settings import LATER_JOIN_LINE, LOCAL_AVERAGE, MISSED, UNMIXED, TrainConfig
 from peer.train.failures import describe_error
+from peer.train.hardware.defaults import script_defaults
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor, trained_parameters
 from peer.train.script.adapters import adapter_of
@@ -88,7 +89,10 @@ class ScriptSession:
 
     @property
     def round(self) -> int:
-        """The number of rounds that the swarm has finished. A site that joins late starts in the swarm's round."""
+        """The number of rounds that the swarm has finished. A site that joins late starts in the swarm's round.
+
+        With `method.pieces` it counts cycles, which have the steps of a usual round.
+        """
         return self._state.round
 
     def step(self, loss: Tensor | float = math.nan) -> None:  # noqa: ARG002  subclasses report it
@@ -191,6 +195,7 @@ class LeaderSession(ScriptSession):
         self._commands = self._channel.commands()
         self._phase = Phase.LOOP
         self._pending: protocol.Command | None = None  # the command that waits for the current local steps
+        self._is_ahead = False  # with pieces: all processes continue their steps, unless `_collect` interrupts them
         self._counts_rounds = False  # the script has read a `round` above 0
         self._has_failed = False  # its exit code is not 0, in any phase
         self._saved_steps, self._saved_end = 0, ScriptEndRecord()
@@ -238,7 +243,8 @@ class LeaderSession(ScriptSession):
         assert client is not None
         assert client.advance is not None, "only the daemon of an app sends this request"
         self._trainer.show()
-        state = client.advance(self, self._trainer.learner.round)
+        with script_defaults():
+            state = client.advance(self, self._trainer.learner.round)
         if state.has_ended:
             self._skip_steps()
             self._checkpoint()
@@ -261,17 +267,27 @@ class LeaderSession(ScriptSession):
             if not is_needed:
                 self._site.broadcast(RankCommand.CONTINUE)
                 return
-            self._masters.note_trained()
-            if self._unmixed is not None and (unmixed := self._unmixed.check(self._masters)):
-                self._channel.notice(UNMIXED, unmixed)
-            if self._local_averages is not None and (local := self._local_averages.check()):
-                self._channel.notice(LOCAL_AVERAGE, local)
-            if not self._is_client:  # a whole `fit` may well lead back to the last local model
-                self._mixes.note_trained()
-            self._site.broadcast(RankCommand.GATHER)
-            trainer.keep()
-            self._service.answer(command)
+            assert isinstance(command, protocol.RunRequest), "no other command waits for local steps"
+            if trainer.needs_model(command.request):
+                self._collect()
+            if not trainer.has_second_part(command.request):
+                self._service.answer(command)
+            elif self._begin(command):
+                return
         self._answer()
+
+    def _collect(self) -> None:
+        """Give the trainer the model after the script's steps."""
+        self._is_ahead = False
+        self._masters.note_trained()
+        if self._unmixed is not None and (unmixed := self._unmixed.check(self._masters)):
+            self._channel.notice(UNMIXED, unmixed)
+        if self._local_averages is not None and (local := self._local_averages.check()):
+            self._channel.notice(LOCAL_AVERAGE, local)
+        if not self._is_client:  # a whole `fit` may well lead back to the last local model
+            self._mixes.note_trained()
+        self._site.broadcast(RankCommand.GATHER)
+        self._trainer.keep()
 
     def _end_loop(self, command: protocol.Command, *, is_current: bool) -> None:
         """Answer `command` with the steps so far. Discard them unless the site's model `is_current`."""
@@ -281,6 +297,7 @@ class LeaderSession(ScriptSession):
                 "the script's loop has ended without a step: call swarm.step(loss) after optimizer.step()"
             )
         trainer, self._pending = self._trainer, None
+        self._is_ahead = False
         self._skip_steps()
         if is_current and trainer.has_new_steps:
             trainer.keep()
@@ -317,31 +334,49 @@ class LeaderSession(ScriptSession):
             command = next(self._commands, None)
             if command is None or isinstance(command, protocol.Close):
                 self._leave()
+            is_light = isinstance(command, protocol.RunRequest) and not self._trainer.needs_model(command.request)
+            if self._is_ahead and not is_light:
+                self._collect()
             if isinstance(command, protocol.EndTraining):
                 self._checkpoint()
                 self._allow_last_lines()
                 continue
-            if isinstance(command, protocol.RunRequest):
-                begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
-                if begins is None:
-                    continue
-                if begins:
-                    self._pending = command
-                    self._state.round = self._trainer.learner.round
-                    self._start_steps()
-                    return
-            self._service.answer(command)
-        self._state.round = self._trainer.learner.round
+            if not isinstance(command, protocol.RunRequest):
+                self._service.answer(command)
+            elif self._begin(command):
+                return
+        self._state.round = self._trainer.learner.cycle
         self._trainer.show()
 
-    def _start_steps(self) -> None:
-        """Give all processes of the script the model that the trainer has loaded."""
-        if self._trainer.learner.method.features.mean_of_two:
+    def _begin(self, command: protocol.RunRequest) -> bool:
+        """Return True if the script must run before the answer to `command`. Otherwise answer it."""
+        begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
+        if begins is False:  # None: the daemon has got an error
+            self._service.answer(command)
+        return bool(begins) and self._start_steps(command)
+
+    def _start_steps(self, command: protocol.Command) -> bool:
+        """Give all processes of the script the model that the trainer has loaded. Return False if that fails."""
+        learner = self._trainer.learner
+        if self._is_ahead:
+            self._pending = command
+            self._site.broadcast(RankCommand.CONTINUE)
+            self._trainer.note_running()
+            return True
+        self._state.round = learner.cycle
+        if learner.method.features.mean_of_two or learner.turns.has_pieces:
             self._site.spread_shared(self._trainer.show)
-        self._site.broadcast(RankCommand.START)
+        try:
+            self._site.broadcast(RankCommand.START)
+        except ConfigError as error:
+            self._service.attempt(command, partial(_raise, error))
+            return False
+        self._pending, self._is_ahead = command, learner.turns.has_pieces
         self._masters.follow()
         self._mixes.note_mixed()
         self._note_mix()
+        self._trainer.note_running()
+        return True
 
     def _watch_exit(self) -> None:
         """Serve the daemon after the script's end. An exit handler cannot see the exit code, so wrap `sys.exit`."""
@@ -416,22 +451,26 @@ class LeaderSession(ScriptSession):
         except StoreError as error:
             self._channel.notice("checkpoint_not_saved", str(error))
 
-    def _save(self) -> None:
-        """Save the script's state beside a checkpoint of the model."""
-        trainer = self._trainer
+    def _copy_state(self) -> Callable[[], None]:
+        """Copy the script's state for a checkpoint of the model. Return the function that writes it, in any thread."""
+        trainer, steps = self._trainer, self.steps
         has_exited = self._phase is Phase.EXITED and not self._has_failed
         has_failed = self._phase is Phase.EXITED and self._has_failed
         total_rounds = trainer.learner.config.total_rounds
-        end = ScriptEndRecord(trainer.has_loop_ended, has_exited, total_rounds, self.steps, has_failed)
+        end = ScriptEndRecord(trainer.has_loop_ended, has_exited, total_rounds, steps, has_failed)
+        with heartbeats(self._channel.progress, "saving"):
+            states = self._site.dump_states() if steps != self._saved_steps and self._phase is Phase.LOOP else []
+        return partial(self._write_state, states, end)
+
+    def _write_state(self, states: list[bytes], end: ScriptEndRecord) -> None:
         try:
-            with heartbeats(self._channel.progress, "saving"):
-                if self.steps != self._saved_steps and self._phase is Phase.LOOP:
-                    self._files.write_states(self._site.dump_states())
-                    self._saved_steps = self.steps
-                is_news = end != self._saved_end and not self._saved_end.has_exited
-                if is_news and (end.has_loop_ended or has_exited or has_failed):
-                    self._files.write_end(end)
-                    self._saved_end = end
+            if states:
+                self._files.write_states(states)
+                self._saved_steps = end.steps
+            is_news = end != self._saved_end and not self._saved_end.has_exited
+            if is_news and (end.has_loop_ended or end.has_exited or end.has_failed):
+                self._files.write_end(end)
+                self._saved_end = end
         except StoreError as error:
             self._channel.notice("script_not_saved", str(error))
 
@@ -450,7 +489,7 @@ class LeaderSession(ScriptSession):
             process=self._site,
             on_progress=channel.progress,
             on_notice=channel.notice,
-            on_checkpoint=self._save,
+            on_checkpoint=self._copy_state,
             is_hurried=channel.is_hurried,
             advance_app=partial(self._advance_app, script.client),
         )
@@ -548,7 +587,7 @@ def join_swarm(
         epoch_steps=epoch_steps,
         higher_is_better=higher_is_better,
         is_resumed=is_resumed,
-        adapter=adapter_of(model),
+        adapter=adapter_of(site.model),
         function=function_name(evaluate),
         has_local_statistics=statistics == "local",
     )
@@ -561,7 +600,8 @@ def _has_leader_daemon(has_daemon: bool) -> bool:
     Raises `TrainerError` on all ranks if a daemon runs on another machine than rank 0, because it would wait forever.
     """
     is_elsewhere = os.environ.get("GROUP_RANK", "0") != "0"  # torchrun's number of this machine
-    daemons = torch.tensor([has_daemon and dist.get_rank() == 0, has_daemon and is_elsewhere], dtype=torch.int64)
+    places = [has_daemon and dist.get_rank() == 0, has_daemon and is_elsewhere]
+    daemons = torch.tensor(places, dtype=torch.int64, device="cpu")
     group = dist.new_group(backend="gloo")
     dist.all_reduce(daemons, group=group)
     dist.destroy_process_group(group)

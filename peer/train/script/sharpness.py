@@ -65,6 +65,7 @@ class _Twice(NamedTuple):
         before = [one.detach().clone() for one in (*moved, *statistics)]
         try:
             self._climb(moved)
+            torch.clear_autocast_cache()  # an outer block of autocast keeps its casts of the weights
             for parameter, gradient in zip(self.parameters, accumulated, strict=True):
                 parameter.grad = gradient
             self.closure()
@@ -72,6 +73,7 @@ class _Twice(NamedTuple):
             with torch.no_grad():
                 for tensor, values in zip((*moved, *statistics), before, strict=True):
                     tensor.copy_(values)
+            torch.clear_autocast_cache()
         return loss
 
     @torch.no_grad()

@@ -6,11 +6,13 @@ convert by Adam's bias correction.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import replace
 
 import torch
 
 from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SQUARES, STEPS, SharedSquares
+from aggregation.param_space import ParamSpace
 from aggregation.store import Store
 from peer.quoting import listed
 from peer.train.client.settings import SCRIPT_FITTED
@@ -28,7 +30,7 @@ class ScriptSquares:
     def __init__(self, learner: Learner, process: ScriptProcess) -> None:
         self._learner = learner
         self._process = process
-        self._steps_seen: int | None = None  # of Adam, after the last round; None: no search has followed a step
+        self._steps_seen = deque[int](maxlen=learner.turns.count)  # of Adam, after each round of the last cycle
 
     @property
     def are_shared(self) -> bool:
@@ -41,7 +43,7 @@ class ScriptSquares:
         """Why the script's squares stay on this site, or ""."""
         if self.are_shared:
             return ""
-        may_have_adam = self._steps_seen or not self._process.has_whole_optimizers
+        may_have_adam = any(self._steps_seen) or not self._process.has_whole_optimizers
         return self._learner.config.features.squares.why_off or (self._veto if may_have_adam else "") or NO_ADAM
 
     def follow(self) -> None:
@@ -51,8 +53,8 @@ class ScriptSquares:
             beta2 = float(learner.state.store[BETA2]) if not self._veto else None
             learner.method = replace(learner.method, algorithm=replace(algorithm, beta2=beta2))
 
-    def read(self, store: Store, num_steps: int) -> None:
-        """Copy Adam's squares into `store`, after `num_steps` local steps."""
+    def read(self, store: Store, num_steps: int, space: ParamSpace) -> None:
+        """Copy Adam's squares of the tensors in `space` into their `store`, after `num_steps` local steps."""
         if not num_steps or not self._learner.config.features.squares:
             return
         if not (states := self._states_after_steps()) or self._veto:
@@ -60,26 +62,27 @@ class ScriptSquares:
         if not self.are_shared:
             names = listed(self._process.optimizers.adam_names)
             self._learner.on_notice(SCRIPT_FITTED, f"the script trains with {names}, so its coarse squares are shared")
-        store[BETA2] = torch.tensor([states[0].beta2], dtype=torch.float64)
+        whole = self._learner.state.store if self._learner.turns.has_pieces else store
+        store[BETA2] = whole[BETA2] = torch.tensor([states[0].beta2], dtype=torch.float64)
         self.follow()
         store.state(STEPS, torch.zeros(1, dtype=torch.int64)).add_(num_steps)
         if ADDED in store and max(state.steps for state in states) <= num_steps:  # a new optimizer lacks that part
             store[ADDED].zero_()
         squares_D = store.state(SQUARES, store["x"])[0]
-        for span, state in self._spans(states):
+        for span, state in self._spans(states, space):
             squares_D[span].copy_(state.squares.reshape(-1)).mul_(_filled(store) / state.filled)
 
-    def write(self) -> None:
-        """Give Adam the shared squares, if the last mix has brought some."""
-        store = self._learner.state.store
+    def write(self, store: Store, space: ParamSpace) -> bool:
+        """Give Adam the shared squares of the tensors in `space`. Return False if the last mix has brought none."""
         if not self.are_shared or MIXED_AT not in store or not 0 < int(store[MIXED_AT]) == int(store[STEPS]):
-            return
-        if self._steps_seen is None:  # after a restart
+            return False
+        if not self._steps_seen:  # after a restart
             self._process.optimizers.search()
-        for span, state in self._spans(self._process.optimizers.adam_states()):
+        for span, state in self._spans(self._process.optimizers.adam_states(), space):
             shared = store[SQUARES][0, span] * (state.filled / _filled(store))
             state.squares.copy_(shared.view(state.squares.shape))
         self._process.spread_squares()
+        return True
 
     @property
     def _veto(self) -> str:
@@ -95,15 +98,15 @@ class ScriptSquares:
         """Return Adam's states. Search again if the script seems to have replaced its optimizer."""
         optimizers = self._process.optimizers
         states = optimizers.adam_states()
-        has_stalled = bool(states) and _total_steps(states) == self._steps_seen
-        if self._steps_seen is None or optimizers.are_outdated or has_stalled:
+        has_stalled = bool(states) and self._steps_seen.count(_total_steps(states)) == self._steps_seen.maxlen
+        if not self._steps_seen or optimizers.are_outdated or has_stalled:
             optimizers.search()
             states = optimizers.adam_states()
-        self._steps_seen = _total_steps(states)
+        self._steps_seen.append(_total_steps(states))
         return states
 
-    def _spans(self, states: list[AdamState]) -> list[tuple[slice, AdamState]]:
-        spans = {segment.shared_name: segment.span for segment in self._learner.space.segments}
+    def _spans(self, states: list[AdamState], space: ParamSpace) -> list[tuple[slice, AdamState]]:
+        spans = {segment.shared_name: segment.span for segment in space.segments}
         names = {parameter: name for name, parameter in self._process.named_parameters()}
         return [(spans[names[one.parameter]], one) for one in states if names[one.parameter] in spans]
 

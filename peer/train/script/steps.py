@@ -5,6 +5,7 @@ The trainer cannot call the script, so the script has done its steps before the 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -39,16 +40,19 @@ from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.sharpness import Ball
 from peer.train.script.squares import NO_ADAM, ScriptSquares
-from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
+from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.local_steps import keep_changed, watch_on
 from peer.train.trainer.part import LocalSteps, MixInput, StepsDone
+from peer.train.trainer.saving import is_large_script
 from peer.train.trainer.snapshots import check_file, merged_model
 
 FIRST_SCORE = "script.first_score"  # store key: the score of the untrained model, float64 [1]
 FLOWER_CLIENT = "a client of Flower expects the exact result of FedAvg"
 SEVERAL_OPTIMIZERS = "a member's script has several optimizers, and momentum can make a GAN collapse"
 UNFREEZES = "pass unfreezes=True to murmuration.join or its callback, at all sites"
+
+CopyState = Callable[[], Callable[[], None]]
 
 
 class ScriptSlices:
@@ -73,19 +77,19 @@ class ScriptSlices:
 class ScriptSteps(LocalSteps):
     """Counts the steps of `script`, and gives their result to the method. It is `Sliceable`.
 
-    `on_checkpoint()` is called with each checkpoint, so that the script's state can be saved too.
+    `on_checkpoint()` copies the script's state at each checkpoint, and returns the function that writes the copy.
     """
 
     has_own_optimizer = True
 
-    def __init__(
-        self, learner: Learner, script: Script, process: ScriptProcess, on_checkpoint: Callable[[], None]
-    ) -> None:
+    def __init__(self, learner: Learner, script: Script, process: ScriptProcess, on_checkpoint: CopyState) -> None:
         self.loop = cast(ScriptLoop, learner.oracle)
         self.length = RoundLength(learner, script, process.counter)
         self.squares = ScriptSquares(learner, process)
         self.has_loop_ended = False
         self.result: Tensor | None = None  # the model [D] for the script's last lines, if that is not the trainer's
+        self._running_since = time.monotonic()  # the script's loop, without its stops in this round
+        self._loop_s = 0.0  # the time of its steps in this round
         self._reach = ScriptReach(process.optimizers, script.samples)
         self._learner = learner
         self._script = script
@@ -102,7 +106,21 @@ class ScriptSteps(LocalSteps):
 
     @property
     def are_done(self) -> bool:
-        return self.has_loop_ended or self.loop.num_steps >= self.length.steps
+        return self.has_loop_ended or self.loop.num_steps >= self.length.steps_of_turn
+
+    @property
+    def has_unsent_steps(self) -> bool:
+        """Whether this round has steps to send, although the loop may have ended in an earlier one."""
+        return False
+
+    @property
+    def runs_ahead(self) -> bool:
+        """Whether the script has steps to take, which do not wait for the current exchange."""
+        return False
+
+    @property
+    def _has_ended(self) -> bool:
+        return self.has_loop_ended
 
     @property
     def has_several_optimizers(self) -> bool:
@@ -112,23 +130,38 @@ class ScriptSteps(LocalSteps):
     def _vetoes_momentum(self) -> bool:
         return self._learner.config.features.limits_momentum and self.has_several_optimizers
 
-    def begin_at(self, store: Store) -> None:
-        """Give the script the model and the squares with which its next steps start."""
-        self.loop.begin_at(store.get(ITERATE, store["x"])[0])
+    def begin_at(self, store: Store) -> bool:
+        """Give the script the model and the squares with which its next steps start. Return whether it has any."""
+        self.loop.load(store.get(ITERATE, store["x"])[0])
+        self.squares.write(self._learner.state.store, self._learner.space)
+        self._begin_steps()
+        return True
+
+    def _begin_steps(self) -> None:
+        self.loop.begin_round_of_script()
         self.length.begin()
-        self.squares.write()
         second, ball = self._process.second_gradient, _ball_of(self._learner.config)
         if ball != (second and second.ball):
             self._process.sharpen(ball)
+        self.note_running()
+
+    def note_running(self) -> None:
+        """Note that the script's loop continues now."""
+        self._running_since = time.monotonic() - self.duration(0.0)
+
+    def show(self) -> None:
+        """Load the swarm's newest model into the script's."""
+        self.loop.load(self._learner.x if self.result is None else self.result)
 
     def count(self, loss: Tensor | float) -> None:
         """Count an optimizer step. `on_progress` may raise."""
         loop, second = self.loop, self._process.second_gradient
         loop.num_steps += 1
+        self._loop_s = time.monotonic() - self._running_since
         # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
         loop.sum_of_losses = loop.sum_of_losses + (loss.detach() if isinstance(loss, Tensor) else loss)
         self.length.count(passes=2 if second is not None and second.was_used else 1)
-        self._learner.on_step("training", loop.num_steps, self.length.steps)
+        self._learner.on_step("training", loop.num_steps, self.length.steps_of_turn)
 
     def handlers(self) -> Handlers:
         return {SetResult: self._set_result}
@@ -147,7 +180,12 @@ class ScriptSteps(LocalSteps):
         self._narrow_features()
         return mix
 
+    def duration(self, run_s: float) -> float:  # noqa: ARG002  the script has run before
+        return self._loop_s if self.loop.num_steps else 0.0
+
     def reach(self, mix: MixInput) -> list[float]:
+        if not self._learner.turns.has_pieces:  # otherwise another thread may mix, and the script's has read the rate
+            self._reach.note_rate()
         return self._reach.of(mix.slots, self._learner.site, self.length.steps)
 
     def in_slices(self, gossip_step: int, store: Store) -> ScriptSlices:
@@ -162,7 +200,7 @@ class ScriptSteps(LocalSteps):
             loss = learner.method.train(store, self.loop, torch.tensor([num_steps]), learner.ctx(gossip_step))
         if not self.loop.has_exited:  # the script's last lines may do anything
             self._check_model()
-            self.squares.read(store, num_steps)
+            self.squares.read(store, num_steps, learner.space)
         if num_steps:
             self._note_round(store, float(loss[0]))
         learner.on_step("training", num_steps, num_steps)
@@ -173,14 +211,19 @@ class ScriptSteps(LocalSteps):
     ) -> SavedCheckpoint | None:
         if not is_new:
             return saved or (writer.status() if self.has_loop_ended else None)
-        if self._script.has_parts or self.has_loop_ended:  # the script's files must not be ahead of the model
+        if is_large_script(self._learner) and not self.has_loop_ended:
+            writer.then(self._on_checkpoint())  # the script's files must not be ahead of the model
+            return saved
+        if self._script.has_parts or self.has_loop_ended:
             saved = writer.settled() or saved
         if saved is None or not saved.error:
-            self._on_checkpoint()
+            self.closed()
         return saved
 
     def closed(self) -> None:
-        self._on_checkpoint()
+        write = self._on_checkpoint()
+        with heartbeats(self._learner.heartbeat, "saving"):
+            write()
 
     def resume_otherwise(self) -> bool | None:
         """Load a checkpoint from before the script got `unfreezes=True`."""
@@ -216,7 +259,7 @@ class ScriptSteps(LocalSteps):
             momentum = msgspec.structs.replace(features.momentum, asked=limited)
             features = msgspec.structs.replace(features, momentum=momentum)
         features = features.without("growth", because=self.length.why_not_counted, is_expected=True)
-        if self.has_loop_ended and config.script_fit != "off":
+        if self._has_ended and config.script_fit != "off":
             features = features.without("momentum", because="the script has ended", is_expected=True)
         for warning in features.warnings():
             if warning not in (*learner.method.features.warnings(), *config.features.warnings()):

@@ -8,6 +8,10 @@
 The trainer reads and writes the script's model in place, so the script's optimizer stays valid. Mixing changes only two
 parts of the optimizer's state: master weights (`peer.train.models.master_weights`) and Adam's squares
 (`peer.train.script.squares`).
+
+With pieces, most requests need neither the script's model nor its optimizer. `begin` starts those in a second thread,
+`count` returns True when the answer is ready, and `do` returns it. The thread also writes the snapshot of `Train`.
+So the caller repeats `begin` after the steps of a request that `has_second_part`.
 """
 
 from __future__ import annotations
@@ -27,11 +31,12 @@ from peer.config.peer_file import store_for
 from peer.config.protocols import traits_of
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.app_requests import AppState
-from peer.train.client.event_requests import ContinueSteps
+from peer.train.client.event_requests import BeginSteps, ContinueSteps
 from peer.train.client.requests import (
     A,
     AnyRequest,
     AverageModels,
+    CheckSnapshot,
     Mix,
     Train,
     TrainerOpened,
@@ -39,39 +44,48 @@ from peer.train.client.requests import (
     TrainFrom,
 )
 from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
+from peer.train.client.version_requests import AdmitModel, EvaluateModel, WriteModel
+from peer.train.hardware.defaults import has_own_dtype, own_defaults
 from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, with_huge_tensors
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
 from peer.train.script.files import ScriptLayout
 from peer.train.script.loop import ScriptLoop
+from peer.train.script.parts.background import Background
+from peer.train.script.parts.checkpoints import CheckpointPlan
 from peer.train.script.parts.client_requests import ClientRequests
-from peer.train.script.parts.early_checkpoints import EarlyCheckpoints
 from peer.train.script.parts.early_end import EarlyEnd
 from peer.train.script.parts.median_statistics import MedianStatistics
+from peer.train.script.parts.pieces import ScriptInPieces
 from peer.train.script.parts.random_start import StartCheck
 from peer.train.script.parts.result_check import ResultCheck
 from peer.train.script.parts.risks import RiskWatch
 from peer.train.script.parts.statistics_watch import StatisticsWatch
 from peer.train.script.process import LoopState, ScriptProcess
 from peer.train.script.script import Script
-from peer.train.script.steps import FIRST_SCORE, FLOWER_CLIENT, ScriptSteps
+from peer.train.script.steps import FIRST_SCORE, FLOWER_CLIENT, CopyState, ScriptSteps
 from peer.train.script_settings import with_codec_for
 from peer.train.trainer.kinds import STREAM, trainer_kind
+from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import Part
+from peer.train.trainer.parts.deltas import has_change_format
 from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.saving import writes_in_place
 from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_method, load_extensions
 
-NOT_FOR_CLIENTS = ("squares", "running_mean", "mean_of_two", "bound", "growth")
+NOT_FOR_CLIENTS = ("squares", "running_mean", "mean_of_two", "bound", "growth", "pieces")
+ONLY_READING = (CheckSnapshot, AdmitModel, WriteModel, EvaluateModel, BeginSteps, ContinueSteps)  # of the store
 STATE_COPIES = 5  # of the model; a checkpoint also has the running mean, the momentum and the squares
 
 
 class ScriptTrainer:
     """Holds the `Trainer` of a script, and tells the script when to run.
 
-    `process` has the script's optimizers. `on_checkpoint()` is called with each checkpoint. `is_hurried()` ends a slice
+    `process` has the script's optimizers. `ScriptSteps` describes `on_checkpoint`. `is_hurried()` ends a slice
     of local steps early. `advance_app` answers `AdvanceApp`. `Trainer` describes the other hooks.
     """
 
+    @own_defaults()
     def __init__(
         self,
         config: TrainConfig,
@@ -80,7 +94,7 @@ class ScriptTrainer:
         process: ScriptProcess | None = None,
         on_progress: ProgressHook = ignore,
         on_notice: NoticeHook = ignore,
-        on_checkpoint: Callable[[], None] = ignore,
+        on_checkpoint: CopyState = lambda: ignore,
         is_hurried: Callable[[], bool] = lambda: False,
         advance_app: Callable[[], AppState] = AppState,
     ) -> None:
@@ -90,8 +104,9 @@ class ScriptTrainer:
         space = with_huge_tensors(script.model, config, space)
         setup, self._loop = _script_setup(config, script, space, on_notice)
         process = process or ScriptProcess(script.model, LoopState())
+        process.note_exchanged(space)
         kind = trainer_kind(config)
-        parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd, EarlyCheckpoints]
+        parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd, CheckpointPlan]
         parts.append(partial(StartCheck, script=script))
         if script.client is None:
             parts += [StatisticsWatch, RiskWatch, ResultCheck]
@@ -100,7 +115,7 @@ class ScriptTrainer:
         self.trainer = Trainer(
             config,
             setup=setup,
-            steps=partial(ScriptSteps, script=script, process=process, on_checkpoint=on_checkpoint),
+            steps=partial(_script_steps, script=script, process=process, on_checkpoint=on_checkpoint),
             new_format=kind.new_format,
             parts=parts,
             on_progress=on_progress,
@@ -110,7 +125,8 @@ class ScriptTrainer:
         self._steps = self.trainer.part(ScriptSteps)
         self._script = script
         self._is_hurried = is_hurried
-        self._slice_ends_at = 0.0
+        self._background = Background()
+        self._slice_ends_at: float | None = None  # None: the script runs until the round's steps are done
         if config.script_fit == "off" and script.client is None:
             on_notice(UNFITTED_SCRIPT, "This swarm gives scripts no shared squares and no common start.")
         state = self.learner.state
@@ -118,20 +134,34 @@ class ScriptTrainer:
         if FIRST_SCORE in state.store:
             self._loop.direction.first_score = float(state.store[FIRST_SCORE])
 
+    @own_defaults()
     def open(self) -> TrainerOpened:
         return self.trainer.open()
 
+    @own_defaults()
     def reconfigure(self, config: TrainConfig) -> TrainerOpened:
+        self._background.discard()
         return self.trainer.reconfigure(_fitted(config, self._script, self.learner.space.width))
 
     def do(self, request: TrainerRequest[A]) -> A:
+        if self._background.has(request):
+            return cast(A, self._background.take())
+        self._background.discard()
+        return self._answer(request)
+
+    @own_defaults()
+    def _answer(self, request: TrainerRequest[A]) -> A:
+        if not isinstance(request, ONLY_READING):
+            self._wait_for_checkpoint()
         if isinstance(request, TrainFrom):  # `begin` has loaded the model
             return cast(A, self.trainer.do(Train(request.round, request.site)))
         if isinstance(request, AverageModels) and len(request.paths) == 1 and self._samples_members:
             self.trainer.start_from(request.paths[0], self.learner.state.gossip_step)  # it may be the final model
         return self.trainer.do(request)
 
+    @own_defaults()
     def close(self) -> None:
+        self._background.wait()
         self.trainer.close()
 
     @property
@@ -151,13 +181,43 @@ class ScriptTrainer:
         """Whether the script has taken steps in this round, and its last lines have left the model's layers intact."""
         model, space = self.learner.model, self.learner.space
         shapes = {name: tuple(one.shape) for name, one in chain(model.named_parameters(), model.named_buffers())}
-        return self._loop.num_steps > 0 and all(shapes.get(one.name) == one.shape for one in space.segments)
+        has_steps = self._loop.num_steps > 0 or self._loop.has_local_model
+        return has_steps and all(shapes.get(one.name) == one.shape for one in space.segments)
 
+    def needs_model(self, request: AnyRequest) -> bool:
+        """Return whether `request` may read or write the script's model. With pieces, most requests do neither."""
+        if not self.learner.turns.has_pieces:
+            return True
+        if self._background.has(request) or self._needs_only_store(request):
+            return False
+        if isinstance(request, Train):
+            return request.round != self.learner.state.gossip_step or self._steps.are_done
+        return not isinstance(request, BeginSteps | ContinueSteps)
+
+    def _needs_only_store(self, request: AnyRequest) -> bool:
+        """Return whether `request` leaves the script alone. The end of a cycle evaluates its model, and saves it."""
+        learner, state = self.learner, self.learner.state
+        match request:
+            case Train(round=gossip_step):
+                return gossip_step == state.gossip_step and state.trained
+            case Mix(round=gossip_step, next_round=next_step, has_more_hops=has_more_hops):
+                is_in_cycle = next_step == gossip_step + 1 and not learner.begins_cycle_at(next_step)
+                return gossip_step == state.gossip_step and state.trained and (has_more_hops or is_in_cycle)
+        return isinstance(request, CheckSnapshot | WriteModel)
+
+    @own_defaults()
     def begin(self, request: AnyRequest) -> bool:
         """Load the model that the local steps of `request` start from. Return False if it needs no steps."""
+        self._slice_ends_at = None
+        if self._background.has(request):
+            return False
+        self._background.discard()
+        if self._start_in_background(request):
+            return True
         match request:
             case ContinueSteps(budget_s=budget_s):
-                return self._begin_slice(budget_s)
+                self._slice_ends_at = time.monotonic() + budget_s
+                return self._begin_slice()
             case TrainFrom(path=path, round=gossip_step, site=site):
                 self.trainer.start_from(path, gossip_step)
             case Mix(next_round=next_step) if next_step == self.learner.state.gossip_step:
@@ -167,41 +227,74 @@ class ScriptTrainer:
             case _:
                 return False
         self.trainer.advance_to(gossip_step, site)
-        return self._begin_round(is_sampled=isinstance(request, TrainFrom))
+        if self._begin_round(is_sampled=isinstance(request, TrainFrom)):
+            return True
+        if not self.has_second_part(request):
+            return False
+        self.trainer.train_once(gossip_step, site)
+        return self._start_in_background(request)
+
+    def has_second_part(self, request: AnyRequest) -> bool:
+        """Return whether the next round's steps may begin before the answer to `request`."""
+        return self.learner.turns.has_pieces and isinstance(request, Train)
+
+    def _start_in_background(self, request: AnyRequest) -> bool:
+        """Start `request` in the second thread, if the script can train meanwhile. Return whether it does."""
+        learner = self.learner
+        if not (learner.turns.has_pieces and self._needs_only_store(request) and has_own_dtype()):
+            return False
+        if isinstance(request, Train) and not learner.is_over(request.round + 1):
+            self._steps.begin_at(learner.state.store)
+        if self._steps.runs_ahead:
+            self._background.start(request, self._answer)
+        return self._background.has(request)
+
+    def note_running(self) -> None:
+        """Note that the script's loop continues now, because all its processes have the model."""
+        self._steps.note_running()
 
     def count(self, loss: Tensor | float) -> bool:
         """Count an optimizer step, and return whether the trainer needs the model now. `on_progress` may raise."""
         steps = self._steps
         steps.count(loss)
-        if steps.are_done or steps.slices is None:
-            return steps.are_done
-        return time.monotonic() >= self._slice_ends_at or self._is_hurried()
+        if steps.are_done or self._background.has_answer:
+            return True
+        return self._slice_ends_at is not None and (time.monotonic() >= self._slice_ends_at or self._is_hurried())
 
+    @own_defaults()
     def count_as(self, examples: int) -> None:
         """For Flower: set the weight of this round's model."""
         self.trainer.part(ClientRequests).count_as(examples)
 
+    @own_defaults()
     def keep(self) -> None:
         """Save the script's progress, so that exchanges can use its model."""
         if (slices := self._steps.slices) is not None:
             slices.paused = self.learner.space.flatten(self.learner.model, out=slices.paused)
 
+    @own_defaults()
     def drop(self) -> None:
-        """Undo the script's steps of this round."""
+        """Undo the script's steps of this round. With pieces, they are kept unless the loop has ended."""
+        self._background.wait()
+        if self.has_loop_ended:
+            self._steps.restarted()
         self.trainer.interrupt()
         self.trainer.undo_steps()
 
+    @own_defaults()
     def show(self) -> None:
         """Load the trainer's current model into the script's model."""
-        result = self._steps.result
-        self._loop.load(self.learner.x if result is None else result)
+        self._background.wait()
+        self._steps.show()
 
     def end_loop(self) -> None:
+        self._background.wait()
         self._steps.has_loop_ended = True
         self._steps.length.end()
 
     def note_exit(self, *, can_evaluate: bool) -> None:
         """Note that the script has run its last lines. Errors of its `evaluate` no longer count."""
+        self._background.wait()
         self._loop.has_exited = True
         if not can_evaluate:
             self._loop.stop_evaluating()
@@ -216,31 +309,42 @@ class ScriptTrainer:
         """Whether each round starts from a received model, so that the trainer's own is not the swarm's."""
         return not traits_of(self.learner.config.protocol).all_members_train
 
+    def _wait_for_checkpoint(self) -> None:
+        """Call this before the store changes."""
+        if writes_in_place(self.learner):
+            with self.trainer.saver.stops:
+                self.trainer.saver.writer.wait()
+
     def _begin_round(self, *, is_sampled: bool) -> bool:
         state, steps = self.learner.state, self._steps
-        if steps.has_loop_ended:
+        if steps.has_loop_ended and not steps.has_unsent_steps:
             if not state.trained:
+                self._wait_for_checkpoint()
                 self.trainer.part(EarlyEnd).replace_steps(is_sampled=is_sampled)
             state.begin(state.gossip_step, trained=True)
         if state.trained:
             return False
         self.trainer.prepare_steps()
-        steps.begin_at(state.store)
-        return True
+        return steps.begin_at(state.store)
 
-    def _begin_slice(self, budget_s: float) -> bool:
+    def _begin_slice(self) -> bool:
+        if self.learner.turns.has_pieces:
+            return self._steps.begin_at(self.learner.state.store)
         slices = self._steps.slices
         if slices is None or slices.result is not None:
             return False
         if self._steps.has_loop_ended:
             self._loop.num_steps = 0
             return False
-        self._slice_ends_at = time.monotonic() + budget_s
         if slices.paused is None:
             self._steps.begin_at(slices.store)
         else:
             self.learner.space.unflatten_(self.learner.model, slices.paused)
         return True
+
+
+def _script_steps(learner: Learner, script: Script, process: ScriptProcess, on_checkpoint: CopyState) -> ScriptSteps:
+    return (ScriptInPieces if learner.turns.has_pieces else ScriptSteps)(learner, script, process, on_checkpoint)
 
 
 def _space_of(script: Script, config: TrainConfig) -> ParamSpace:
@@ -264,6 +368,11 @@ def _fitted(config: TrainConfig, script: Script, width: int) -> TrainConfig:
         features = features.without(*NOT_FOR_CLIENTS, because=reason, is_expected=True)
     if config.codec is None:
         features = features.without("half", "changes", because=reason, is_expected=True)
+        features = features.without("pieces", because=reason)
+    if config.held_squares_every and features.squares_every and has_change_format(config):
+        every = config.held_squares_every
+        squares = msgspec.structs.replace(features.squares, name="method.held_squares_every", asked=every)
+        features = msgspec.structs.replace(features, squares=squares, squares_every=every, holds_squares=True)
     return msgspec.structs.replace(config, swarm_features=features)
 
 

@@ -223,7 +223,7 @@ class _WeightLoader:
         versions. So a checkpoint from before the steps is preferred.
         """
         found = committed(self._folder) if self._folder.exists() else []
-        if not with_snapshots or not self._format.is_whole:
+        if not with_snapshots or not self._format.is_whole or self._swarm.method.pieces:
             found = [stored for stored in found if stored.header.kind == "checkpoint"]
         yield from sorted(
             found,

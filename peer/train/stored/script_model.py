@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, cast
 
-import safetensors.torch
 import torch
 from torch import nn
 
 from aggregation.param_space import Kind, ParamSpace, Segment
 from peer.errors import TrainerError
 from peer.train.local_task import LocalConfig, LocalTask
+from peer.train.script.adapters import adapter_file
 from peer.train.script.files import read_layout
 
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"  # the names that peft expects
@@ -63,12 +63,9 @@ class ScriptWeights(LocalTask):
 
     def write_adapter(self, model: nn.Module, folder: Path) -> None:
         """Write the files that peft loads, if the script has an adapter."""
-        state = model.state_dict()
-        if self.adapter is None or not all(name in state for _, name in self.adapter.names):
-            return
-        tensors = {saved: state[name].clone() for saved, name in self.adapter.names}
-        (folder / ADAPTER_WEIGHTS).write_bytes(safetensors.torch.save(tensors, metadata={"format": "pt"}))
-        (folder / ADAPTER_CONFIG).write_text(self.adapter.config, encoding="utf-8")
+        if self.adapter is not None and (content := adapter_file(self.adapter, model.state_dict())) is not None:
+            (folder / ADAPTER_WEIGHTS).write_bytes(content)
+            (folder / ADAPTER_CONFIG).write_text(self.adapter.config, encoding="utf-8")
 
     def data(self, path: str) -> Any:
         raise TrainerError(f"{path}: only the script can read this swarm's data")

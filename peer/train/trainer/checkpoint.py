@@ -172,7 +172,7 @@ def checkpoint_file(state: TrainerState) -> TensorFile:
     return tensor_file(tensors)
 
 
-def _is_large(state: TrainerState) -> bool:
+def is_large(state: TrainerState) -> bool:
     """Return whether a copy of `state` would take much main memory."""
     return _size_bytes(state) >= LARGE_STATE_BYTES
 
@@ -242,6 +242,7 @@ class CheckpointWriter:
         self.clock: Callable[[], float] = time.monotonic
         self.saved = self.saved_before = CheckpointId()  # the newest checkpoint on disk, and the one before it
         self.every_s = config.train.checkpoint_every_s
+        self.period = 1  # rounds; only the start of a multiple of them is saved
         self.duration_s = 0.0  # of the last checkpoint
         self._config = config
         self._space = space
@@ -302,7 +303,7 @@ class CheckpointWriter:
         The copy is rarely read, so it need not double the memory of the state. A file that is replaced within seconds
         usually never reaches the disk. Never raises for the disk.
         """
-        if _is_large(state):
+        if is_large(state):
             with contextlib.suppress(OSError), heartbeats(self._on_progress, "saving"):
                 if shutil.disk_usage(self._config.folder).free >= FREE_STATES * _size_bytes(state):
                     return state.copy(mapped=copy_to_file(state.store, self._config.folder))
@@ -314,7 +315,7 @@ class CheckpointWriter:
         Long rounds each have a checkpoint. It serves as their copy, so a large state is written once a round.
         """
         self.wait()
-        if _is_large(state):
+        if is_large(state):
             content = checkpoint_file(state)
             with contextlib.suppress(StoreError), heartbeats(self._on_progress, "saving"):  # `begin` reports errors
                 draft = self._snapshots.draft(content.pieces(), content.size_bytes, self._origin(state))
@@ -338,8 +339,10 @@ class CheckpointWriter:
         if is_over:
             return state.gossip_step > self.saved.gossip_step
         has_time = self.clock() - self._begun_s >= self.every_s
+        is_in_turn = state.gossip_step // config.gossip_steps % self.period == 0
         return (
             has_time
+            and is_in_turn
             and state.gossip_step - self.saved.gossip_step >= config.checkpoint_every_rounds * config.gossip_steps
         )
 
@@ -367,9 +370,27 @@ class CheckpointWriter:
         self._thread = threading.Thread(target=write, name="checkpoint")
         self._thread.start()
 
+    def then(self, write: Callable[[], None]) -> None:
+        """Call `write` in a thread after the running checkpoint, unless that fails. `wait` waits for both."""
+        running = self._thread
+
+        def write_later() -> None:
+            if running is not None:
+                running.join()
+            if not self._error:
+                write()
+                self.duration_s = self.clock() - self._begun_s
+
+        self._thread = threading.Thread(target=write_later, name="checkpoint")
+        self._thread.start()
+
+    @property
+    def is_busy(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
     def wait(self) -> None:
         """Wait until the running write has ended. Never raises."""
-        if self._thread is not None and self._thread.is_alive():
+        if self._thread is not None and self.is_busy:
             with heartbeats(self._on_progress, "saving"):
                 self._thread.join()
 

@@ -22,6 +22,7 @@ from peer.train.trainer.parts.deltas import ChangeFormat, ChangeWriter, has_chan
 from peer.train.trainer.parts.half_precision import HalfPrecisionWatch
 from peer.train.trainer.parts.overlap import OverlappingSteps
 from peer.train.trainer.parts.pairs import PairRequests, pair_format
+from peer.train.trainer.parts.pieces import PieceCheck, StepsInPieces
 from peer.train.trainer.parts.pushes import PushRequests, push_format
 from peer.train.trainer.parts.slices import SlicedSteps, with_pauses
 from peer.train.trainer.parts.stream import StreamRequests, stream_format
@@ -42,7 +43,7 @@ class Kind(NamedTuple):
 _COMMON = (DataRequests, VersionFiles, VersionFigures, MaskedFiles, HalfPrecisionWatch)
 ROUNDS = Kind(round_format, _COMMON)
 STREAM = Kind(stream_format, (*_COMMON, StreamRequests))
-CHANGES = Kind(ChangeFormat, (*_COMMON, ChangeWriter))
+CHANGES = Kind(ChangeFormat, (*_COMMON, ChangeWriter, PieceCheck))
 PAIRS = Kind(pair_format, (*_COMMON, PairRequests))
 PUSHES = Kind(push_format, (*_COMMON, PushRequests))
 
@@ -57,20 +58,23 @@ def new_trainer(
 ) -> Trainer:
     """Return a trainer with our local steps. `is_hurried()` ends a slice of them early. See `Trainer` for the rest."""
     kind = trainer_kind(config)
-    steps: Callable[[Learner], LocalSteps] = OwnSteps
-    if traits_of(config.protocol).is_asynchronous:
-        steps = partial(SlicedSteps, is_hurried=is_hurried)
-    elif config.overlap:
-        steps = partial(OverlappingSteps, is_hurried=is_hurried)
     return Trainer(
         config,
         setup=setup,
-        steps=steps,
+        steps=partial(_local_steps, is_hurried=is_hurried),
         new_format=kind.new_format,
         parts=kind.parts,
         on_progress=with_pauses(on_progress),
         on_notice=on_notice,
     )
+
+
+def _local_steps(learner: Learner, is_hurried: Callable[[], bool]) -> LocalSteps:
+    if traits_of(learner.config.protocol).is_asynchronous:
+        return SlicedSteps(learner, is_hurried)
+    if learner.config.overlap:
+        return OverlappingSteps(learner, is_hurried)
+    return StepsInPieces(learner, is_hurried) if learner.turns.has_pieces else OwnSteps(learner)
 
 
 def trainer_kind(config: TrainConfig) -> Kind:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import math
 import time
 import weakref
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -23,8 +23,10 @@ from aggregation.codecs.models import ModelCodec
 from aggregation.errors import NeedsError
 from aggregation.method import Method
 from aggregation.neighbourhood import Ctx, block
+from aggregation.param_space import ParamSpace
 from aggregation.seeding import rows_rng
 from aggregation.sites import Weighting
+from aggregation.stages.pieces import Piece, Turns
 from aggregation.store import MessageLayout, Store, fits_one_row
 from aggregation.vector_pool import empty_like
 from peer.core.sources import Source
@@ -35,6 +37,7 @@ from peer.train.data.saved_split import SavedSplit
 from peer.train.models.local_state import LocalState
 from peer.train.models.personal import SETTING, PersonalLayers
 from peer.train.models.statistics import MAX_STATISTIC
+from peer.train.models.watch import named
 from peer.train.oracles.base import Accuracy, GradientOracle, NoticeHook, ProgressHook, PublicSamples
 from peer.train.oracles.data_changes import DataSummary, data_notices
 from peer.train.oracles.gradient_watch import GradientWatch
@@ -100,6 +103,8 @@ class Learner:
         self.model = setup.model
         self.space = setup.space
         self.judged = setup.judged or setup.space
+        has_pieces = bool(self.method.features.pieces) and self.attacker is None and not setup.is_dry_run
+        self.turns = Turns(self.space, has_pieces=has_pieces)
         self.personal = PersonalLayers(self.model, self.space, config.selector)
         if self.personal.trained and config.privacy.epsilon:
             raise TrainerError(f"{SETTING}: privacy.epsilon forbids layers that learn without noise; set it to false")
@@ -132,6 +137,25 @@ class Learner:
         return self.state.gossip_step // self.config.gossip_steps
 
     @property
+    def piece(self) -> Piece:
+        """The part of the model that this round sends."""
+        return self.turns.piece(self.round)
+
+    @property
+    def begins_cycle(self) -> bool:
+        """Whether all pieces have just had their turn, or the rounds are over."""
+        return self.begins_cycle_at(self.state.gossip_step)
+
+    def begins_cycle_at(self, gossip_step: int) -> bool:
+        """Return whether `gossip_step` sends the first piece, or comes after the last round."""
+        return not self.turns.piece(gossip_step // self.config.gossip_steps).number or self.is_over(gossip_step)
+
+    @property
+    def cycle(self) -> int:
+        """The number of times that the whole model was mixed."""
+        return self.turns.cycle(self.state.store, self.round)
+
+    @property
     def oracle(self) -> GradientOracle:
         return self.data.oracle
 
@@ -144,17 +168,18 @@ class Learner:
     def can_measure_others(self) -> bool:
         """Whether a snapshot is its author's exact model, and measuring it can neither disturb training nor leak."""
         config = self.config
-        is_plain = config.takes_turns and config.disclosure.allows(Source.SOLO_MODEL)
+        is_plain = config.takes_turns and not self.turns.has_pieces and config.disclosure.allows(Source.SOLO_MODEL)
         is_shared = self.format.is_whole and not any(t.is_floating_point() for t in self.state.local.values())
         is_exact = not self.format.sends_differences and (config.codec is None or config.codec.name in EXACT)
         return is_plain and is_shared and is_exact and isinstance(self.oracle, LocalOracle)
 
     @property
     def norm(self) -> float:
-        """The norm of the model's parameters, cached until they change."""
+        """The norm of the model's parameters, cached until they change. With pieces, it is measured once a cycle."""
         x = self.state.store["x"]
-        if self._cached_norm is None or self._cached_norm.of() is not x or self._cached_norm.version != x._version:
-            self._cached_norm = _Norm(weakref.ref(x), x._version, norm(self.x, self.judged.parameters))
+        version = self.cycle if self.turns.has_pieces else x._version
+        if self._cached_norm is None or self._cached_norm.of() is not x or self._cached_norm.version != version:
+            self._cached_norm = _Norm(weakref.ref(x), version, norm(self.x, self.judged.parameters))
         return self._cached_norm.value
 
     @property
@@ -173,16 +198,22 @@ class Learner:
         self.config = config
         self.method = self._with_step(build_method(config, config.features, config.total_rounds))
 
-    def init_method(self, gossip_step: int) -> None:
-        """Start the state of the method from the current model."""
-        self.method.init(self.state.store, self.ctx(gossip_step))
+    def init_method(self, gossip_step: int, *, is_behind: bool = False) -> None:
+        """Start the state of the method from the current model. `is_behind`: its pieces are outdated."""
+        self.turns.init(self.method, self.state.store, self.ctx(gossip_step), is_behind=is_behind)
         self.format.init(self.state.store)
+        self._cached_norm = None
 
     def accuracy(self, x: Tensor | None = None) -> float:
         """Evaluate the model, or `x` [D], on the common test set, or else on held-out data. NaN if there is neither."""
         if self.setup.is_dry_run:
             return math.nan
         self.measured = self.oracle.accuracy(self.x if x is None else x)
+        return self.last_accuracy
+
+    @property
+    def last_accuracy(self) -> float:
+        """The result of the last evaluation."""
         found = self.measured.common or self.measured.own
         if found is None or found.value is None:
             return math.nan
@@ -206,6 +237,24 @@ class Learner:
             site=self.site,
             frac=min(1.0, round / total) if total else None,
         )
+
+    @contextmanager
+    def in_turn(self, gossip_step: int, degree: int = 0) -> Iterator[tuple[Store, Ctx]]:
+        """Yield the state and the context of the piece that `gossip_step` sends."""
+        with self.turns.within(self.state.store, self.ctx(gossip_step, degree)) as found:
+            yield found
+
+    def note_steps(self, before: Store) -> None:
+        """Measure the gradients of the local steps that have led from `before` to the state."""
+        span = self.turns.pieces[0].span if self.turns.has_pieces else None
+        self.gradients.note_steps(self.method.algorithm, before, self.state.store, span)
+
+    def note_divergence(self, gossip_step: int, x: Tensor, space: ParamSpace | None = None) -> None:
+        """Report that local steps are undone, because they have led to the model `x`, or to a piece with `space`."""
+        wrong = named([one.name for one in (space or self.space).segments if not x[one.span].isfinite().all()])
+        detail = f"round {gossip_step}: the model is not finite; its steps are undone ({wrong})"
+        self.on_notice("training_diverged", detail)
+        self.gradients.note_undone_steps()
 
     def outgoing(self) -> tuple[Tensor, Ctx]:
         """Return the message [1, W] for the neighbours, and the context for encoding it.

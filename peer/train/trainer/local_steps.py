@@ -50,7 +50,7 @@ class OwnSteps(LocalSteps):
             if rule is not None:
                 usual = rule.steps(usual, float(ctx.lr[0]), float(store.get(STEP_S, [0.0])[0]))
             fewer, stretch = learner.site.shortened(usual)
-            return fewer
+            return learner.turns.steps(fewer, gossip_step, config.total_rounds)
 
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
         oracle.after_gradient = learner.personal.new_round(config.step, self.rate)

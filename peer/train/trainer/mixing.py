@@ -14,12 +14,13 @@ from aggregation.algorithms import Algorithm
 from aggregation.contribution import slot_reputations
 from aggregation.neighbourhood import Ctx, Inbox, Meta, Outliers, Reach
 from aggregation.seeding import derived_seed, peer_number
+from aggregation.store import MessageLayout
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import ModelChange, ModelWeight
 from peer.identity import peer_id_of
 from peer.train.client.requests import LabelSuspects, Slot
 from peer.train.oracles.local import LocalOracle
-from peer.train.tensors import distances
+from peer.train.tensors import distances, norm
 from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.label_check import LabelCheck
 from peer.train.trainer.learner import Learner
@@ -45,7 +46,7 @@ class Mixing:
 
     def read(self, slots: Sequence[Slot]) -> ReceivedMessages:
         learner = self._learner
-        received = learner.format.read([slot.path for slot in slots], learner.x)
+        received = learner.format.read([slot.path for slot in slots], learner.x[learner.piece.span])
         if learner.attacker is not None:
             for name, vectors in learner.message.unpack(received.models).items():
                 learner.attacker.observe(name, vectors, [slot.manifest.author for slot in slots])
@@ -56,10 +57,14 @@ class Mixing:
         learner = self._learner
         if not learner.message.has_model:
             return 0.0
+        span, has_pieces = learner.piece.span, learner.turns.has_pieces
+        spans = (learner.judged.part(span) if has_pieces else learner.judged).parameters
         with heartbeats(learner.heartbeat, "comparing models"):
-            finite = [*filter(math.isfinite, distances(learner.x, received.models, learner.judged.parameters))]
+            found = distances(learner.x[span], received.models, spans, num_parts=learner.turns.count)
+        finite = [*filter(math.isfinite, found)]
         distance = sum(finite) / len(finite) if finite else 0.0
-        return distance / max(learner.norm, torch.finfo(learner.x.dtype).tiny)
+        size = norm(learner.x[span], spans) if has_pieces else learner.norm
+        return distance / max(size, torch.finfo(learner.x.dtype).tiny)
 
     def apply(self, mix: MixInput, *, is_behind: bool) -> dict[PeerId, ModelWeight]:
         """Apply the mixing rule, and return the weights. With too few models for its guarantee, there are none.
@@ -75,16 +80,17 @@ class Mixing:
         if learner.config.disclosure.data_may_steer:  # an evaluator reads local data without noise
             evaluator = learner.oracle.evaluator(ctx.rng(0, "samples to judge by"))
         arrived = {} if mix.received.arrived is None else {"x": mix.received.arrived}
-        channels = learner.message.unpack(mix.received.models)
+        channels = MessageLayout(learner.message.channels, learner.piece.space).unpack(mix.received.models)
         has_other_base_B = torch.tensor([mix.received.has_other_base])
         reach = None if learner.is_over(mix.gossip_step) else partial(self._reach, mix)
         inbox = Inbox(meta, channels, arrived, _hop_weights(slots, is_behind), has_other_base_B, reach)
+        if any(mix.received.is_empty):
+            inbox = replace(inbox, is_empty=torch.tensor([mix.received.is_empty]))
         self._check_labels(inbox, slots, ctx)
         is_last_step = (mix.gossip_step + 1) % learner.config.gossip_steps == 0
         ends_round = is_last_step and not (learner.is_over(mix.gossip_step) or mix.has_more_hops)
-        given = learner.method.mix(
-            learner.state.store, inbox, replace(ctx, eval=evaluator), last=ends_round, catching_up=mix.catching_up
-        )
+        with learner.turns.within(learner.state.store, replace(ctx, eval=evaluator)) as (store, ctx):
+            given = learner.method.mix(store, inbox, ctx, last=ends_round, catching_up=mix.catching_up)
         self.outliers = {} if given.outliers is None else _by_author(given.outliers, authors, slots)
         if not learner.method.has_enough_models(meta).all():
             return {}
@@ -135,7 +141,8 @@ def _label_check(learner: Learner) -> LabelCheck | None:
     oracle = learner.oracle
     is_rare = any(channel.name == "x" for channel in learner.message.rare)  # NaN in most messages
     has_models = learner.message.has_model and not is_rare and learner.config.disclosure.data_may_steer
-    return LabelCheck(oracle) if isinstance(oracle, LocalOracle) and has_models else None
+    is_whole = not learner.turns.has_pieces
+    return LabelCheck(oracle) if isinstance(oracle, LocalOracle) and has_models and is_whole else None
 
 
 def _by_author(outliers: Outliers, authors: Sequence[PeerId], slots: Sequence[Slot]) -> dict[PeerId, ModelChange]:

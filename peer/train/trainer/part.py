@@ -77,12 +77,19 @@ class LocalSteps(Part, ABC):
     def run(self, gossip_step: int, store: Store) -> StepsDone:
         """Apply the local steps before `gossip_step` to `store`."""
 
+    def duration(self, run_s: float) -> float:
+        """Return the time of the last local steps, if `run` has taken `run_s`."""
+        return run_s
+
     def reach(self, mix: MixInput) -> list[float]:
         """Return how far an honest member can have moved each weight of each slot (`aggregation.weights.reach`)."""
         return [math.inf] * len(mix.slots)
 
     def before_steps(self, before: TrainerState) -> None:
         """Correct `before`, the copy of the state to which the trainer returns if `run` fails."""
+
+    def restarted(self) -> None:
+        """Forget the local steps that no piece has sent, because another model has replaced the local one."""
 
     def resume_otherwise(self) -> bool | None:
         """Load a checkpoint that does not fit the model's layout. Return whether one exists, or None to give up."""

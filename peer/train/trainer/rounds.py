@@ -19,6 +19,7 @@ Shapes: D exchanged parameters, W entries of a message.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -48,7 +49,6 @@ from peer.train.client.requests import (
 )
 from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import described
-from peer.train.models.watch import named
 from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
 from peer.train.task import task_traits
 from peer.train.tensors import norm
@@ -103,6 +103,7 @@ class Trainer:
         self.steps = steps(self.learner)
         self._before: TrainerState | None = None  # the state before local steps that are not done yet
         self._unmixed: tuple[int, float] | None = None  # round and accuracy of the last evaluation before mixing
+        self._steps_s = 0.0  # the time of the local steps that no answer has reported yet
         self._num_hops = 0  # that are mixed in this gossip step
         self._is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
         try:
@@ -110,6 +111,8 @@ class Trainer:
             self._has_resumed = self._resume()
         except StoreError as error:
             raise TrainerError(str(error)) from error
+        learner = self.learner
+        learner.turns.follow_setting(learner.method, learner.state.store, learner.ctx(learner.state.gossip_step))
         self._privacy = private_rounds(config, setup, self.learner.state)
         self._mixing = Mixing(self.learner, self.steps)
         self.learner.save_split()
@@ -184,11 +187,12 @@ class Trainer:
 
     def save_if_due(self) -> SavedCheckpoint | None:
         """Start a checkpoint if one is due. Return the result of the newest complete one, unless it was returned."""
-        saved = self.saver.writer.settled()
-        is_due = self.saver.is_due
-        if is_due:
-            saved = self.saver.start_saving() or saved
-        return self.steps.saving(self.saver.writer, saved, is_new=is_due)
+        with self.saver.stops:
+            saved = self.saver.settled()
+            is_due = self.saver.is_due
+            if is_due:
+                saved = self.saver.start_saving() or saved
+            return self.steps.saving(self.saver.writer, saved, is_new=is_due)
 
     def privacy_status(self) -> PrivacyStatus | None:
         if self._privacy is None:
@@ -223,7 +227,8 @@ class Trainer:
             resumed=resumed,
             accuracy=accuracy,
             metric=ACCURACY if found is None else found.metric,
-            is_whole=learner.format.is_whole,
+            is_whole=learner.format.is_whole and not learner.turns.has_pieces,
+            num_pieces=learner.turns.count,
             own_accuracy=learner.measured.own,
             has_common_test=learner.measured.common is not None,
             privacy=self.privacy_status(),
@@ -242,11 +247,15 @@ class Trainer:
         """Run the local steps before `gossip_step`, unless they are done, and write a snapshot.
 
         A due checkpoint of the round's start is on disk when this returns, so the snapshot can be reproduced.
+        Only a large script with pieces does not wait for it.
         """
-        self._train_once(gossip_step, site)
+        self.train_once(gossip_step, site)
         round = gossip_step // self.learner.config.gossip_steps
         trained = self._write_snapshot(*self.learner.outgoing(), self._unmixed_accuracy(round))
-        return msgspec.structs.replace(trained, saved=self.saver.writer.settled())
+        with self.saver.stops:
+            saved = self.saver.settled()
+        steps_s, self._steps_s = self._steps_s, 0.0
+        return msgspec.structs.replace(trained, saved=saved, steps_s=steps_s, saving_s=self.saver.stops.take())
 
     def train_from(self, path: Path, gossip_step: int, site: Weighting = UNWEIGHTED) -> SnapshotWritten:
         """Load the model in `path`, then do the same as `train`."""
@@ -275,10 +284,18 @@ class Trainer:
             self._is_behind = gossip_step > state.gossip_step + per_round
             was_trained = state.trained and gossip_step // per_round == state.gossip_step // per_round
             state.begin(gossip_step, trained=was_trained or learner.is_over(gossip_step))
+            if self._is_behind and learner.turns.has_pieces:
+                self._fall_behind()
+
+    def _fall_behind(self) -> None:
+        """Let the neighbours' pieces replace the local ones, each in its turn."""
+        self.saver.writer.wait()
+        self._is_behind = False
+        self.learner.init_method(self.learner.state.gossip_step, is_behind=True)
 
     def prepare_steps(self) -> None:
         """Copy the state for `undo_steps`. A source whose steps begin before `train` calls this itself."""
-        if self._before is None:
+        if self._before is None and not self.learner.turns.has_pieces:
             self._before = self.saver.copy_before_steps()
             self.steps.before_steps(self._before)
 
@@ -288,11 +305,15 @@ class Trainer:
         if before is not None:
             self.saver.restore(before)
 
-    def _train_once(self, gossip_step: int, site: Weighting) -> None:
+    def train_once(self, gossip_step: int, site: Weighting) -> None:
         """Run the local steps before `gossip_step`, unless they are done. Undo them if they fail."""
         state = self.learner.state
         self.advance_to(gossip_step, site)
         if state.trained:
+            return
+        if self.learner.turns.has_pieces:  # the steps have a model of their own, and the source drops failed ones
+            self._take_steps(gossip_step)
+            state.trained = True
             return
         self.prepare_steps()
         before = self._before
@@ -306,19 +327,23 @@ class Trainer:
         state.trained = True
         self.saver.release(before)
 
+    def _take_steps(self, gossip_step: int) -> int:
+        """Run the local steps, and return their number."""
+        state, began = self.learner.state, time.monotonic()
+        state.loss, num_steps = self.steps.run(gossip_step, state.store)
+        self._steps_s = self.steps.duration(time.monotonic() - began)
+        state.steps += num_steps
+        return num_steps
+
     def _run_steps(self, gossip_step: int, before: TrainerState) -> None:
         learner, state = self.learner, self.learner.state
-        state.loss, num_steps = self.steps.run(gossip_step, state.store)
-        state.steps += num_steps
+        num_steps = self._take_steps(gossip_step)
         if math.isfinite(learner.norm) and math.isfinite(norm(learner.x, learner.judged.spans("buffer"))):
-            learner.gradients.note_steps(learner.method.algorithm, before.store, state.store)
+            learner.note_steps(before.store)
         else:  # neighbours would reject this model, and it would never recover; the next mix may help
-            wrong = named([one.name for one in learner.space.segments if not learner.x[one.span].isfinite().all()])
-            detail = f"round {gossip_step}: the model is not finite; its steps are undone ({wrong})"
-            learner.on_notice("training_diverged", detail)
+            learner.note_divergence(gossip_step, learner.x)
             self.saver.restore(before)
             state.loss = math.nan
-            learner.gradients.note_undone_steps()
         if self._privacy is not None and num_steps:
             self._privacy.hide(before.store["x"], state.store["x"], learner.ctx(gossip_step))
 
@@ -326,6 +351,8 @@ class Trainer:
         """Evaluate the model after its local steps if that is due, or else return the last such result."""
         learner = self.learner
         every = learner.config.evaluate_local_every
+        if learner.turns.has_pieces:  # x has only one piece of the local model
+            return learner.last_accuracy
         if self._num_hops and self._unmixed is not None:
             return self._unmixed[1]
         if every == 1 or learner.state.is_alone or self._unmixed is None or not 0 <= round - self._unmixed[0] < every:
@@ -398,7 +425,13 @@ class Trainer:
         learner = self.learner
         if learner.state.gossip_step == next_step and not has_more_hops:
             return self._finish_mix(slots)
-        self._train_once(gossip_step, site)  # does nothing, unless the trainer has crashed since `train`
+        self.train_once(gossip_step, site)  # does nothing, unless the trainer has crashed since `train`
+        if learner.turns.has_pieces and not has_more_hops:
+            if final := [slot for slot in slots if learner.is_over(min(next_step, slot.manifest.round))]:
+                return self.adopt(final[0].path, next_step)
+            if next_step > gossip_step + 1 and any(slot.manifest.round > gossip_step for slot in slots):
+                self._fall_behind()
+                slots = ()
         slots = [slot for slot in slots if learner.format.can_read(slot.path)]
         slots = sorted(slots, key=lambda slot: slot.manifest.author)  # the sum must not depend on the order of arrival
         received = self._mixing.read(slots)
@@ -437,6 +470,7 @@ class Trainer:
     def restart(self, gossip_step: int) -> None:
         """Start `gossip_step` and the method's state anew, because another model has replaced the local one."""
         self.saver.forget_copy()
+        self.steps.restarted()
         self.learner.state.is_alone = False
         self.begin(gossip_step)
         self.learner.init_method(gossip_step)
@@ -455,9 +489,10 @@ class Trainer:
         mixed = Mixed(
             round=learner.state.gossip_step,
             num_mixed=len(slots) if heard_enough else 0,
-            accuracy=learner.accuracy(),
+            accuracy=learner.accuracy() if learner.begins_cycle else learner.last_accuracy,
             disagreement=disagreement,
             saved=self.save_if_due(),
+            saving_s=self.saver.stops.take(),
             heard_enough=heard_enough,
             own_accuracy=learner.measured.own,
             standings=self._mixing.reputations(slots),

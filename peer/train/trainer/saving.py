@@ -6,6 +6,8 @@ Both need a copy of the state at the start of a round. So one copy serves both, 
 from __future__ import annotations
 
 import contextlib
+import time
+from dataclasses import replace
 
 from torch import nn
 
@@ -14,9 +16,46 @@ from peer.store.state_files import PERSONAL_FILE
 from peer.train.client.requests import SavedCheckpoint
 from peer.train.local_task import LocalTask
 from peer.train.tensors import trim_heap
-from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint, load_personal_layers
+from peer.train.trainer.checkpoint import (
+    CheckpointWriter,
+    TrainerState,
+    is_large,
+    load_checkpoint,
+    load_personal_layers,
+)
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.migration import sort_inputs
+
+
+class Stopwatch:
+    """Adds up the time inside its `with` blocks."""
+
+    def __init__(self) -> None:
+        self._total_s = 0.0
+
+    def __enter__(self) -> None:
+        self._total_s -= time.monotonic()
+
+    def __exit__(self, *_: object) -> None:
+        self._total_s += time.monotonic()
+
+    def take(self) -> float:
+        """Return the seconds since the last call."""
+        total_s, self._total_s = self._total_s, 0.0
+        return total_s
+
+
+def is_large_script(learner: Learner) -> bool:
+    """Return whether a script takes the local steps, in rounds, and the state is too large for a copy in memory."""
+    return not learner.has_own_model and learner.config.takes_turns and is_large(learner.state)
+
+
+def writes_in_place(learner: Learner) -> bool:
+    """Return whether a running checkpoint reads the store itself. Any change of the store must then wait for it.
+
+    With pieces, the next change comes too soon for that.
+    """
+    return is_large_script(learner) and not learner.turns.has_pieces
 
 
 class StateSaver:
@@ -26,6 +65,7 @@ class StateSaver:
         self.writer = CheckpointWriter(
             learner.config, learner.space.space_hash, on_progress=learner.heartbeat, on_notice=learner.on_notice
         )
+        self.stops = Stopwatch()  # of the trainer, for checkpoints
         self._learner = learner
         self._copy: TrainerState | None = None  # of the current state, if one was made for a checkpoint
         self._outdated: TrainerState | None = None  # a copy whose memory can be reused
@@ -60,7 +100,17 @@ class StateSaver:
     @property
     def is_due(self) -> bool:
         state = self._learner.state
-        return self.writer.is_due(state, is_over=self._learner.is_over(state.gossip_step))
+        is_over = self._learner.is_over(state.gossip_step)
+        return self.writer.is_due(state, is_over=is_over) and (is_over or not self._spans_rounds)
+
+    @property
+    def _spans_rounds(self) -> bool:
+        """Whether a checkpoint is under way that may take several of the short rounds with pieces."""
+        return self._learner.turns.has_pieces and self.writer.is_busy and is_large_script(self._learner)
+
+    def settled(self) -> SavedCheckpoint | None:
+        """Do the same as `CheckpointWriter.settled`, but wait for no checkpoint that may span rounds."""
+        return None if self._spans_rounds else self.writer.settled()
 
     def save(self) -> None:
         """Write a checkpoint and wait for it."""
@@ -72,13 +122,17 @@ class StateSaver:
         """Start a checkpoint. Return its result if it is complete, or else None.
 
         A thread writes the copy while the next local steps run. The copy lacks layers that a script trains but does not
-        exchange. With such layers, this waits for the write.
+        exchange. With such layers, this waits for the write. A script's steps do not change the store, so the thread
+        writes a large one without a copy.
         """
         learner, state = self._learner, self._learner.state
         has_local_parameters = any(isinstance(tensor, nn.Parameter) for tensor in state.local.values())
         if learner.is_over(state.gossip_step) or state.trained or (has_local_parameters and not learner.has_own_model):
             self.writer.begin(state)
             return self.writer.settled()
+        if writes_in_place(learner):
+            self.writer.begin(replace(state, local=learner.local.copied()))
+            return None
         self._copy = self.writer.begin_with_copy(state, self._copy or self._outdated)
         self._outdated = None
         return None

@@ -28,6 +28,7 @@ from aggregation.neighbourhood import Ctx, Values, VectorValues, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, MessageLayout, Store
 from peer.errors import TrainerError
+from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
 from peer.store.tensor_file import FileLayout, TensorFile, snapshot_layout
 from peer.system.atomic import atomic_write
@@ -59,6 +60,7 @@ class ReceivedMessages(NamedTuple):
     models: Values
     arrived: Tensor | None
     has_other_base: bool = False  # the swarm sends changes, but one of these models was fetched whole
+    is_empty: Sequence[bool] = ()  # for each piece: its author has no values
 
 
 class SnapshotFormat(ABC):
@@ -401,10 +403,13 @@ class PublicCopyFormat(SnapshotFormat):
         return self._whole.read(paths, own)
 
     def follow(self, copy: Path, steps: Sequence[Path], space: ParamSpace) -> str:
-        """Add the packets in `steps` to the public copy in the file `copy`. Return the reason to reject one, or ""."""
+        """Add the packets in `steps` to the public copy in the file `copy`. Return the reason to reject one, or "".
+
+        Raises `StoreError` if the disk is full. A write through a shared mapping would end the process instead.
+        """
         if reason := self.look(copy, space)[0]:
             return reason
-        whole = torch.from_file(str(copy), shared=True, size=self.size_bytes, dtype=torch.uint8)
+        whole = torch.from_file(str(copy), shared=False, size=self.size_bytes, dtype=torch.uint8)
         hat = whole[self.size_bytes - 4 * self._width :].view(torch.float32)  # the channels are contiguous in the file
         for path in steps:
             if reason := self._packet_layout.check(path):
@@ -416,6 +421,8 @@ class PublicCopyFormat(SnapshotFormat):
                 hat += self._codec.decode(packet)[0][0]
             except PacketError:
                 return "bad_file"
+        with as_store_errors(copy), copy.open("r+b") as file:
+            file.write(whole.numpy().data)
         return ""
 
 
@@ -427,7 +434,11 @@ VERSION_FILE = "model-for-version"
 
 def write_model(folder: Path, x_D: Tensor) -> OutgoingFile:
     """Write a model into `folder`. The next call replaces the file, but never changes it."""
-    content = tensor_file({"x": x_D})
+    return write_outgoing(folder, tensor_file({"x": x_D}))
+
+
+def write_outgoing(folder: Path, content: TensorFile) -> OutgoingFile:
+    """Write any `content` as `write_model` does."""
     path = folder / VERSION_FILE
     written = atomic_write(path, content.write, durable=False, chunk_bytes=chunk_bytes_for(content.size_bytes))
     return OutgoingFile(path, written.size_bytes, written.chunks)

@@ -70,6 +70,7 @@ class DaemonChannel:
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._sending = threading.Lock()  # another thread may send heartbeats
+        self._polling = threading.Lock()  # it also looks for commands
         self._next_progress_at = 0.0
         self._stage = ""
         self._in_command = False
@@ -97,8 +98,9 @@ class DaemonChannel:
         return bool(data)
 
     def _poll(self) -> None:
-        while select.select([self._socket], [], [], 0)[0] and self._read():
-            pass
+        with self._polling:
+            while select.select([self._socket], [], [], 0)[0] and self._read():
+                pass
 
     def is_hurried(self) -> bool:
         """Return whether the daemon has sent `Hurry` since the previous call."""
@@ -123,7 +125,7 @@ class DaemonChannel:
         self.send(protocol.CommandProgress(stage, done, total))
         if self._in_command:
             self._poll()
-            if not all(isinstance(command, protocol.EndTraining) for command in self._waiting):
+            if not all(isinstance(command, protocol.EndTraining) for command in list(self._waiting)):
                 raise InterruptedCommand
 
 

@@ -91,3 +91,14 @@ def test_bases_have_equal_names_only_with_equal_bits_and_agree_again_after_a_fau
     assert max(num_bases) > 1 == num_bases[-1]
     counters = world.all_counters()
     assert 0.5 < counters["changes_received"] / counters["models_admitted"] < 1
+
+
+PIECES = CHANGES | {"pieces": True, "local_steps": 8, "squares_every": 2, "squares_packed": True, "mean_rounds": 1}
+
+
+@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize("count", [3, 7])
+def test_pieces_give_all_the_same_model_again_after_a_fault(count, event):
+    world = played(count, 40, method=PIECES, topology=PAIRS, timeline=[{"at_round": 3, "event": EVENTS[event]}])
+    models = world.learning.models(range(count))
+    assert torch.equal(models, models[:1].expand_as(models))

@@ -79,6 +79,20 @@ def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_ca
     played(Setting(1, "hops", [SMALL] * 10, 3, LINEAR), story)
 
 
+def test_a_resting_device_shows_its_linked_neighbours():
+    async def story(world):
+        founder, other = world.devices
+        world.start(*world.devices)
+        await world.until_round(2)
+        await order(founder, lambda daemon: daemon.versions.finish())
+        await world.until_rest()
+        assert [(row.peer, row.linked) for row in founder.daemon.reporting.status().neighbours] == [
+            (other.identity.peer_id, True)
+        ]
+
+    played(Setting(1, "hops", [SMALL, SMALL], 3, LINEAR), story)
+
+
 def test_status_names_a_store_that_has_no_room_for_a_version():
     async def no_room(*_):
         raise StoreError("no room; raise `store.content_bytes`")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import sys
 from pathlib import Path
 
@@ -25,8 +24,6 @@ pytestmark = pytest.mark.processes
 def script(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     import torch._dynamo  # noqa: F401  optimizers need it: imported once, before anything is forked
 
-    if importlib.util.find_spec(request.param) is None:
-        pytest.skip(f"{request.param} is not installed")
     fork_trainers(monkeypatch)
     monkeypatch.setenv("OUT", str(tmp_path / "out"))
     monkeypatch.setenv("SITE", "0")

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 import safetensors.numpy
@@ -243,7 +244,8 @@ async def test_both_kinds_give_the_same_bytes(tmp_path: Path, monkeypatch: pytes
         inline = await exchange("inline", tmp_path / "inline", 1)
         process = await exchange("process", tmp_path / "process", -1, lambda: fork_trainers(monkeypatch))
     assert [t.sha256 for t in inline[0]] == [t.sha256 for t in process[0]]
-    assert inline[1] == process[1]
+    ours, theirs = ([msgspec.structs.replace(one, saving_s=0.0) for one in kind[1]] for kind in (inline, process))
+    assert ours == theirs
     assert len({t.sha256 for t in inline[0]}) == 9
 
 

@@ -1,7 +1,5 @@
 """A script's moving average through the real session, in its own loop and in Lightning."""
 
-import importlib.util
-
 import pytest
 import torch
 import trio
@@ -56,8 +54,6 @@ async def test_an_average_in_keep_stays_local_and_has_a_notice(tmp_path, monkeyp
     assert is_named
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(importlib.util.find_spec("lightning") is None, reason="lightning is not installed")
 async def test_the_order_of_lightnings_callbacks_changes_nothing(tmp_path, monkeypatch):
     first, means, is_named = await two_sites(tmp_path / "first", monkeypatch, "first")
     last, _, _ = await two_sites(tmp_path / "last", monkeypatch, "last")

@@ -422,7 +422,7 @@ def test_without_a_daemon_a_script_trains_alone() -> None:
 FAULTS = {
     "raise early": r"^trainer open: ValueError: no data here \(line.py:\d+\)$",
     "no join": r"^trainer open: line.py ended and never called murmuration.join$",
-    "raise:3": r"^trainer train: RuntimeError: mat1 and mat2 shapes cannot be multiplied .* \(line.py:\d+\)$",
+    "raise:3": r"^trainer train: RuntimeError: .*mat1 and mat2 shapes cannot be multiplied .* \(line.py:\d+\)$",
     "end:0": r"^trainer train: the script's loop has ended without a step: call swarm.step",
 }
 

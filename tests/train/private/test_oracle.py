@@ -125,8 +125,9 @@ def test_without_gradients_nothing_depends_on_the_records(founder, tmp_path, mon
         opened, sent, mixed = trainer.open(), trainer.train(0), trainer.mix(0, 1, 0, [])
         figures = trainer.do(EvaluateModel(trainer.do(WriteModel(None)).path, False, None))
         opened = replace(opened, data=replace(opened.data, version="", since_s=0.0))
-        sent = replace(sent, path=Path(), saved=None)
-        answers.append(repr((opened, sent, replace(mixed, saved=None), figures, trainer.learner.oracle.label_counts())))
+        sent = replace(sent, path=Path(), saved=None, steps_s=0.0, saving_s=0.0)  # the daemon sees durations anyway
+        mixed = replace(mixed, saved=None, saving_s=0.0)
+        answers.append(repr((opened, sent, mixed, figures, trainer.learner.oracle.label_counts())))
         assert math.isnan(sent.loss)
         trainer.close()
     assert answers[0] == answers[1]

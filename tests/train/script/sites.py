@@ -26,6 +26,7 @@ def new_swarm(recipe="hops", **settings):
 def swarm_of_0_7(**settings):
     """Return the settings that release 0.7.0 has written for a script."""
     released = {"mean_rounds": 8, "script_squares": "small", "limits_momentum": False, "limits_growth": False}
+    released |= {"pairs_from": 0, "held_squares_every": 0, "half_start": False}
     return new_swarm(**released | settings)
 
 
@@ -64,11 +65,11 @@ class Site:
         if trainer.begin(request):
             for loss in self.loop:
                 steps += 1
-                if trainer.count(loss):
+                if trainer.count(loss) and not (trainer.has_second_part(request) and trainer.begin(request)):
                     break
             else:
                 trainer.end_loop()
-                if not steps:
+                if not trainer.has_new_steps:
                     trainer.drop()
                     trainer.begin(request)
         self.steps_by_round.append(steps)

@@ -8,8 +8,7 @@ from torch import nn
 from peer.config.peer_file import PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.train.client.settings import TrainConfig
-from peer.train.export.writing import prepare_export, write_file, write_folder
-from peer.train.script.adapters import adapter_of
+from peer.train.export.writing import prepare_export, write_file
 from peer.train.script.files import ScriptFiles
 from peer.train.script.script import Script
 from peer.train.script.trainer import ScriptTrainer
@@ -17,7 +16,7 @@ from peer.train.stored.model import load_model
 from topology.registry import ComponentSpec
 
 
-def stored_model(folder, model):
+def stored_model(folder, model, adapter=None):
     swarm = SwarmFile(name="lab", task=ComponentSpec("script"))
     config = TrainConfig(
         swarm=swarm_id(swarm),
@@ -28,7 +27,7 @@ def stored_model(folder, model):
         layout="canonical",
         selector=ComponentSpec("trained"),
     )
-    trainer = ScriptTrainer(config, Script(model, 1, adapter=adapter_of(model)))
+    trainer = ScriptTrainer(config, Script(model, 1, adapter=adapter))
     trainer.trainer.saver.save()
     files = ScriptFiles(config.folder, b"script")
     files.open(has_checkpoint=True)
@@ -49,23 +48,3 @@ def test_tied_weights_load_strictly(tmp_path, form, load):
     write_file(prepare_export(stored_model(tmp_path, trained), form, merge=False), tmp_path / "model", ())
     fresh.load_state_dict(load(tmp_path / "model"))
     assert torch.equal(fresh["head"].weight, trained["embedding"].weight)
-
-
-@pytest.mark.slow  # peft imports transformers
-def test_peft_loads_the_adapter_and_the_new_head(tmp_path):
-    import peft
-
-    def base():
-        torch.manual_seed(1)
-        return nn.Sequential(nn.Linear(4, 6), nn.Linear(6, 2))
-
-    config = peft.LoraConfig(r=2, target_modules=["0"], modules_to_save=["1"], init_lora_weights=False)
-    model = peft.get_peft_model(base(), config)
-    nn.init.normal_(model.base_model.model[1].modules_to_save["default"].weight)
-    stored = stored_model(tmp_path, nn.ModuleDict({"inner": model}))
-    (tmp_path / "export").mkdir()
-    write_folder(prepare_export(stored, None, merge=False), tmp_path / "export", stored.task, each_class=False)
-    loaded = peft.PeftModel.from_pretrained(base(), tmp_path / "export")
-    inputs = torch.randn(3, 4)
-    assert torch.equal(loaded(inputs), model(inputs))
-    assert not torch.allclose(loaded(inputs), base()(inputs))

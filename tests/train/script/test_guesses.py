@@ -121,6 +121,7 @@ def test_a_counted_model_is_saved_and_copied_as_without_a_swarm():
     assert saved(model) == before
 
 
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("kind", ["script", "trace", "inner"])
 def test_a_torchscript_model_joins_and_is_counted(tmp_path, kind):

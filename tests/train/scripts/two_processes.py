@@ -10,17 +10,16 @@ import os
 import signal
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import murmuration
+from tests.train.two_ranks import launch
 
 
 def train(rank):
-    dist.init_process_group("gloo", init_method=f"file://{os.environ['MEETING']}", rank=rank, world_size=2)
     torch.manual_seed(3)
     model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
     model[0].requires_grad_(False)
@@ -66,22 +65,4 @@ def train(rank):
         print(f"rank {rank}: {float(score(model.eval())):.6f}\n", end="", flush=True)  # one write to the shared pipe
 
 
-def start(rank):
-    if child := os.fork():
-        return child
-    os.setsid()
-    os.environ |= {"RANK": str(rank), "WORLD_SIZE": "2"}
-    train(rank)
-    raise SystemExit
-
-
-if "RANK" in os.environ:
-    train(int(os.environ["RANK"]))
-    raise SystemExit
-ranks = {start(0), start(1)}
-first, status = os.wait()
-if status:  # the others end, and with them the launcher
-    for rank in ranks - {first}:
-        os.kill(rank, signal.SIGTERM)
-    raise SystemExit(f"Root Cause (first observed failure):\n[0]:\n  traceback : Signal {status} received")
-os.wait()
+launch(train)

@@ -1,7 +1,9 @@
 """Trainers that send changes in four bits, and keep their further copies in files."""
 
 import shutil
+from types import SimpleNamespace
 
+import psutil
 import pytest
 import safetensors.torch
 import torch
@@ -102,6 +104,21 @@ def test_a_bad_change_is_rejected(tmp_path, name, value, reason):
     assert one.admit(tmp_path / "bad").reason == reason
 
 
+@pytest.mark.parametrize("level", [0x77, 0x88])
+@pytest.mark.parametrize("scale", [-3.0, -0.1, 1e-3, 0.1, 0.3, 1.0, 3.0])
+def test_a_change_is_judged_like_the_model_that_it_gives(tmp_path, scale, level):
+    one, other = trainers = pair(tmp_path)
+    learner, base = one.learner, play(trainers, [0])[ITERATE][0]
+    tensors = safetensors.torch.load(other.train(1).change.path.read_bytes())
+    tensors["scale"].fill_(scale)
+    tensors["levels"].fill_(level)
+    path = tmp_path / "change"
+    path.write_bytes(b"".join(tensor_file(tensors).pieces()))
+    size = learner.format.read([path], base).models.slot(0, slice(0, len(base)), base.device).norm()
+    assert learner.format.look(path, learner.judged)[1] >= 0.9999 * size
+    assert one.admit(path).reason == ("norm_too_large" if size > learner.norm_cap else "")
+
+
 def test_a_restart_keeps_the_base_and_the_error(tmp_path):
     trainers = pair(tmp_path / "restarted")
     play(trainers, range(2))
@@ -118,6 +135,7 @@ def test_the_largest_local_change_outlasts_a_version_and_a_restart(tmp_path):
 
 
 def test_copies_in_files_change_no_bit(tmp_path, monkeypatch):
+    monkeypatch.setattr(psutil, "disk_partitions", lambda **_: [SimpleNamespace(mountpoint="/", fstype="ext4")])
     in_memory = play(pair(tmp_path / "memory"), range(4))
     monkeypatch.setattr(vector_pool, "LARGE_BYTES", 1000)
     monkeypatch.setattr(vector_pool, "PIECE_ENTRIES", 256)
@@ -130,6 +148,15 @@ def test_copies_in_files_change_no_bit(tmp_path, monkeypatch):
     assert sum(map(vector_pool.is_in_file, resumed.values())) == 6
     with resumed.within(slice(300, 900)) as part:
         assert part.resting(ITERATE).data_ptr() == resumed[ITERATE][:, 300:].data_ptr(), "a span is not copied"
+
+
+def test_copies_stay_in_memory_where_each_write_needs_new_blocks(tmp_path, monkeypatch):
+    monkeypatch.setattr(vector_pool, "LARGE_BYTES", 1000)
+    mounts = [
+        SimpleNamespace(mountpoint=path, fstype=kind) for path, kind in ((tmp_path.resolve(), "btrfs"), ("/", "xfs"))
+    ]
+    monkeypatch.setattr(psutil, "disk_partitions", lambda **_: mounts)
+    assert not vector_pool.is_in_file(play(pair(tmp_path), range(2))[ITERATE])
 
 
 def test_copies_stay_in_memory_if_the_disk_is_nearly_full(tmp_path, monkeypatch):

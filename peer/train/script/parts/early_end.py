@@ -7,6 +7,9 @@ it replaces its local steps with
 
 So it repeats its last pull where the others pull against it, and leaves them free where they agree. The site learns
 only from a mix that the others have ended too. Nothing has balanced its pull of that round, so it takes that one back.
+
+In hops, a site meets only a few others. With `method.pairs_from`, a sum therefore reports the steps of all its members.
+So each site knows whether any script still trains, which also decides when its own last lines may run.
 """
 
 from __future__ import annotations
@@ -15,11 +18,14 @@ from collections.abc import Iterable, Sequence
 from typing import cast
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 
 from aggregation.stages.best_model import restart_mean
+from aggregation.stages.pieces import Piece
 from aggregation.store import Store
 from peer.core.messages import Manifest
+from peer.train.client.requests import SnapshotWritten
 from peer.train.script.steps import ScriptSteps
 from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.rounds import Trainer
@@ -31,37 +37,54 @@ class EarlyEnd(Part):
     """Notices which scripts have ended, and replaces the local steps of this one after its end."""
 
     def __init__(self, trainer: Trainer) -> None:
-        self._learner = trainer.learner
+        self._learner = learner = trainer.learner
         self._steps = cast(ScriptSteps, trainer.steps)
         self._neighbours = NeighbourSteps()
         self._had_steps = True  # in the newest round
-        self._is_early = False  # a neighbour has trained in a round in which this script has not
-        self._pull: Tensor | None = None  # the change by the bounds in the newest round, bfloat16 [1, D]
+        self._num_quiet = learner.turns.count  # rounds since a neighbour has trained and this script has not
+        self._num_ended = 0  # rounds in a row in which a neighbour had no steps
+        self._pull: tuple[Piece, Tensor] | None = None  # the newest change by the bounds, bfloat16 [1, D]
+        self._met: list[Manifest] = []  # in the hops of this round so far
+
+    def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:
+        return replace(snapshot, steps=snapshot.steps + sum(one.steps for one in self._met_in_round()))
 
     def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  manifests count in any case
-        if mix.gossip_step % self._learner.config.gossip_steps == 0 and not any(slot.is_sum for slot in mix.slots):
-            self._neighbours.note(slot.manifest for slot in mix.slots)
-            self._steps.length.some_have_ended = self._neighbours.some_have_ended
-            self._is_early = self._neighbours.some_train and not self._had_steps
+        config = self._learner.config
+        met = [*self._met_in_round(), *(slot.manifest for slot in mix.slots)]
+        self._met = met if config.pairs_from and mix.has_more_hops else []
+        is_complete = not mix.has_more_hops if config.pairs_from else not any(slot.is_sum for slot in mix.slots)
+        if mix.gossip_step % config.gossip_steps == 0 and is_complete:
+            self._neighbours.note(met)
+            self._num_ended = self._num_ended + 1 if self._neighbours.some_have_ended else 0
+            self._steps.length.some_have_ended = self._num_ended >= self._learner.turns.count
+            self._num_quiet = 0 if self._neighbours.some_train and not self._had_steps else self._num_quiet + 1
+
+    def _met_in_round(self) -> list[Manifest]:
+        """A version may end a round between two hops."""
+        return [one for one in self._met if one.round == self._learner.state.gossip_step]
 
     def replace_steps(self, *, is_sampled: bool) -> None:
         """Defend this site's part of the model in a round without steps. A sampled site cannot see who trains."""
-        learner, loop = self._learner, self._steps.loop
+        learner = self._learner
         self._had_steps = False
-        restart_mean(learner.state.store)  # the mean is the script's result, and later mixes must not lag behind
-        if not learner.config.disclosure.data_may_steer:  # the last progress has no noise
-            return
-        if loop.progress is not None:
-            set_bounds(learner.state.store, loop.progress)
-            loop.progress = None
-        x, last_pull = learner.state.store["x"], self._pull
-        self._pull = None
+        with learner.in_turn(learner.state.gossip_step) as (store, _):
+            restart_mean(store)  # the mean is the script's result, and later mixes must not lag behind
+            if learner.config.disclosure.data_may_steer:  # otherwise the last progress has no noise
+                self._defend(store, learner.piece, is_sampled=is_sampled)
+
+    def _defend(self, store: Store, piece: Piece, *, is_sampled: bool) -> None:
+        if (progress := self._steps.loop.progress.pop(piece.space, None)) is not None:
+            set_bounds(store, progress)
+        x, last_pull = store["x"], None
+        if self._pull is not None and self._pull[0] is piece:
+            last_pull, self._pull = self._pull[1], None
         if is_sampled:
-            apply_bounds(learner.state.store, learner.space.parameters)
-        elif self._is_early:
+            apply_bounds(store, piece.space.parameters)
+        elif self._num_quiet < self._learner.turns.count:  # the last steps of a neighbour need a cycle to arrive
             before = x.clone()
-            apply_bounds(learner.state.store, learner.space.parameters)
-            self._pull = before.neg_().add_(x).bfloat16()
+            apply_bounds(store, piece.space.parameters)
+            self._pull = piece, before.neg_().add_(x).bfloat16()
         elif last_pull is not None:
             x -= last_pull
 

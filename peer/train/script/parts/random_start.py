@@ -10,26 +10,31 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import reduce
+from operator import or_
 from pathlib import Path
+from typing import cast
 
 import msgspec
 import torch
 from torch import Tensor
 
-from aggregation.param_space import ParamSpace
+from aggregation.param_space import ParamSpace, Segment
 from peer.config.traits import traits_in
 from peer.identity import peer_id_of
 from peer.train.client.requests import (
     Handlers,
+    OutgoingFile,
     Slot,
     TrainerAck,
     TrainerOpened,
 )
-from peer.train.client.version_requests import TakeStart
+from peer.train.client.version_requests import StartTaken, TakeHalfStart, TakeStart, WriteHalfStart
 from peer.train.script.script import Script
 from peer.train.trainer.part import MixInput, Part
+from peer.train.trainer.parts.deltas import ChangeFormat
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.snapshots import check_file, merged_model
+from peer.train.trainer.snapshots import check_file, merged_model, write_outgoing
 from topology.traits import Trait
 
 APART = 0.7  # ||v - x|| / ||x|| is 1.4 for two random models, and below 0.3 after a typical round from a common start
@@ -37,6 +42,7 @@ DEVIATIONS = 6.0  # standard errors by which the statistics of two draws may dif
 MIN_COMPARED = 30  # entries; the statistics of a smaller tensor mean little
 MIN_RANDOM = 1000  # with fewer random weights, a mean of different starts does little harm
 KEPT = 0.5  # of the start, in the local model; a client that keeps less has no use for a start
+NOT_RANDOM = "they differ from the swarm's first weights, and are not just random"
 FOREIGN = 0.25  # of the local model's projection
 
 
@@ -59,12 +65,13 @@ class StartCheck(Part):
         self._chosen: Tensor | None = None
 
     def handlers(self) -> Handlers:
-        return {TakeStart: self._take_start}
+        return {TakeStart: self._take_start, WriteHalfStart: self._write_half, TakeHalfStart: self._take_half}
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         config = self._learner.config
         is_fitted = config.script_fit != "off" and config.first_weights == "common" and not self._is_client
-        return msgspec.structs.replace(opened, needs_start=is_fitted and not opened.resumed)
+        is_half = config.half_start and isinstance(self._learner.format, ChangeFormat)
+        return msgspec.structs.replace(opened, needs_start=is_fitted and not opened.resumed, has_half_start=is_half)
 
     def _take_start(self, path: Path) -> TrainerAck:
         """Take the swarm's first weights, unless the script has loaded trained ones. Then write a checkpoint."""
@@ -76,11 +83,40 @@ class StartCheck(Part):
             learner.x.copy_(start_D)
             learner.init_method(0)
         elif not torch.equal(learner.x, start_D):
-            learner.on_notice("start_kept", "they differ from the swarm's first weights, and are not just random")
+            learner.on_notice("start_kept", NOT_RANDOM)
         self._has_common_start = torch.equal(learner.x, start_D)
         self._saver.forget_copy()
         self._saver.save()
         return TrainerAck()
+
+    def _write_half(self) -> OutgoingFile:
+        learner = self._learner
+        store = learner.state.store
+        return write_outgoing(learner.config.folder, learner.format.written(store, store["x"], learner.ctx(0)))
+
+    def _take_half(self, path: Path, rounded: Sequence[bytes]) -> StartTaken:
+        """Take the random tensors of the swarm's first weights, and write a checkpoint. Equal tensors stay exact."""
+        learner = self._learner
+        changes = cast(ChangeFormat, learner.format)
+        if learner.state.steps or learner.state.gossip_step or changes.look(path, learner.judged)[0]:
+            return StartTaken(b"", changes.whole_base)
+        start_D, segments = learner.read_mean([path]), learner.space.in_half.segments
+        halved = [one for one in segments if one.kind != "buffer"]
+        of_others = reduce(or_, (int.from_bytes(bits, "little") for bits in rounded), 0)
+        differing = {one for one in segments if not _is_sent_as(learner.x[one.span], start_D[one.span], one)}
+        are_random = all(_are_two_draws(learner.x[one.span], start_D[one.span]) for one in differing)
+        self._has_common_start = not differing or (are_random and not self._has_own_checkpoint)
+        taken = differing | {one for place, one in enumerate(halved) if of_others >> place & 1}
+        if not self._has_common_start:
+            taken = set()
+            learner.on_notice("start_kept", NOT_RANDOM)
+        for one in taken:
+            learner.x[one.span] = start_D[one.span]
+        learner.init_method(0)
+        self._saver.forget_copy()
+        self._saver.save()
+        bits = sum(1 << place for place, one in enumerate(halved) if one in taken)
+        return StartTaken(bits.to_bytes(-(-bits.bit_length() // 8), "little"), changes.whole_base)
 
     def before_mix(self, mix: MixInput) -> MixInput:
         self._chosen = self._chosen_start(mix.slots) if _is_first(mix) and self._may_choose_start else None
@@ -129,6 +165,10 @@ class StartCheck(Part):
 def are_two_draws(one_D: Tensor, other_D: Tensor, space: ParamSpace) -> bool:
     """Return whether two models differ only by the seed of their random tensors. Training would change more."""
     return all(_are_two_draws(one_D[segment.span], other_D[segment.span]) for segment in space.segments)
+
+
+def _is_sent_as(own: Tensor, received: Tensor, segment: Segment) -> bool:
+    return torch.equal(own if segment.kind == "buffer" else own.half().float(), received)
 
 
 def _are_two_draws(one: Tensor, other: Tensor) -> bool:

@@ -52,6 +52,8 @@ class ResultCheck(Part):
         return snapshot
 
     def mixed(self, mixed: Mixed) -> Mixed:
+        if not self._learner.begins_cycle:  # the model was not evaluated
+            return mixed
         if mixed.num_mixed and not self._steps.has_loop_ended and math.isfinite(mixed.accuracy):
             self._mixed.append(mixed.accuracy)
             scores = ", ".join(f"{score:.3g}" for score in self._mixed)

@@ -23,7 +23,6 @@ from peer.train.trainer.rounds import Trainer
 STATISTICS = "script.statistics"  # store key: `SiteStatistics.values`, [1, S]
 APART = 0.2  # the mean Kullback-Leibler divergence of a channel's local normal distribution from the averaged one
 MIXES = 3  # in a row
-MIN_VARIANCE = 1e-5  # as torch adds it; the replica of a script with several processes has no `eps`
 
 
 class StatisticsWatch(Part):
@@ -60,6 +59,6 @@ class StatisticsWatch(Part):
         mixed = {segment.name: learner.x[segment.span] for segment in learner.space.segments}
         mean_C, variance_C = (mixed[f"{prefix}.running_{name}".lstrip(".")].cpu() for name in ("mean", "var"))
         own_mean_C, own_variance_C, *_ = torch.split(own, len(mean_C))
-        variance_C = variance_C + MIN_VARIANCE
-        ratio_C = (own_variance_C + MIN_VARIANCE) / variance_C
+        variance_C = variance_C + layer.eps
+        ratio_C = (own_variance_C + layer.eps) / variance_C
         return float(((own_mean_C - mean_C).square() / variance_C + ratio_C - 1 - ratio_C.log()).mean()) / 2

@@ -4,14 +4,18 @@
     change      base uint8 [32], scale float32, levels      buffers float32, s uint8 [D]
 
 A snapshot has the layout of the codec `half`. A file has `buffers` if the model has running statistics or exact
-tensors, and `s` if the round shares Adam's squares. Files are read in pieces, so a message needs no copy of the model.
+tensors, and `s` if the round shares Adam's squares. Files are read in chunks, so a message needs no copy of the model.
 
-Shapes: D entries of the model, P of them rounded, C entries of a piece, W entries of a message.
+With `method.pieces`, both files have one piece of the model, and a further byte `piece.N` names its number. The
+snapshot of an outdated piece has only that byte. Every member admits all these files, as the setting can change.
+
+Shapes: D entries of the model, P of them rounded, C entries of a chunk, W entries of a message.
 """
 
 from __future__ import annotations
 
 import copy
+import math
 import mmap
 import weakref
 from collections.abc import Callable, Sequence
@@ -24,22 +28,23 @@ from torch import Tensor
 
 from aggregation.algorithms.shared_squares import SharedSquares
 from aggregation.codecs import deltas
+from aggregation.codecs import registry as codecs
 from aggregation.codecs.base import Field, Packet
 from aggregation.codecs.composite import overlaps
 from aggregation.codecs.models import ModelCodec
 from aggregation.neighbourhood import Ctx, Dense, Values, block
-from aggregation.param_space import ParamSpace
-from aggregation.store import Store
-from aggregation.vector_pool import release_files
+from aggregation.param_space import ParamSpace, chunk_norm
+from aggregation.stages.pieces import Piece, cut
+from aggregation.store import MessageLayout, Store
+from aggregation.vector_pool import in_pieces, release_files
 from peer.config.features import HALF
 from peer.config.traits import traits_in
 from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.tensor_file import FileLayout, TensorFile
-from peer.system.atomic import atomic_write
 from peer.train.client.requests import ChangeFile, Mixed, SnapshotWritten, TrainerOpened
 from peer.train.client.settings import TrainConfig
-from peer.train.tensors import check_model, mapped_file, packet_in, packet_layout, tensor_file
+from peer.train.tensors import check_model, check_statistics, mapped_file, norm, packet_in, packet_layout, tensor_file
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
@@ -48,6 +53,7 @@ from topology.traits import Trait
 
 BASE = Field("base", "uint8", (32,))
 INFINITE = 255  # the exponent of infinity
+ROUNDING_SLACK = 2.5  # covers a level of −8, and half precision, which at most doubles a tiny value
 RELEASE_ENTRIES = 1 << 22  # that are read before the pages of the files are dropped
 
 
@@ -57,7 +63,16 @@ def has_change_format(config: TrainConfig) -> bool:
     return config.changes and config.codec == HALF and is_plain and config.attacker.attack is None
 
 
+class _Content(NamedTuple):
+    """The part of the model that a file has. `mark` names a piece, and is empty for the whole model."""
+
+    piece: Piece
+    codec: ModelCodec
+    mark: tuple[Field, ...]
+
+
 class _Layout(NamedTuple):
+    content: _Content
     fields: tuple[Field, ...]
     file: FileLayout
 
@@ -69,6 +84,8 @@ class _File:
         self.memory = mapped_file(path, layout.file.size_bytes)
         whole = torch.frombuffer(self.memory, dtype=torch.uint8)
         self.tensors = packet_in(whole, layout.fields, 0, layout.file).fields
+        self.content = layout.content
+        self.is_empty = layout.fields == layout.content.mark
 
     @property
     def base(self) -> bytes | None:
@@ -85,12 +102,12 @@ class _Messages:
 
     dtype = torch.float32
 
-    def __init__(self, files: Sequence[_File], base_D: Tensor, codec: ModelCodec, learner: Learner) -> None:
+    def __init__(self, files: Sequence[_File], base_D: Tensor, content: _Content, learner: Learner) -> None:
         self._files = files
-        self._base_D = base_D
-        self._codec = codec
-        self._space = learner.space
-        self._columns = slice(0, learner.message.width)
+        self.base_D = base_D
+        self._codec = content.codec
+        self._space = content.piece.space
+        self._columns = slice(0, MessageLayout(learner.message.channels, self._space).width)
         self._num_read = 0
 
     @property
@@ -130,14 +147,24 @@ class _Messages:
                 file.memory.madvise(mmap.MADV_DONTNEED)
 
     def _model(self, file: _File, columns: slice) -> Tensor:
+        if file.is_empty:
+            return self.base_D[None, columns]
         if BASE.name not in file.tensors:
             fields = {field.name: file.tensors[field.name] for field in self._codec.fields}
             return self._codec.piece(Packet(self._space.width, fields), columns)
         values_1C = torch.empty(1, columns.stop - columns.start)
-        deltas.changed_parameters(self._base_D, file.change, self._space, columns, values_1C[0])
+        deltas.changed_parameters(self.base_D, file.change, self._space, columns, values_1C[0])
         for begin, end, place in overlaps(self._space.in_half.buffers, columns):
             values_1C[:, begin:end] = file.tensors["buffers"][:, place : place + end - begin]
         return values_1C
+
+
+def _norm_bound(file: _File, base_D: Tensor) -> float:
+    """Return an upper bound on the norm of a changed model, without decoding it. It is NaN if an input has NaN."""
+    of_base = math.hypot(*(chunk_norm(base_D[piece]) for piece in in_pieces(slice(0, len(base_D)))))
+    of_change = math.sqrt(deltas.BLOCK) * norm(file.change.scale)
+    of_buffers = norm(file.tensors["buffers"][0]) if "buffers" in file.tensors else 0.0
+    return ROUNDING_SLACK * (of_base + of_change + of_buffers)
 
 
 def _squares(file: _File, columns: slice) -> Tensor:
@@ -151,6 +178,7 @@ class _Name(NamedTuple):
 
     of: weakref.ref[Tensor]
     version: int
+    span: slice
     value: bytes
 
 
@@ -162,23 +190,51 @@ class ChangeFormat(SnapshotFormat):
     def __init__(self, learner: Learner) -> None:
         self.change: TensorFile | None = None
         self._learner = learner
-        self._codec = cast(ModelCodec, learner.model_codec())
         self._name: _Name | None = None
-        snapshots, changed = message_layouts(self._codec, learner.space, has_squares="s" in learner.message.spans)
-        self._layouts = [_Layout(fields, packet_layout(fields)) for fields in (*snapshots, *changed)]
-        self.size_bytes = self._layouts[len(snapshots) - 1].file.size_bytes
-        self.sizes_bytes = tuple(layout.file.size_bytes for layout in self._layouts[: len(snapshots)])
+        self._whole = _Content(Piece(0, slice(0, learner.space.width), learner.space), half_codec(learner.space), ())
+        self._pieces = [_Content(piece, half_codec(piece.space), (mark_of(piece),)) for piece in cut(learner.space)]
+        self._layouts = [layout for content in (self._whole, *self._pieces) for layout in self._layouts_of(content)]
+        snapshots, _ = message_layouts(self._whole.codec, learner.space, has_squares="s" in learner.message.spans)
+        self.sizes_bytes = tuple(packet_layout(fields).size_bytes for fields in snapshots)
+        self.size_bytes = self.sizes_bytes[-1]
+
+    def _layouts_of(self, content: _Content) -> list[_Layout]:
+        has_squares = "s" in self._learner.message.spans
+        snapshots, changed = message_layouts(content.codec, content.piece.space, has_squares=has_squares)
+        marked = [fields + content.mark for fields in (*snapshots, *changed, ())]
+        return [_Layout(content, fields, packet_layout(fields)) for fields in marked if fields]
+
+    @property
+    def _content(self) -> _Content:
+        """The part of the model that this round sends."""
+        learner = self._learner
+        is_piece = learner.turns.has_pieces and not learner.is_over(learner.state.gossip_step)
+        return self._pieces[learner.piece.number] if is_piece else self._whole
+
+    @property
+    def _is_outdated(self) -> bool:
+        learner = self._learner
+        return bool(self._content.mark and learner.turns.is_outdated(learner.state.store, learner.piece))
 
     @property
     def base(self) -> bytes:
-        """The name of the base, or b"" while this device reads no changes."""
-        learner = self._learner
+        """The name of this round's base, or b"" while this device reads no changes."""
+        return b"" if self._is_outdated else self._base_name(self._content.piece)
+
+    @property
+    def whole_base(self) -> bytes:
+        """The name of the base of all pieces together."""
+        return self._base_name(self._whole.piece)
+
+    def _base_name(self, piece: Piece) -> bytes:
+        learner, name = self._learner, self._name
         base_1D = deltas.base_of(learner.state.store) if learner.method.features.changes else None
         if base_1D is None:
             return b""
-        if self._name is None or self._name.of() is not base_1D or self._name.version != base_1D._version:
-            self._name = _Name(weakref.ref(base_1D), base_1D._version, deltas.base_name(base_1D[0], learner.space))
-        return self._name.value
+        if name is None or name.of() is not base_1D or (name.version, name.span) != (base_1D._version, piece.span):
+            value = deltas.base_name(base_1D[0, piece.span], piece.space)
+            name = self._name = _Name(weakref.ref(base_1D), base_1D._version, piece.span, value)
+        return name.value
 
     def message(self, st: Store, packed: Callable[[], Tensor]) -> Tensor:  # noqa: ARG002  `written` adds the squares
         return st["x"]
@@ -187,19 +243,24 @@ class ChangeFormat(SnapshotFormat):
         learner, self.change = self._learner, None
         is_for_mix = x is st["x"] and learner.state.trained and not learner.is_over(learner.state.gossip_step)
         if not (is_for_mix and learner.method.features.changes):
-            fields = self._codec.encode(st, x, ctx).fields
-            return tensor_file({name: field[0] for name, field in fields.items()} | self._squares(st))
-        others = self._squares(st)
-        if exact := learner.space.in_half.buffers:
-            others["buffers"] = torch.cat([x[0, span] for span in exact])
-        rounded = deltas.rounded_model(st, 0, learner.space)
+            fields = self._whole.codec.encode(st, x, ctx).fields
+            squares = self._squares(st, learner.space, learner.state.gossip_step)
+            return tensor_file({name: field[0] for name, field in fields.items()} | squares)
+        mark = {field.name: torch.zeros(1, dtype=torch.uint8) for field in self._content.mark}
+        if self._is_outdated:
+            return tensor_file(mark)
+        with learner.in_turn(learner.state.gossip_step) as (part, turn):
+            others = self._squares(part, turn.space, int(turn.t[0])) | mark
+            if exact := turn.space.in_half.buffers:
+                others["buffers"] = torch.cat([part["x"][0, span] for span in exact])
+            rounded = deltas.rounded_model(part, 0, turn.space)
         if rounded.change is not None:
             base = torch.tensor(list(self.base), dtype=torch.uint8)
             self.change = tensor_file({BASE.name: base, **rounded.change._asdict(), **others})
         return tensor_file({"values": rounded.values, **others} if len(rounded.values) else others)
 
     def look(self, path: Path, space: ParamSpace) -> tuple[str, float]:
-        """A change of another base is judged as if it had the local one."""
+        """A change of another base is judged as if it had the local one. A norm below the cap may be only a bound."""
         file, reason = self._opened(path)
         if file is None:
             return reason, 0.0
@@ -207,45 +268,57 @@ class ChangeFormat(SnapshotFormat):
             return "not_finite", 0.0
         if "s" in file.tensors and int(file.tensors["s"].max()) == INFINITE:
             return "not_finite", 0.0
-        return check_model(self._messages([file]), space)
+        messages = self._messages([file], file.content)
+        judged = space.part(file.content.piece.span) if file.content.mark else space
+        if file.base is not None and (bound := _norm_bound(file, messages.base_D)) < self._learner.norm_cap:
+            return check_statistics(messages, judged), bound
+        return check_model(messages, judged)
 
     def can_read(self, path: Path) -> bool:
-        """Return False for a change whose base is gone, because it came late or the trainer has crashed."""
-        return self._admitted(path).base in (None, self.base)
+        """Return False for another round's piece, and for a change whose base is gone after a delay or a crash."""
+        file = self._admitted(path)
+        return file.content is self._content and file.base in (None, self.base)
 
-    def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:  # noqa: ARG002  the protocol
-        if unreadable := [path for path in paths if not self.can_read(path)]:
-            raise TrainerError(f"{unreadable[0]} is the change of another model")
+    def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:
+        """`own` is the whole model, or the piece of this round."""
+        content = self._whole if len(own) in (0, self._learner.space.width) else self._content
         files = [self._admitted(path) for path in paths]
-        return ReceivedMessages(self._messages(files), None, has_other_base=any(one.base is None for one in files))
+        for path, file in zip(paths, files, strict=True):
+            if file.content is not content or file.base not in (None, self.base):
+                raise TrainerError(f"{path} is the change of another model, or another piece")
+        has_other_base = any(one.base is None for one in files)
+        return ReceivedMessages(self._messages(files, content), None, has_other_base, [one.is_empty for one in files])
 
     def changed_finely(self, path: Path, base_D: Tensor) -> Tensor:
         """Return `base_D` plus the change in a file, without rounding the sum to half precision."""
         zeros_D = torch.zeros_like(base_D)
-        messages = _Messages([self._admitted(path)], zeros_D, self._codec, self._learner)
+        messages = _Messages([self._admitted(path)], zeros_D, self._whole, self._learner)
         model_D = messages.slot(0, slice(0, len(zeros_D)), zeros_D.device)[0]
         for span in self._learner.space.in_half.parameters:
             model_D[span] += base_D[span]
         return model_D
 
-    def _squares(self, st: Store) -> dict[str, Tensor]:
-        learner, algorithm = self._learner, self._learner.method.algorithm
-        if not isinstance(algorithm, SharedSquares) or not algorithm.is_due(learner.state.gossip_step):
+    def _squares(self, st: Store, space: ParamSpace, round: int) -> dict[str, Tensor]:
+        algorithm = self._learner.method.algorithm
+        if not isinstance(algorithm, SharedSquares) or not algorithm.is_due(round):
             return {}
-        exponents_D = torch.zeros(learner.space.width, dtype=torch.uint8)
-        for columns, squares_1C in algorithm.squares_to_send(st, learner.space):
+        exponents_D = torch.zeros(space.width, dtype=torch.uint8)
+        for columns, squares_1C in algorithm.squares_to_send(st, space):
             exponents_D[columns] = exponents_of(squares_1C[0])
         return {"s": exponents_D}
 
-    def _messages(self, files: Sequence[_File]) -> _Messages:
+    def _messages(self, files: Sequence[_File], content: _Content) -> _Messages:
         learner = self._learner
         base_1D = deltas.base_of(learner.state.store)
-        return _Messages(files, learner.x if base_1D is None else base_1D[0], self._codec, learner)
+        base_D = learner.x if base_1D is None else base_1D[0]
+        return _Messages(files, base_D[content.piece.span], content, learner)
 
     def _opened(self, path: Path) -> tuple[_File | None, str]:
         """Return the file, or None and the reason to reject it."""
+        with as_store_errors(path):
+            size_bytes = path.stat().st_size
         reasons = []
-        for layout in self._layouts:
+        for layout in sorted(self._layouts, key=lambda layout: layout.file.size_bytes != size_bytes):
             reasons.append(layout.file.check(path))
             if not reasons[-1]:
                 return _File(path, layout), ""
@@ -256,6 +329,16 @@ class ChangeFormat(SnapshotFormat):
         if file is None:
             raise TrainerError(f"{path} was admitted, but is now {reason}")
         return file
+
+
+def mark_of(piece: Piece) -> Field:
+    """Return the tensor that tells the files of `piece` from those of other pieces."""
+    return Field(f"piece.{piece.number}", "uint8", (1,))
+
+
+def half_codec(space: ParamSpace) -> ModelCodec:
+    """Return the codec of snapshots with the layout `space`."""
+    return ModelCodec(codecs.build(HALF.name, HALF.params), space)
 
 
 Fields = tuple[Field, ...]
@@ -288,5 +371,10 @@ class ChangeWriter(Part):
         change, self._format.change = self._format.change, None
         if change is None:
             return snapshot
-        atomic_write(self._path, change.write, durable=False)
+        # The daemon has copied the last change, and it hashes this one too. Deleting a file can wait for the disk.
+        with as_store_errors(self._path):
+            self._path.touch(mode=0o600)
+            with self._path.open("r+b") as file:
+                file.writelines(change.pieces())
+                file.truncate()
         return msgspec.structs.replace(snapshot, change=ChangeFile(self._path, change.size_bytes, self._format.base))

@@ -1,0 +1,190 @@
+"""A large script on a slow line: its checkpoints, its first weights, its squares and its groups."""
+
+import shutil
+import threading
+
+import pytest
+import torch
+from torch import nn
+
+from aggregation.algorithms.shared_squares import SHARED
+from peer.config.changes import changed
+from peer.config.features import hops_of
+from peer.store.snapshots import SnapshotStore
+from peer.train.client.requests import Train
+from peer.train.client.settings import SMALL_DISK
+from peer.train.client.version_requests import TakeHalfStart, WriteHalfStart
+from peer.train.script.script import Script
+from peer.train.script_settings import with_hops_for
+from peer.train.trainer import checkpoint
+from tests.train.script.sites import Site, lower_thresholds, new_swarm, play
+from tests.waiting import OTHERS_GUARD_S
+
+
+@pytest.fixture(autouse=True)
+def _all_are_large(monkeypatch):
+    lower_thresholds(monkeypatch, changes_from=1000)
+    monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1000)
+
+
+def network(seed, base_seed=None):
+    torch.manual_seed(seed if base_seed is None else base_seed)
+    base = nn.Linear(64, 64)
+    torch.manual_seed(seed)
+    return nn.Sequential(base, nn.Linear(64, 40))
+
+
+def site(folder, swarm, model=None, *, scale=1.0, on_step=lambda: None, **options):
+    model = model or network(0)
+    optimizer, inputs = torch.optim.Adam(model.parameters(), lr=1e-4), scale * torch.randn(8, 64)
+
+    def steps():
+        while True:
+            on_step()
+            optimizer.zero_grad()
+            loss = model(inputs).square().mean()
+            loss.backward()
+            optimizer.step()
+            yield loss
+
+    made = Site(folder, swarm, Script(model, 8), steps(), **options)
+    made.optimizer = optimizer
+    return made
+
+
+# Checkpoints ----------------------------------------------------------------------------------------------------------
+
+
+def test_the_steps_run_while_a_checkpoint_is_written_and_do_not_change_it(tmp_path, monkeypatch):
+    swarm, has_stepped, commit, order = new_swarm(local_steps=2), threading.Event(), SnapshotStore.commit, []
+
+    def slow_commit(store, kind, *arguments, **named):
+        if kind == "checkpoint":
+            assert has_stepped.wait(OTHERS_GUARD_S)
+            order.append("model")
+        return commit(store, kind, *arguments, **named)
+
+    one = site(tmp_path / "a", swarm, on_step=has_stepped.set, checkpoint_every_s=0.0)
+    one.trainer._steps._on_checkpoint = lambda: lambda: order.append("script")
+    play([one], swarm, 2)
+    one.trainer.trainer.saver.writer.wait()
+    order.clear()
+    written = one.train(Train(2))
+    has_stepped.clear()
+    monkeypatch.setattr(SnapshotStore, "commit", slow_commit)
+    play([one], swarm, 1)  # its steps are done, so this only mixes
+    expected = one.trainer.learner.state.store.copied()
+    assert order == []
+    assert one.train(Train(3)).saved.round == 3
+    assert order == ["model", "script"]
+    resumed = site(tmp_path / "a", swarm).trainer.learner.state
+    assert resumed.steps == written.steps
+    torch.testing.assert_close(dict(resumed.store), dict(expected), rtol=0, atol=0)
+
+
+def saved_rounds(folder, writing_s, every_s=60.0):
+    """Rounds take 10 s."""
+    swarm, saved = new_swarm(local_steps=1), []
+    one = site(folder, swarm, checkpoint_every_s=every_s)
+    writer = one.trainer.trainer.saver.writer
+    writer.clock = lambda: 10.0 * len(saved)
+    for _ in range(34):
+        writer.duration_s = writing_s
+        play([one], swarm, 1)
+        writer.wait()
+        saved.append(writer.saved.gossip_step)
+    return sorted(set(saved))
+
+
+def test_sites_save_in_the_same_rounds_and_in_a_twentieth_of_the_time(tmp_path):
+    assert saved_rounds(tmp_path / "a", 4.5) == saved_rounds(tmp_path / "b", 7.5) == [1, 16, 32]
+    assert saved_rounds(tmp_path / "c", 15.0) == [1, 32]
+
+
+def test_an_own_time_between_checkpoints_holds(tmp_path):
+    assert saved_rounds(tmp_path / "a", 15.0, every_s=100.0) == [1, 11, 21, 31]
+
+
+@pytest.mark.parametrize(("free_models", "warns"), [(50, True), (60, False)])
+def test_a_small_disk_is_named_before_the_first_step(tmp_path, monkeypatch, free_models, warns):
+    usage = shutil.disk_usage(tmp_path)._replace(free=free_models * 4 * 6760)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    assert (SMALL_DISK in dict(site(tmp_path / "a", new_swarm()).notices)) == warns
+
+
+# First weights --------------------------------------------------------------------------------------------------------
+
+
+def started(tmp_path, *models):
+    """Return the founder and a member, after they have taken the start."""
+    founder, member = (site(tmp_path / name, new_swarm(), model) for name, model in zip("ab", models, strict=True))
+    file = founder.trainer.do(WriteHalfStart())
+    assert file.size_bytes < 2.2 * founder.opened.width
+    member.taken = member.trainer.do(TakeHalfStart(file.path))
+    founder.taken = founder.trainer.do(TakeHalfStart(file.path, (b"", member.taken.rounded)))
+    founder.trainer.show()
+    member.trainer.show()
+    return founder, member
+
+
+def test_random_tensors_are_rounded_at_all_sites_and_loaded_ones_stay_exact(tmp_path):
+    founder, member = started(tmp_path, network(1, base_seed=7), network(2, base_seed=7))
+    expected = network(1, base_seed=7)
+    expected[1].weight.data = expected[1].weight.data.half().float()
+    for one in (founder, member):
+        torch.testing.assert_close(one.model.state_dict(), expected.state_dict(), rtol=0, atol=0)
+    assert founder.taken.base == member.taken.base != founder.opened.base
+
+
+def test_other_trained_weights_are_kept(tmp_path):
+    trained = network(1)
+    trained[0].weight.data += 0.01 * torch.randn(64, 64)
+    own = trained[0].weight.clone()
+    founder, member = started(tmp_path, network(1), trained)
+    assert torch.equal(member.model[0].weight, own)
+    assert torch.equal(founder.model[0].weight, network(1)[0].weight)
+    assert "start_kept" in dict(member.notices)
+
+
+# Squares and groups ---------------------------------------------------------------------------------------------------
+
+
+def test_squares_are_sent_in_the_second_round_and_held_for_sixteen(tmp_path):
+    """The gradients of one site are far smaller, and its Adam forgets within a round."""
+    swarm = new_swarm(local_steps=5)
+    small, large = sites = [site(tmp_path / name, swarm, scale=scale) for name, scale in (("a", 1.0), ("b", 3.0))]
+    for one in sites:
+        one.optimizer.param_groups[0]["betas"] = (0.9, 0.2)
+    shared, changes = None, []
+    for number in range(19):
+        play(sites, swarm, 1)
+        now = small.trainer.learner.state.store.get(SHARED, torch.zeros(1)).sum().item()
+        changes += [number] * (now != (shared or 0.0))
+        shared = now
+        if number == 10:
+            small.trainer.begin(Train(number + 1))
+            own, other = (one.optimizer.state[one.model[0].weight]["exp_avg_sq"].mean() for one in sites)
+            assert own > other / 10
+    assert changes == [1, 17]
+    assert large.trainer.learner.method.features.squares.value == 16
+
+
+def test_a_chosen_period_of_the_squares_holds(tmp_path):
+    algorithm = site(tmp_path / "a", new_swarm(squares_every=2)).trainer.learner.method.algorithm
+    assert (algorithm.every, algorithm.holds) == (2, False)
+
+
+@pytest.mark.parametrize("members", range(2, 40))
+def test_groups_of_two_need_only_the_links_of_the_graph(members):
+    swarm = new_swarm()
+    usual, pairs = hops_of(swarm), hops_of(with_hops_for(swarm, swarm.method.pairs_from))
+    for own in range(members):
+        plan = pairs.plan(range(members), 1, own)
+        assert set(plan.neighbours) <= set(usual.plan(range(members), 1, own).neighbours)
+        assert members < 4 or max(map(len, plan.hops)) == 1
+
+
+@pytest.mark.parametrize(("width", "settings"), [(2_000_000, {}), (10**8, {"rounds.quorum": 0.5})])
+def test_a_smaller_script_or_a_quorum_keeps_its_groups(width, settings):
+    swarm = changed(new_swarm(), settings)
+    assert with_hops_for(swarm, width) == swarm

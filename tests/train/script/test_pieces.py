@@ -1,0 +1,197 @@
+"""Scripts that train while their model leaves in pieces."""
+
+import threading
+
+import pytest
+import torch
+from torch import nn
+
+from aggregation.sites import Weighting
+from aggregation.stages.pieces import base
+from peer.store.snapshots import SnapshotStore
+from peer.train.client.event_requests import BeginSteps, ContinueSteps
+from peer.train.client.requests import CheckSnapshot, Mix, Slot, Train
+from peer.train.script.script import Script
+from peer.train.trainer import checkpoint
+from peer.train.trainer.mixing import Mixing
+from tests.train.samples import manifest_of
+from tests.train.script.sites import Site, lower_thresholds, new_swarm
+from tests.waiting import OTHERS_GUARD_S
+
+SITE = Weighting(has_one_mean=True)
+PIECES, WIDTH = 4, 32
+STEP = 2.0**-6  # so that all sums are exact
+
+
+@pytest.fixture(autouse=True)
+def _all_are_large(monkeypatch):
+    lower_thresholds(monkeypatch, changes_from=1000)
+
+
+def site(folder, speed, num_steps=10**6, *, evaluate=None, pieces=True, is_exact=False, **options):
+    """Each step adds `speed` times `STEP` to all weights, which begin at 1."""
+    model = nn.ParameterList(torch.ones(WIDTH, WIDTH) for _ in range(PIECES))
+
+    def steps():
+        for _ in range(num_steps):
+            for weight in model:
+                weight.data += speed * STEP
+            made.trainer._background.wait()  # so that each request in the second thread lasts one step
+            yield 1.0
+
+    swarm = new_swarm(local_steps=2 * PIECES, pieces=pieces, max_change=0.0, exact_tensors=is_exact)
+    made = Site(folder, swarm, Script(model, 8, evaluate), steps(), **options)
+    return made
+
+
+def values(model):
+    return [(float(weight.data.mean()) - 1) / STEP for weight in model]
+
+
+def bases(one):
+    return values(base(one.trainer.learner.state.store).view(PIECES, -1))
+
+
+def play(sites, rounds, *, runs_ahead=True):
+    """A turn's first step runs while the last snapshot is written. Unless it `runs_ahead`, its second has the mix."""
+    for round in rounds:
+        written = [one.train(Train(round, SITE)) for one in sites]
+        for one in sites if runs_ahead else ():
+            one.trainer.do(BeginSteps(round + 1, 0.0, SITE))
+            one.train(ContinueSteps(3600.0))
+        for own, one in enumerate(sites):
+            slots = []
+            for other in set(range(len(sites))) - {own}:
+                change = written[other].change
+                has_base = change is not None and change.base == one.trainer.learner.format.base
+                manifest = manifest_of(one.opened, written[other], round, author=bytes([97 + other]), degree=1)
+                slots.append(Slot(change.path if has_base else written[other].path, manifest, 0))
+                assert not one.trainer.do(CheckSnapshot(slots[-1].path)).reason
+            one.train(Mix(round, round + 1, len(slots), tuple(slots), SITE))
+
+
+def pair(folder, *arguments, **options):
+    return [site(folder / name, speed, *arguments, **options) for name, speed in (("a", 1), ("b", 3))]
+
+
+@pytest.mark.parametrize(("runs_ahead", "is_exact"), [(True, False), (False, False), (True, True)])
+def test_each_piece_gets_the_mean_of_all_steps_up_to_its_turn(tmp_path, runs_ahead, is_exact):
+    one, other = sites = pair(tmp_path, evaluate=lambda model: 1.0, is_exact=is_exact)
+    play(sites, range(6), runs_ahead=runs_ahead)
+    assert bases(one) == bases(other) == [2 * steps for steps in (10, 12, 6, 8)]
+    one.train(Train(6, SITE))
+    assert values(one.model) == [2 * steps + (15 - steps) for steps in (10, 12, 6, 8)]
+
+
+@pytest.mark.parametrize(("dtype", "steps"), [(torch.float32, [1, 1, 1, 0, 1, 1]), (torch.float64, [0] * 6)])
+def test_the_script_trains_during_each_mix_that_does_not_evaluate(tmp_path, dtype, steps):
+    threads = set()
+
+    def evaluate(model):
+        threads.add(threading.current_thread())
+        return 1.0
+
+    one, other = sites = pair(tmp_path, evaluate=evaluate)
+    torch.set_default_dtype(dtype)  # a second thread would change it under the script
+    try:
+        play(sites, range(6), runs_ahead=False)
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert one.steps_by_round[1::2] == steps
+    assert threads == {threading.main_thread()}
+    assert bases(one) == bases(other) == [2 * steps for steps in (10, 12, 6, 8)]
+
+
+def test_an_error_of_a_mix_reaches_the_daemon_from_the_second_thread(tmp_path, monkeypatch):
+    monkeypatch.setattr(Mixing, "apply", lambda *_, **__: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        play(pair(tmp_path), range(1), runs_ahead=False)
+
+
+def test_rounds_go_on_while_a_large_checkpoint_is_hashed(tmp_path, monkeypatch):
+    may_end, commit = threading.Event(), SnapshotStore._commit_draft
+
+    def slow_commit(*arguments):
+        assert may_end.wait(OTHERS_GUARD_S)
+        return commit(*arguments)
+
+    monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1000)
+    monkeypatch.setattr(SnapshotStore, "_commit_draft", slow_commit)
+    one = site(tmp_path / "a", 1, checkpoint_every_s=0.0)
+    play([one], range(2 * PIECES + 1))
+    may_end.set()
+    one.trainer.trainer.saver.writer.wait()
+    play([one], [2 * PIECES + 1])
+    resumed = site(tmp_path / "a", 1)
+    assert resumed.trainer.learner.round == PIECES
+    assert bases(resumed) == [2, 4, 6, 8]
+
+
+def test_the_shared_model_has_no_local_steps_during_an_exchange(tmp_path):
+    sites = pair(tmp_path)
+    play(sites, range(5))
+    for one in sites:
+        one.train(Train(5, SITE))
+        one.trainer.show()
+    assert values(sites[0].model) == values(sites[1].model)
+
+
+@pytest.mark.parametrize("runs_ahead", [True, False])  # otherwise the loop ends during a mix
+def test_the_last_steps_reach_all_pieces_after_the_end_of_the_loop(tmp_path, runs_ahead):
+    sites = pair(tmp_path, 11)
+    play(sites, range(6 + 2 * PIECES), runs_ahead=runs_ahead)
+    for one in sites:
+        one.trainer.show()
+        assert values(one.model) == [22.0] * PIECES
+
+
+def test_a_late_site_takes_the_pieces_of_the_others_and_spoils_none(tmp_path):
+    one, late = sites = pair(tmp_path)
+    play([one], range(9))
+    late.train(Train(0, SITE))
+    written = one.train(Train(9, SITE))
+    ahead = Slot(written.path, manifest_of(one.opened, written, 9, author=b"a", degree=1), 0)
+    late.trainer.do(Mix(0, 10, 1, (ahead,), SITE))
+    one.trainer.do(Mix(9, 10, 1, (), SITE))
+    play(sites, range(10, 10 + PIECES))
+    assert bases(late) == bases(one) == [26, 28, 22, 24]
+    play(sites, range(14, 14 + 2 * PIECES))
+    assert bases(late) == bases(one)
+    assert bases(one)[1] == 28 + (8 + 3 * 6) / 2 + 2 * 8  # the late site's first steps follow its last outdated piece
+
+
+def test_a_restart_during_an_exchange_undoes_no_progress_of_the_others(tmp_path):
+    one, other = sites = pair(tmp_path)
+    play(sites, range(4))
+    one.train(Train(4, SITE))
+    one.trainer.close()
+    sites = [site(tmp_path / "a", 1), other]
+    play(sites, range(4, 9))
+    assert bases(sites[0])[0] == bases(other)[0] == 2 * 18
+
+
+def test_steps_that_diverge_are_dropped(tmp_path):
+    sites = [site(tmp_path / "a", 2), site(tmp_path / "b", torch.nan)]
+    play(sites, range(PIECES))
+    assert bases(sites[0]) == bases(sites[1]) == [2, 4, 6, 8]
+    assert "training_diverged" in dict(sites[1].notices)
+
+
+def test_the_setting_changes_in_a_running_swarm(tmp_path):
+    sites = pair(tmp_path, pieces=False)
+    play(sites, range(1), runs_ahead=False)
+    stages = (True, range(1, 5), [16, 10, 12, 14], 2), (False, range(5, 6), [24, 18, 20, 22], 3)
+    for pieces, rounds, steps, cycles in stages:
+        for one in sites:
+            one.trainer.close()
+        sites = pair(tmp_path, pieces=pieces)
+        play(sites, rounds, runs_ahead=pieces)
+        assert bases(sites[0]) == bases(sites[1]) == [2 * one for one in steps]
+        assert sites[0].trainer.learner.cycle == cycles  # a script's `swarm.round`
+
+
+def test_a_model_of_one_tensor_is_reported_without_pieces(tmp_path):
+    script = Script(nn.Linear(WIDTH * PIECES, WIDTH), 8)
+    opened = Site(tmp_path / "a", new_swarm(pieces=True), script, ()).opened
+    assert (opened.num_pieces, opened.features.pieces.why_off) == (1, "nearly all weights are in one tensor")
+    assert site(tmp_path / "b", 1).opened.features.pieces
