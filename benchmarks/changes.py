@@ -110,14 +110,14 @@ def write_images(fashion: Path, folder: Path, count: int, seed: int) -> None:
     gossip.write_sites(fashion, folder, gossip.dealt(gossip.read_images(fashion, "train")[1], wanted, rng))
 
 
-def write_texts(text: Path, folder: Path, count: int, seed: int) -> None:
+def write_texts(text: Path, folder: Path, count: int, seed: int, places: int = PLACES) -> None:
     """Write the sites of `text-N`. The test set is from the last tenth of the text."""
     folder.mkdir()
     rng = np.random.default_rng(seed)
     letters = np.frombuffer(text.read_bytes(), np.uint8).clip(max=next_letter.LETTERS - 1).astype(np.int64)
     windows = np.lib.stride_tricks.sliding_window_view(letters, next_letter.CONTEXT + 1)
     train, test = np.split(windows, [len(windows) * 9 // 10])
-    parts = {f"site-{site:03}": rng.choice(train, PLACES) for site in range(count)} | {"test": rng.choice(test, TESTS)}
+    parts = {f"site-{site:03}": rng.choice(train, places) for site in range(count)} | {"test": rng.choice(test, TESTS)}
     for name, rows in parts.items():
         np.savez(folder / name, x=rows[:, :-1], y=rows[:, -1])
 

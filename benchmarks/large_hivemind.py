@@ -49,11 +49,10 @@ def average(width: int, devices: int) -> Cost:
     compression = importlib.import_module("hivemind.compression")
     models = [torch.randn(width) for _ in range(devices)]
     expected = torch.stack(models).mean(dim=0) if devices * width < 1e8 else None
-    first = hivemind.DHT(host_maddrs=["/ip4/127.0.0.1/tcp/0"], start=True)
+    on_loopback = {"host_maddrs": ["/ip4/127.0.0.1/tcp/0"], "nat_port_map": False, "start": True}
+    first = hivemind.DHT(**on_loopback)
     known = first.get_visible_maddrs()
-    others = [
-        hivemind.DHT(host_maddrs=["/ip4/127.0.0.1/tcp/0"], initial_peers=known, start=True) for _ in range(devices - 1)
-    ]
+    others = [hivemind.DHT(initial_peers=known, **on_loopback) for _ in range(devices - 1)]
     averagers = [
         averaging.DecentralizedAverager(
             [torch.zeros(width)],
