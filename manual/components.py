@@ -30,7 +30,7 @@ def _section(entry: CatalogueEntry) -> Iterator[str]:
     if entry.library_only:
         yield from (f"Only in the library: {entry.library_only}.", "")
     if entry.parameters:
-        yield from table_head("parameter", "default", "takes", "meaning")
+        yield from table_head("parameter", "if omitted", "takes", "meaning")
         for one in entry.parameters:
             default = f"`{one.default}`" if one.default else "required"
             yield table_row(f"`{one.name}`", default, _escaped(one.takes), _escaped(one.meaning))

@@ -54,6 +54,19 @@ nav:
       - start/demo.md
       - start/questions.md
       - changelog.md
+  - Guides:
+      - guides/script.md
+      - guides/table.md
+      - guides/study.md
+  - Concepts:
+      - concepts/averaging.md
+      - concepts/compression.md
+      - concepts/pieces.md
+      - concepts/pace.md
+      - concepts/script-rounds.md
+      - concepts/quality.md
+      - concepts/versions.md
+      - concepts/simulator.md
   - Training on real devices:
       - Your model:
           - training/tasks.md
@@ -64,10 +77,6 @@ nav:
           - training/flower.md
           - training/python.md
           - training/gpus.md
-      - The result:
-          - training/averaging.md
-          - training/quality.md
-          - training/versions.md
           - training/exports.md
           - training/new-data.md
       - The devices:

@@ -35,13 +35,14 @@ HIGH_LIMIT = 1_000_000
 PREFIX = "murmuration_"
 
 CONVENTIONS = """\
-A value has the type of its default, and numbers are not negative. Further limits and choices follow the default,
-except very high limits. A *component* is a table such as `{ name = "sgd", lr = 0.1 }`."""
+A value has the type of the one under *if omitted*, and numbers are not negative. That column also has further limits
+and choices, except very high limits. A *component* is a table such as `{ name = "sgd", lr = 0.1 }`."""
 
 NEW_SWARMS = """\
 With the default method, `swarm new` chooses these settings for each kind of task. The last two columns show when models
-are sent in half precision or [as changes](../training/slow.md#changes-in-four-bits). A script gets its momentum
-(`script_momentum`), its squares and `mean_of_two` only [with Adam](../training/scripts.md#what-a-script-gets)."""
+are sent in half precision or as [quantized deltas](../concepts/compression.md), called changes. A script gets its
+momentum (`script_momentum`), its squares and `mean_of_two` only
+[with Adam](../training/scripts.md#what-a-script-gets)."""
 
 PROTOCOL_MARKS = {"MoDeST: ": "modest", "Pairs: ": "pairs", "Pushes: ": "pushes"}
 """The help text of a counter begins with such a mark if only one protocol uses the counter."""
@@ -57,9 +58,10 @@ def settings_page() -> str:
             "A device has two files: [swarm.toml](#swarmtoml) and [peer.toml](#peertoml). `murmuration swarm new`,",
             "`join` and `init` write both. Their comments also explain the effect of a larger or smaller value.",
             "",
-            "A default applies if the file omits the key. `swarm new` and `join` write other values for some keys,",
-            "such as `method.step`, `membership.admission` and `net.listen`, so check your files. An unknown key or",
-            "an invalid value is an error.",
+            "The column *if omitted* has the value that applies if neither the file nor its recipe sets the key.",
+            "`swarm new` and `join` write other values for some keys, such as `method.step`, `rounds.quorum`,",
+            "`membership.admission` and `net.listen`, so check your files.",
+            "An unknown key or an invalid value is an error.",
             "",
             CONVENTIONS,
             "[Components](components.md) lists their names.",
@@ -172,7 +174,7 @@ def file_tables(name: str, whole: type[Section], *, omit: Collection[str] = ()) 
 
 def _section_tables(settings: Collection[Setting], prefix: str) -> Iterable[str]:
     if single := [setting for setting in settings if setting.section is None and setting.item_section is None]:
-        yield from table_head("setting", "default", "meaning")
+        yield from table_head("setting", "if omitted", "meaning")
         for setting in single:
             values = f" ({takes})" if (takes := _takes(setting)) else ""
             yield table_row(f"`{setting.name}`", _default(setting) + values, setting.meaning)

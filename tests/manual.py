@@ -10,6 +10,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).parent.parent
 USER_PAGES = (
     "README.md",
+    "docs/guides/table.md",
     "docs/training/tasks.md",
     "docs/training/swarms.md",
     "docs/training/operations.md",

@@ -57,6 +57,10 @@ RELEASED_LINKS = (
     "security.md#secure-aggregation",
     "swarms.md#change-settings",
     "swarms.md#founders",
+    "research/methods.md#your-own-rule",
+    "research/simulation.md#your-own-study",
+    "training/scripts.md",
+    "training/tasks.md#a-python-file",
 )
 OTHER_PROGRAMS_OPTIONS = {"--user", "--profile"}  # of journalctl and docker compose
 PAGES = [
@@ -236,9 +240,9 @@ def test_ports_and_figures_are_those_of_the_code() -> None:
         ("docs/training/operations.md", f"up to {(peer.store.max_bytes + peer.store.content_bytes) >> 30} GiB"),
         ("docs/training/data-protection.md", f"about {peer.data.reload_after_s:g} seconds later"),
         ("docs/start/questions.md", f"at most {swarm.limits.max_members:,}"),
-        ("docs/training/versions.md", f"at least {100 * KEPT_SHARE:.0f} % as many rows"),
-        ("docs/training/versions.md", f"{swarm.rounds.version_patience} by default"),
-        ("docs/training/averaging.md", f"Up to {Hops.Config().complete_up_to} members send"),
+        ("docs/concepts/versions.md", f"at least {100 * KEPT_SHARE:.0f} % as many rows"),
+        ("docs/concepts/versions.md", f"{swarm.rounds.version_patience} by default"),
+        ("docs/concepts/averaging.md", f"Up to {Hops.Config().complete_up_to} members send"),
         ("CHANGELOG.md", f"\n## {VERSION}\n"),
         ("CITATION.cff", f"\nversion: {VERSION}\n"),
     ]:

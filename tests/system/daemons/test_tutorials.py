@@ -3,6 +3,7 @@
 import csv
 import os
 import re
+import runpy
 import signal
 import sys
 
@@ -10,6 +11,7 @@ import pytest
 import torch
 
 from netsim.results.run_folder import read_run
+from peer.cli.main import exit_code_of
 from peer.config.reading import read_peer_file
 from peer.control.calls import CHECKPOINT
 from tests.manual import blocks, lines_of, text_of
@@ -61,6 +63,35 @@ def last_row(devices, world):
     return read_run(folder).totals[-1]
 
 
+@pytest.mark.usefixtures("forked_commands")
+def test_the_script_of_the_readme_learns_the_digits_of_both_sites(tmp_path, monkeypatch, capsys):
+    """Unlike the reader, the test has seeds, and no pause between rounds."""
+    (script,) = blocks("README.md", "python")
+    (command,) = blocks("README.md", "shell")
+    monkeypatch.chdir(tmp_path)
+    for site in "01":  # a forked script gets no arguments
+        start = f"import sys, torch; sys.argv.append('{site}'); torch.manual_seed({site})\n"
+        (tmp_path / f"train{site}.py").write_text(start + script)
+    words = command.replace("-- python train.py {site}", "--set rounds.interval_s=0 -- python train{site}.py").split()
+    assert words[0] == "murmuration"
+    assert exit_code_of(words[1:]) == 0
+    first, second = map(int, re.findall(r"\[[01]\] accuracy on all ten digits: (\d+)%", capsys.readouterr().out))
+    assert first == second > 85  # a site alone has half of the digits
+
+
+@pytest.mark.slow
+def test_the_script_of_the_guide_gives_a_version(devices, monkeypatch):
+    """The commands for real sites are those of the tutorial, which the next test types."""
+    page = "docs/guides/script.md"
+    save_files(page, devices.folder)
+    monkeypatch.chdir(devices.folder)
+    runpy.run_path("make_data.py")
+    demo = [sys.executable if word == "python" else word for word in commands_of(page)[0]]
+    output = typed(devices, demo)
+    assert float(re.search(r"Version 1 is ready: 2 members; accuracy ([\d.]+) %", output)[1]) > 90
+    torch.testing.assert_close(torch.load("north.pt"), torch.load("south.pt"))
+
+
 def test_two_scripts_survive_a_crash_and_save_one_model(devices):
     """Unlike the reader, the test has shorter pauses between rounds, and requests the checkpoint."""
     page = "docs/start/tutorial-script.md"
@@ -89,6 +120,25 @@ def test_two_scripts_survive_a_crash_and_save_one_model(devices):
     north, south, version = (torch.load(devices.folder / f"{name}.pt") for name in ("north", "south", "model"))
     torch.testing.assert_close(north, south)
     assert version.keys() == north.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("forked_commands")
+def test_the_study_of_the_guide_gives_its_table_and_figures(devices, monkeypatch):
+    page = "docs/guides/study.md"
+    save_files(page, devices.folder)
+    monkeypatch.chdir(devices.folder)
+    runpy.run_path("make_files.py")
+    output = typed(devices, *commands_of(page))
+
+    def accuracies(text):
+        rows = re.findall(r"^(default|gossip|MoDeST|alone|one place) +([\d.]+) %", text, re.MULTILINE)
+        return {name: float(accuracy) for name, accuracy in rows}
+
+    assert accuracies(output) == pytest.approx(accuracies(*blocks(page, "text")), abs=0.9)
+    figures = {path.name for path in (devices.folder / "figures").iterdir()}
+    assert {"accuracy-time.pdf", "final-peers.svg", "results.tex", "tests.csv"} <= figures
+    assert last_row(devices, "processes").num_alive == 6
 
 
 @pytest.mark.usefixtures("forked_commands")
