@@ -81,6 +81,7 @@ async def new(mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 async def long_silence(clock: MockClock) -> None:
     """302 s: the second half says whether the trainer is busy."""
+    await trio.testing.wait_all_tasks_blocked()  # the last heartbeat is read
     for _ in range(2):
         clock.jump(151.0)
         await trio.testing.wait_all_tasks_blocked()
@@ -160,12 +161,13 @@ async def test_after_a_crash_open_starts_the_next_one(new: New, tmp_path: Path) 
 
 
 @pytest.fixture
-def reaps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Wait for the end of a killed process by real time: the virtual one is made to jump meanwhile."""
+def only_jumps(new: New, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stop the clock, so that a slow machine adds no silence. Wait for a killed process without a limit."""
+    mock_clock.rate = 0.0
     monkeypatch.setattr("peer.train.client.process._REAP_S", math.inf)
 
 
-@pytest.mark.usefixtures("reaps")
+@pytest.mark.usefixtures("only_jumps")
 async def test_a_hang_is_killed_with_all_that_it_started(new: New, tmp_path: Path, mock_clock: MockClock) -> None:
     executor = new(rogue(tmp_path, "hang_with_child"), hang_timeout_s=300.0)
     await executor.open()
@@ -183,7 +185,7 @@ async def test_a_hang_is_killed_with_all_that_it_started(new: New, tmp_path: Pat
     assert executor.state == "stopped"
 
 
-@pytest.mark.usefixtures("reaps")
+@pytest.mark.usefixtures("only_jumps")
 async def test_a_hang_while_loading_is_killed_too(new: New, tmp_path: Path, mock_clock: MockClock) -> None:
     executor = new(rogue(tmp_path, "hang", place="data"), hang_timeout_s=1.0, start_timeout_s=300.0)
     async with trio.open_nursery() as nursery:
@@ -197,7 +199,7 @@ async def test_a_hang_while_loading_is_killed_too(new: New, tmp_path: Path, mock
             await executor.open()
 
 
-@pytest.mark.usefixtures("reaps")
+@pytest.mark.usefixtures("only_jumps")
 async def test_who_is_busy_may_be_silent_for_long_but_not_for_ever(
     new: New, tmp_path: Path, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,19 +228,14 @@ async def test_who_is_busy_may_be_silent_for_long_but_not_for_ever(
     assert executor.notices[0] == ("trainer_silent", silent)
 
 
-@pytest.mark.usefixtures("reaps")
+@pytest.mark.usefixtures("only_jumps")
 async def test_a_stopped_process_is_a_hang(new: New, tmp_path: Path, mock_clock: MockClock) -> None:
     executor = new(digits(tmp_path), hang_timeout_s=300.0)
     await executor.open()
     assert executor.pid is not None
     os.kill(executor.pid, signal.SIGSTOP)
     async with trio.open_nursery() as nursery:
-
-        async def jump() -> None:
-            await trio.testing.wait_all_tasks_blocked()
-            await long_silence(mock_clock)
-
-        nursery.start_soon(jump)
+        nursery.start_soon(long_silence, mock_clock)
         with pytest.raises(TrainerError, match="no sign of life"):
             await executor.do(Train(0))
 
@@ -299,6 +296,7 @@ async def test_a_cancelled_call_is_forgotten_at_the_next_sign_of_life(new: New, 
     assert (again.round, again.steps, again.accuracy) == (0, 0, opened.accuracy)
 
 
+@pytest.mark.usefixtures("only_jumps")
 async def test_a_trainer_that_does_not_end_in_time_is_killed(new: New, tmp_path: Path, mock_clock: MockClock) -> None:
     executor = new(rogue(tmp_path, "hang"), close_timeout_s=300.0)
     await executor.open()
@@ -310,7 +308,6 @@ async def test_a_trainer_that_does_not_end_in_time_is_killed(new: New, tmp_path:
     assert not scope.cancelled_caught
     async with trio.open_nursery() as nursery:
         nursery.start_soon(executor.aclose)
-        await trio.testing.wait_all_tasks_blocked()
         await long_silence(mock_clock)
     assert executor.state == "stopped"
     unsaved = "no sign of life for 302 s (it was training); the next start resumes from the previous checkpoint"
