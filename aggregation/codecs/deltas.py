@@ -91,7 +91,9 @@ def base_name(base_D: Tensor, space: ParamSpace) -> bytes:
     """Return 32 bytes that differ between two bases, unless they were made to collide."""
     digest = hashlib.sha256()
     for piece in in_pieces(*space.in_half.parameters):
-        bits_1Mn = cut_blocks(base_D[None, piece].view(torch.int32), NAME_ENTRIES)
+        bits_1C = base_D[None, piece].view(torch.int32)
+        is_ragged = bits_1C.shape[1] % NAME_ENTRIES  # `cut_blocks` copies
+        bits_1Mn = cut_blocks(bits_1C, NAME_ENTRIES) if is_ragged else bits_1C.view(1, -1, NAME_ENTRIES)
         digest.update(bits_1Mn.sum(dim=2, dtype=torch.int32).numpy().data)
     return digest.digest()
 

@@ -54,6 +54,7 @@ LOST_SHARE = 0.3  # a model with less of s has lost it
 MANY_WEIGHTS = 100  # fewer ones may point the opposite way by chance
 PIECE_ENTRIES = 1 << 16
 MAX_PIECES = 32  # of a larger model, evenly spread pieces give an estimate
+MAX_PIECES_OF_TURN = 8  # with `method.pieces`, where a round has only a part of the model
 
 LARGEST = "outliers.largest"  # the largest local change so far, [B]
 USUAL = "outliers.usual"  # the usual change of this round, float64 [B]
@@ -86,13 +87,15 @@ class Bound(Stage):
         if inbox.reach is None or ITERATE not in st or inbox.is_catching_up or inbox.cov:
             return inbox
         around = inbox.neighbourhood("x", st["x"])
-        outliers, kept_BK = _judged(st, around, ctx, inbox.reach(), self.features.bound.value)
+        pieces = _pieces(ctx.space.trained, MAX_PIECES_OF_TURN if self.features.pieces else MAX_PIECES)
+        outliers, kept_BK = _judged(st, around, ctx, inbox.reach(), self.features.bound.value, pieces)
         return replace(inbox, outliers=outliers, kept=kept_BK if self.alters_mixes else inbox.kept)
 
 
-def _judged(st: Store, h: Neighbourhood, ctx: Ctx, reach: Reach, max_change: float) -> tuple[Outliers, Tensor]:
+def _judged(
+    st: Store, h: Neighbourhood, ctx: Ctx, reach: Reach, max_change: float, pieces: Sequence[slice]
+) -> tuple[Outliers, Tensor]:
     """Return the outliers of one mix, and the share of its weight that each slot keeps, [B, K]."""
-    pieces = _pieces(ctx.space.trained)
     num_measured = sum(piece.stop - piece.start for piece in pieces)
     ok_BK = h.meta.ok.cpu()
     found = _measured(h, st[ITERATE], pieces)
@@ -141,14 +144,14 @@ def _has_hidden_layers(space: ParamSpace) -> bool:
     return sum(len(one.shape) > 1 for one in trained) > 1
 
 
-def _pieces(spans: Sequence[slice]) -> list[slice]:
+def _pieces(spans: Sequence[slice], most: int) -> list[slice]:
     """Return the entries that are measured."""
     pieces = [
         slice(left, min(left + PIECE_ENTRIES, span.stop))
         for span in spans
         for left in range(span.start, span.stop, PIECE_ENTRIES)
     ]
-    return pieces[:: 1 + len(pieces) // MAX_PIECES]
+    return pieces[:: 1 + len(pieces) // most]
 
 
 def _medians(own_B: Tensor, change_BK: Tensor) -> tuple[Tensor, Tensor]:

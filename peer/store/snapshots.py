@@ -241,12 +241,13 @@ class SnapshotStore:
                     self._quarantine(name, str(error))
         return None
 
-    def prune(self) -> None:
-        """Remove all but the newest `keep` files of each kind, except spared ones."""
+    def prune(self, *, most_checkpoints: int | None = None) -> None:
+        """Remove all but the newest `keep` files of each kind, or `most_checkpoints`, except spared ones."""
+        keep = self.keep if most_checkpoints is None else self.keep | {"checkpoint": most_checkpoints}
         with self._lock:
             spared = self._spared()
             for kind in KINDS:
-                for name in self._committed(kind)[self.keep[kind] :]:
+                for name in self._committed(kind)[keep[kind] :]:
                     if name not in spared:
                         self._remove(name)
 

@@ -13,7 +13,7 @@ import mmap
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import IO
@@ -77,16 +77,21 @@ _WORDS = {
 
 def tensor_file(tensors: Mapping[str, Tensor]) -> TensorFile:
     """Return `tensors` as the content of a file. They must not change until it is written."""
-    return TensorFile({name: _data(tensor) for name, tensor in tensors.items()})
+    return TensorFile(tensor_data(tensors))
 
 
-def copy_to_file(store: Store, folder: Path) -> Store:
+def tensor_data(tensors: Mapping[str, Tensor]) -> dict[str, TensorData]:
+    """Return the parts of a `tensor_file`, for a file that has further ones."""
+    return {name: _data(tensor) for name, tensor in tensors.items()}
+
+
+def copy_to_file(store: Store, folder: Path, unchanged: Collection[str] = ()) -> Store:
     """Copy the CPU tensors of `store` into an unnamed file in `folder`, and map the copies. Raises `OSError`.
 
     The file disappears with the last of the copies, or with the process. Tensors that rest in files are not copied,
-    because local steps never write them.
+    because local steps never write them. Nor are those named in `unchanged`.
     """
-    resting = {name: tensor for name, tensor in store.items() if vector_pool.is_in_file(tensor)}
+    resting = {name: tensor for name, tensor in store.items() if vector_pool.is_in_file(tensor) or name in unchanged}
     store = Store({name: tensor for name, tensor in store.items() if name not in resting})
     content = tensor_file(store)
     with tempfile.TemporaryFile(dir=folder) as file:

@@ -65,14 +65,17 @@ class ScriptLoop(GradientOracle):
         return float(self.sum_of_losses) / max(1, self.num_steps)
 
     def _take_model(self, x: Tensor, space: ParamSpace) -> None:
-        progress = -x  # a new tensor
-        space.flatten(self._model, out=x)
-        progress += x
-        if self.stretch > 1:
-            for span in space.parameters:
-                x[span].add_(progress[span], alpha=self.stretch - 1)
-        if self.num_steps or space not in self.progress:
-            self.progress[space] = progress.mul_(self.stretch).bfloat16()
+        """Go bundle by bundle, because new memory of the model's size would cost more than the copy."""
+        is_kept = bool(self.num_steps) or space not in self.progress
+        if space not in self.progress:
+            self.progress[space] = torch.empty_like(x, dtype=torch.bfloat16)
+        for columns, bundle in space.bundles:
+            progress = -x[columns]  # a new tensor
+            progress += bundle.flatten(self._model, out=x[columns])
+            for span in bundle.parameters if self.stretch > 1 else ():
+                x[columns][span].add_(progress[span], alpha=self.stretch - 1)
+            if is_kept:
+                self.progress[space][columns] = progress.mul_(self.stretch)
 
     def begin_round_of_script(self) -> None:
         """Count the steps and the losses from now on."""

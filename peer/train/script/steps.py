@@ -5,6 +5,7 @@ The trainer cannot call the script, so the script has done its steps before the 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -200,7 +201,8 @@ class ScriptSteps(LocalSteps):
             loss = learner.method.train(store, self.loop, torch.tensor([num_steps]), learner.ctx(gossip_step))
         if not self.loop.has_exited:  # the script's last lines may do anything
             self._check_model()
-            self.squares.read(store, num_steps, learner.space)
+            if math.isfinite(learner.norm):  # otherwise the steps are undone, but not the squares
+                self.squares.read(store, num_steps, learner.space)
         if num_steps:
             self._note_round(store, float(loss[0]))
         learner.on_step("training", num_steps, num_steps)

@@ -55,6 +55,7 @@ from peer.train.script.parts.background import Background
 from peer.train.script.parts.checkpoints import CheckpointPlan
 from peer.train.script.parts.client_requests import ClientRequests
 from peer.train.script.parts.early_end import EarlyEnd
+from peer.train.script.parts.lean_checkpoints import LeanCheckpoints
 from peer.train.script.parts.median_statistics import MedianStatistics
 from peer.train.script.parts.pieces import ScriptInPieces
 from peer.train.script.parts.random_start import StartCheck
@@ -106,8 +107,8 @@ class ScriptTrainer:
         process = process or ScriptProcess(script.model, LoopState())
         process.note_exchanged(space)
         kind = trainer_kind(config)
-        parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd, CheckpointPlan]
-        parts.append(partial(StartCheck, script=script))
+        parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd]
+        parts += [CheckpointPlan, LeanCheckpoints, partial(StartCheck, script=script)]
         if script.client is None:
             parts += [StatisticsWatch, RiskWatch, ResultCheck]
         else:

@@ -17,11 +17,11 @@ import math
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import safetensors.torch
 import torch
@@ -161,6 +161,11 @@ def _copied(tensor: Tensor, old: Tensor | None) -> Tensor:
 
 def checkpoint_file(state: TrainerState) -> TensorFile:
     """Return the content of a checkpoint; `state` must not change until it is written."""
+    return tensor_file(checkpoint_tensors(state))
+
+
+def checkpoint_tensors(state: TrainerState) -> dict[str, Tensor]:
+    """Return the tensors of a checkpoint by their names in the file."""
     tensors = {STORE + name: tensor for name, tensor in state.store.items()}
     tensors |= {LOCAL + name: tensor for name, tensor in state.local.items()}
     tensors[_LOSS] = torch.tensor(state.loss, dtype=torch.float64)
@@ -169,7 +174,7 @@ def checkpoint_file(state: TrainerState) -> TensorFile:
     if state.is_alone:
         tensors[_ALONE] = torch.tensor(True)
     tensors[SORTED] = torch.tensor(True)
-    return tensor_file(tensors)
+    return tensors
 
 
 def is_large(state: TrainerState) -> bool:
@@ -218,6 +223,10 @@ def load_personal_layers(path: Path, local: LocalState) -> None:
     local.load(saved)
 
 
+def _raise(error: StoreError) -> NoReturn:
+    raise error
+
+
 class CheckpointId(NamedTuple):
     """Identifies the state in a checkpoint."""
 
@@ -244,6 +253,7 @@ class CheckpointWriter:
         self.every_s = config.train.checkpoint_every_s
         self.period = 1  # rounds; only the start of a multiple of them is saved
         self.duration_s = 0.0  # of the last checkpoint
+        self.content: Callable[[TrainerState], TensorFile] = checkpoint_file  # not for `begin_with_copy`
         self._config = config
         self._space = space
         self._on_progress = on_progress
@@ -287,6 +297,11 @@ class CheckpointWriter:
         for store in filter(None, (self._snapshots, self._in_memory)):
             store.keep["snapshot"] = max(store.keep["snapshot"], self._config.keep + count)
 
+    def make_room_within(self, count: int) -> None:
+        """Remove old checkpoints, so that there are at most `count` with the next one. Never raises."""
+        with contextlib.suppress(StoreError):  # the write reports a failing disk
+            self._snapshots.prune(most_checkpoints=count - 1)
+
     def write_snapshot(self, content: TensorFile, state: TrainerState) -> StoredSnapshot:
         """Write a snapshot and hash its chunks. It goes to the memory folder if it fits, and to disk otherwise."""
         origin = self._origin(state)
@@ -297,16 +312,17 @@ class CheckpointWriter:
                     return self._in_memory.commit("snapshot", content, origin, chunk_bytes=chunk_bytes)
             return self._snapshots.commit("snapshot", content, origin, chunk_bytes=chunk_bytes)
 
-    def copy(self, state: TrainerState, into: TrainerState | None) -> TrainerState:
+    def copy(self, state: TrainerState, into: TrainerState | None, unchanged: Collection[str] = ()) -> TrainerState:
         """Return `state.copy(into)`. The copy of a large state in main memory is a file, if the disk has room.
 
         The copy is rarely read, so it need not double the memory of the state. A file that is replaced within seconds
-        usually never reaches the disk. Never raises for the disk.
+        usually never reaches the disk. It lacks the tensors `unchanged`, which the copy shares.
+        Never raises for the disk.
         """
         if is_large(state):
             with contextlib.suppress(OSError), heartbeats(self._on_progress, "saving"):
                 if shutil.disk_usage(self._config.folder).free >= FREE_STATES * _size_bytes(state):
-                    return state.copy(mapped=copy_to_file(state.store, self._config.folder))
+                    return state.copy(mapped=copy_to_file(state.store, self._config.folder, unchanged))
         return state.copy(into)
 
     def begin_with_copy(self, state: TrainerState, into: TrainerState | None) -> TrainerState:
@@ -330,6 +346,18 @@ class CheckpointWriter:
         self.begin(copy)
         return copy
 
+    def begin_with_draft(self, state: TrainerState) -> None:
+        """Write the bytes of a checkpoint, and commit them in a thread. `state` may change at once. Never raises."""
+        self.wait()
+        content = self.content(state)
+        try:
+            with heartbeats(self._on_progress, "saving"):
+                draft = self._snapshots.draft(content.pieces(), content.size_bytes, self._origin(state))
+        except StoreError as error:
+            self._start(partial(_raise, error), self.saved)
+        else:
+            self._start(draft.commit, CheckpointId(state.gossip_step, state.trained, state.num_changes))
+
     def is_due(self, state: TrainerState, *, is_over: bool) -> bool:
         """Return whether `state`, at the start of a round, needs a checkpoint.
 
@@ -349,7 +377,7 @@ class CheckpointWriter:
     def begin(self, state: TrainerState) -> None:
         """Start a thread that writes a checkpoint. `state` must not change until `wait` returns. Never raises."""
         self.wait()
-        commit = partial(self._snapshots.commit, "checkpoint", checkpoint_file(state), self._origin(state))
+        commit = partial(self._snapshots.commit, "checkpoint", self.content(state), self._origin(state))
         self._start(commit, CheckpointId(state.gossip_step, state.trained, state.num_changes))
 
     def _start(self, commit: Callable[[], StoredSnapshot], place: CheckpointId) -> None:

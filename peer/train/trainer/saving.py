@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from torch import nn
 
+from aggregation.algorithms.shared_squares import SQUARES
 from peer.errors import StoreError
 from peer.store.state_files import PERSONAL_FILE
 from peer.train.client.requests import SavedCheckpoint
@@ -132,15 +133,18 @@ class StateSaver:
             return self.writer.settled()
         if writes_in_place(learner):
             self.writer.begin(replace(state, local=learner.local.copied()))
-            return None
-        self._copy = self.writer.begin_with_copy(state, self._copy or self._outdated)
-        self._outdated = None
+        elif is_large_script(learner):
+            self.writer.begin_with_draft(state)
+        else:
+            self._copy = self.writer.begin_with_copy(state, self._copy or self._outdated)
+            self._outdated = None
         return None
 
     def copy_before_steps(self) -> TrainerState:
         """Return a copy of the state, for `restore` or `release`."""
         state = self._learner.state
-        before = self._copy or self.writer.copy(state, self._outdated)
+        unchanged = () if self._learner.has_own_model else (SQUARES,)  # a script's are read only after good steps
+        before = self._copy or self.writer.copy(state, self._outdated, unchanged)
         self._copy = None
         self._outdated = None
         before.begin(state.gossip_step, trained=state.trained)

@@ -7,7 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from aggregation.algorithms.shared_squares import SHARED
+from aggregation.algorithms.shared_squares import SHARED, SQUARES
+from aggregation.store import ITERATE
 from peer.config.changes import changed
 from peer.config.features import hops_of
 from peer.store.snapshots import SnapshotStore
@@ -56,7 +57,8 @@ def site(folder, swarm, model=None, *, scale=1.0, on_step=lambda: None, **option
 
 
 def test_the_steps_run_while_a_checkpoint_is_written_and_do_not_change_it(tmp_path, monkeypatch):
-    swarm, has_stepped, commit, order = new_swarm(local_steps=2), threading.Event(), SnapshotStore.commit, []
+    swarm = new_swarm(local_steps=2, held_squares_every=0)  # so that checkpoints are whole
+    has_stepped, commit, order = threading.Event(), SnapshotStore.commit, []
 
     def slow_commit(store, kind, *arguments, **named):
         if kind == "checkpoint":
@@ -105,11 +107,92 @@ def test_an_own_time_between_checkpoints_holds(tmp_path):
     assert saved_rounds(tmp_path / "a", 15.0, every_s=100.0) == [1, 11, 21, 31]
 
 
-@pytest.mark.parametrize(("free_models", "warns"), [(50, True), (60, False)])
-def test_a_small_disk_is_named_before_the_first_step(tmp_path, monkeypatch, free_models, warns):
+def trained_pair(folder, swarm, rounds, **options):
+    torch.manual_seed(1)
+    sites = [site(folder / name, swarm, scale=scale, **options) for name, scale in (("a", 1.0), ("b", 3.0))]
+    play(sites, swarm, rounds)
+    return sites
+
+
+def checkpoints_in(folder):
+    return sorted(folder.glob("checkpoint-*.safetensors"))
+
+
+@pytest.mark.parametrize(("held", "models", "count"), [(16, 2.5, 2), (0, 8.0, 3)])
+def test_checkpoints_of_a_new_swarm_are_lean(tmp_path, monkeypatch, held, models, count):
+    commit, counts = SnapshotStore.commit, []
+
+    def counted_commit(store, kind, *arguments, **named):
+        counts.append(len(checkpoints_in(store.folder)) + 1 if kind == "checkpoint" else 0)
+        return commit(store, kind, *arguments, **named)
+
+    monkeypatch.setattr(SnapshotStore, "commit", counted_commit)
+    one, _ = trained_pair(tmp_path, new_swarm(local_steps=2, held_squares_every=held), 5, checkpoint_every_s=0.0)
+    one.trainer.close()
+    sizes = [path.stat().st_size / (4 * one.opened.width) for path in checkpoints_in(tmp_path / "a")]
+    assert len(sizes) == count
+    assert sizes[-1] == pytest.approx(models, abs=0.1)
+    assert max(counts) == (2 if held else 4)
+
+
+@pytest.mark.parametrize("restarted", ["a", "ab"])
+@pytest.mark.parametrize("settings", [{}, {"mean_rounds": 8}], ids=["mean of two", "running mean"])
+def test_a_swarm_continues_from_lean_checkpoints_with_one_model_and_its_squares(tmp_path, restarted, settings):
+    swarm = new_swarm(local_steps=2, **settings)
+    sites = trained_pair(tmp_path, swarm, 12)
+    for number, name in enumerate(restarted):
+        sites[number].trainer.close()
+        before = sites[number].trainer.learner.state.store
+        sites[number] = site(tmp_path / name, swarm, scale=1.0 + 2 * number)
+        after = sites[number].trainer.learner.state.store
+        assert torch.equal(after["x"], before["x"])
+        assert torch.equal(after[ITERATE], before[ITERATE])
+        for squares in (SHARED, SQUARES):
+            assert before[squares].sum() > 0
+            torch.testing.assert_close(after[squares], before[squares], rtol=0.42, atol=0)
+    play(sites, swarm, 1)
+    assert (sites[0].trainer.learner.x - before["x"][0]).abs().max() < 0.002, "a few steps of Adam"
+    play(sites, swarm, 1)
+    assert torch.equal(*(one.trainer.learner.x for one in sites))
+
+
+def test_a_restart_before_the_last_round_ends_with_the_model_of_the_others(tmp_path):
+    swarm = changed(new_swarm(local_steps=2), {"rounds.total": 6})
+    one, other = trained_pair(tmp_path, swarm, 5)
+    one.trainer.close()
+    sites = [site(tmp_path / "a", swarm), other]
+    play(sites, swarm, 1)
+    assert torch.equal(*(one.trainer.learner.x for one in sites))
+
+
+def test_pieces_continue_from_a_lean_checkpoint_with_momentum_and_squares(tmp_path):
+    swarm = new_swarm(local_steps=4, pieces=True)
+    one, other = trained_pair(tmp_path, swarm, 10)
+    assert one.opened.num_pieces == 2
+    one.trainer.close()
+    sites, before = [site(tmp_path / "a", swarm), other], other.trainer.learner.x.clone()
+    play(sites, swarm, 4)
+    assert 0 < (sites[0].trainer.learner.x - before).abs().max() < 0.005, "a few steps of Adam"
+    assert torch.equal(*(one.trainer.learner.x for one in sites))
+
+
+def test_steps_that_diverge_leave_no_squares(tmp_path):
+    swarm = new_swarm(local_steps=2)
+    sites = trained_pair(tmp_path, swarm, 3)
+    sites[0].optimizer.state[sites[0].model[0].weight]["exp_avg"].fill_(torch.nan)
+    before = sites[0].trainer.learner.state.store[SQUARES].clone()
+    sites[0].train(Train(3))
+    assert "training_diverged" in dict(sites[0].notices)
+    assert torch.equal(sites[0].trainer.learner.state.store[SQUARES], before)
+
+
+@pytest.mark.parametrize(
+    ("held", "free_models", "warns"), [(16, 28, True), (16, 32, False), (0, 50, True), (0, 60, False)]
+)
+def test_a_small_disk_is_named_before_the_first_step(tmp_path, monkeypatch, held, free_models, warns):
     usage = shutil.disk_usage(tmp_path)._replace(free=free_models * 4 * 6760)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    assert (SMALL_DISK in dict(site(tmp_path / "a", new_swarm()).notices)) == warns
+    assert (SMALL_DISK in dict(site(tmp_path / "a", new_swarm(held_squares_every=held)).notices)) == warns
 
 
 # First weights --------------------------------------------------------------------------------------------------------

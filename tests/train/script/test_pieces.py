@@ -160,7 +160,9 @@ def test_a_late_site_takes_the_pieces_of_the_others_and_spoils_none(tmp_path):
     assert bases(one)[1] == 28 + (8 + 3 * 6) / 2 + 2 * 8  # the late site's first steps follow its last outdated piece
 
 
-def test_a_restart_during_an_exchange_undoes_no_progress_of_the_others(tmp_path):
+@pytest.mark.parametrize("large_bytes", [checkpoint.LARGE_STATE_BYTES, 1000], ids=["whole", "lean"])
+def test_a_restart_during_an_exchange_undoes_no_progress_of_the_others(tmp_path, monkeypatch, large_bytes):
+    monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", large_bytes)
     one, other = sites = pair(tmp_path)
     play(sites, range(4))
     one.train(Train(4, SITE))

@@ -18,14 +18,15 @@ from peer.config.peer_file import TrainSettings
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.requests import TrainerOpened
 from peer.train.client.settings import SMALL_DISK
+from peer.train.script.parts.lean_checkpoints import are_lean
 from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.saving import is_large_script
 
 REPEATED = 0.1  # the share of its time that a script may have to repeat
 WRITING = 0.05  # the share of its time that checkpoints may take
-CHECKPOINT_MODELS = 8  # the size of a checkpoint of a script with Adam
-OTHER_MODELS = 24  # resting copies, the optimizer's state, snapshots and versions
+NEEDED_MODELS = 30  # on the disk: checkpoints, resting copies, the optimizer's state, snapshots, history and versions
+NEEDED_BY_WHOLE = 56  # the same if checkpoints are not lean
 
 
 class CheckpointPlan(Part):
@@ -43,7 +44,7 @@ class CheckpointPlan(Part):
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         config = self._learner.config
-        needed_bytes = snapshot_size(opened.width) * (CHECKPOINT_MODELS * (config.keep + 1) + OTHER_MODELS)
+        needed_bytes = snapshot_size(opened.width) * (NEEDED_MODELS if are_lean(config) else NEEDED_BY_WHOLE)
         with contextlib.suppress(OSError):
             free_bytes = shutil.disk_usage(config.folder).free
             own_bytes = sum(path.stat().st_size for path in config.folder.iterdir())
