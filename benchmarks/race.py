@@ -12,6 +12,10 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
+import os
+import signal
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -20,11 +24,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-import numpy as np
-
 from benchmarks import changes, race_script
 from benchmarks.pieces import PLACES
-from benchmarks.race_script import LOG_STEPS, Race
+from benchmarks.race_script import Race
 from netsim.demo.script import ScriptOptions, plan_script
 from netsim.emulation.backends import net_at
 from netsim.local_swarm import LocalSwarm
@@ -34,7 +36,9 @@ from peer.config.peer_file import DataSettings, PeerFile, store_for
 
 SITES = ("site-0", "site-1", "site-2", "site-3")
 LINE = LinkPlan(rate_mbit_s=20.0)
+STEPS, STEP_S = 400, 0.05  # of a round, and of a step
 GOALS = (2.5, 2.4, 2.3, 2.2)
+UNTRAINED = {"step": 0.0, "loss": math.inf}
 COMPRESSIONS = {"hivemind": "Float16Compression", "hivemind-8-bits": "Uniform8BitQuantization"}
 WAYS = ("pieces", "whole", *COMPRESSIONS)
 
@@ -49,14 +53,14 @@ def logs_of(race: Race) -> list[list[dict[str, float]]]:
     return [list(map(json.loads, path.read_text().splitlines())) for path in Path(race.out).glob("*.jsonl")]
 
 
-def wait_for_logs(race: Race, are_running: Callable[[], bool]) -> None:
-    """Return when all sites have taken their steps. Raises `SystemExit` if one fails."""
-    while True:
-        were_running = are_running()
-        if sum(map(len, logs_of(race))) == len(SITES) * (race.rounds * race.steps // LOG_STEPS):
-            return
-        if not were_running:
+def wait_for_end(race: Race, are_running: Callable[[], bool]) -> None:
+    """Return when the race is over for all sites. Raises `SystemExit` if one fails."""
+    ends_at = math.inf
+    while time.monotonic() < ends_at:
+        if not are_running():
             raise SystemExit("a site has failed")
+        if len(list(Path(race.out).glob("*.jsonl"))) == len(SITES):
+            ends_at = min(ends_at, time.monotonic() + race.seconds)
         time.sleep(1.0)
 
 
@@ -76,7 +80,7 @@ def run_murmuration(network: LabNetwork, race: Race, *, has_pieces: bool) -> Non
             daemon.script = command_of(sys.executable, site, race)
             local.tell(daemon, (first,) if site else ())
             daemon.start()
-        wait_for_logs(race, lambda: all(daemon.is_running for daemon in local.daemons))
+        wait_for_end(race, lambda: all(daemon.is_running for daemon in local.daemons))
         local.kill_all()
 
 
@@ -86,21 +90,26 @@ def run_hivemind(network: LabNetwork, race: Race, python: str) -> None:
         scripts = []
         for site, name in enumerate(SITES):
             command = [*network.space(name).prefix, *command_of(python, site, race)]
-            scripts.append(stack.enter_context(subprocess.Popen(command, stdout=sys.stderr)))
-            stack.callback(scripts[-1].kill)
-        wait_for_logs(race, lambda: not any(script.poll() for script in scripts))
+            scripts.append(stack.enter_context(subprocess.Popen(command, stdout=sys.stderr, start_new_session=True)))
+            stack.callback(os.killpg, scripts[-1].pid, signal.SIGKILL)  # hivemind has further processes
+        wait_for_end(race, lambda: all(script.poll() is None for script in scripts))
 
 
 def figures_of(race: Race) -> dict[str, object]:
-    """Return the seconds to each goal, or None if the loss stays above it, and the figures at the end."""
-    times_s, losses = (np.mean([[line[key] for line in log] for log in logs_of(race)], axis=0) for key in ("s", "loss"))
-    reached = {goal: round(times_s[losses <= goal][0]) if losses.min() <= goal else None for goal in GOALS}
-    last_round = losses[-race.steps // LOG_STEPS :]
+    """Return the seconds and steps to each goal, or None if the loss stays above it, and the figures at the end."""
+    logs = logs_of(race)
+
+    def mean_at(at_s: float, key: str) -> float:
+        """Return the mean of the sites' newest values."""
+        return statistics.mean(next((one for one in log[::-1] if one["s"] <= at_s), UNTRAINED)[key] for log in logs)
+
+    seconds = range(1, round(race.seconds) + 1)
+    reached = {goal: next((at_s for at_s in seconds if mean_at(at_s, "loss") <= goal), None) for goal in GOALS}
     return {
         "seconds to a loss": reached,
-        "seconds": round(times_s[-1]),
-        "loop runs": round(race.rounds * race.steps * race.step_s / times_s[-1], 3),
-        "loss in the last round": round(last_round.mean(), 3),
+        "steps to a loss": {goal: at_s and round(mean_at(at_s, "step")) for goal, at_s in reached.items()},
+        "loop runs": round(mean_at(race.seconds, "step") * race.step_s / race.seconds, 3),
+        "last loss": round(mean_at(race.seconds, "loss"), 3),
     }
 
 
@@ -111,7 +120,7 @@ def main() -> None:
     parser.add_argument("--hivemind", required=True, help="Python interpreter with hivemind, and numpy below 2.4")
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=("pieces", "hivemind"))
     parser.add_argument("--parameters", type=int, default=25_000_000)
-    parser.add_argument("--rounds", type=int, default=8, help="of 400 steps of 50 ms")
+    parser.add_argument("--seconds", type=float, default=180.0, help="of each way")
     parser.add_argument("--seed", type=int, default=101)
     given = parser.parse_args()
     plan = Plan(name="race", hosts=tuple(HostPlan(name=name, link=LINE) for name in SITES))
@@ -119,7 +128,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory(prefix="race-") as out, lab(plan) as network:
             texts = Path(out, "texts")
             changes.write_texts(given.text, texts, len(SITES), given.seed, PLACES)
-            race = Race(str(texts), out, given.seed, given.parameters, 400, given.rounds, 0.05, addresses=[])
+            race = Race(str(texts), out, given.seed, given.parameters, STEPS, given.seconds, STEP_S, addresses=[])
             if way in COMPRESSIONS:
                 race = race._replace(addresses=list(map(network.address, SITES)), compression=COMPRESSIONS[way])
                 run_hivemind(network, race, given.hivemind)

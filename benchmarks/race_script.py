@@ -8,6 +8,7 @@ With hivemind, it runs in an environment that lacks this project.
 from __future__ import annotations
 
 import importlib
+import itertools
 import json
 import math
 import sys
@@ -36,7 +37,7 @@ class Race(NamedTuple):
     seed: int
     parameters: int
     steps: int  # of a round
-    rounds: int
+    seconds: float  # of the race; the script runs until it is killed
     step_s: float
     addresses: list[str]
     compression: str = ""  # a class of hivemind
@@ -94,7 +95,6 @@ def with_hivemind(race: Race, site: int, optimizer: torch.optim.Optimizer) -> It
         use_local_updates=True,
         delay_state_averaging=True,
         state_averaging_compression=getattr(hivemind.compression, race.compression)(),
-        matchmaking_time=3.0,
         averaging_timeout=120.0,
         verbose=True,
     )
@@ -102,7 +102,6 @@ def with_hivemind(race: Race, site: int, optimizer: torch.optim.Optimizer) -> It
     for other in range(len(race.addresses)):
         _written(out / f"{other}.peer")
     yield lambda _: averaged.step()
-    averaged.shutdown()
 
 
 def _written(path: Path) -> str:
@@ -128,7 +127,7 @@ def main(site: int, race: Race) -> None:
     joined = with_hivemind(race, site, optimizer) if race.addresses else with_murmuration(race, model, optimizer)
     with joined as end_step, Path(race.out, f"{site}.jsonl").open("w", buffering=1) as log:
         began, stopped_s = time.monotonic(), 0.0
-        for step in range(1, race.rounds * race.steps + 1):
+        for step in itertools.count(1):
             rows = torch.randint(len(letters), (BATCH,), generator=batches)
             loss = model.text_loss(contexts[rows], letters[rows])
             optimizer.zero_grad()

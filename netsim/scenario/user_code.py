@@ -79,6 +79,8 @@ def _component_names(value: Any) -> Iterator[str]:
 
 def _add_module(module: str, found: Sources, *, is_plug_in: bool = False) -> None:
     """Add a module of the user, with its whole package and with all that these files import."""
+    if f"{module.partition('.')[0]}/__init__.py" in found:  # a search of a large package takes long
+        return
     for name, path in _files_of(module, is_plug_in=is_plug_in).items():
         if name not in found:
             found[name] = path

@@ -414,7 +414,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         int,
         setting(
             "Replaces squares_every for scripts that send changes. They share the squares first in the second round, "
-            "and Adam gets them again in every round. 0: off.",
+            "and Adam gets them again in every round. Their checkpoints are smaller too. 0: off.",
             unit="rounds",
             ge=0,
             le=1_000_000,

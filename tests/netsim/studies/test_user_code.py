@@ -2,6 +2,7 @@
 
 import importlib
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from aggregation.algorithms import registry
 from netsim.experiments.campaign import load_scenario
 from netsim.scenario.reading import scenario_hash
+from netsim.scenario.user_code import code_digest
 from peer.errors import MurmurationError
 
 RING = 'peers.count = 4\ntopology.family = { name = "ring" }\nrounds.total = 2\n'
@@ -83,6 +85,20 @@ def test_the_hash_follows_the_modules_beside_a_task(study):
         study.write("net.py", f"WIDTH = {width}\n")
         hashes.add(hash_of(study, 'task = { name = "file", file = "task.py" }'))
     assert len(hashes) == 2
+
+
+def test_a_package_is_searched_once_and_counts_whole(tmp_path, monkeypatch):
+    files = {"task/task.py": "import lab_net.a", "lab_net/__init__.py": "from lab_net import a, b", "lab_rate.py": ""}
+    files |= {"lab_net/a.py": "import lab_net.b", "lab_net/b.py": "import lab_net.a, lab_rate"}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    rglob, searched = Path.rglob, []
+    monkeypatch.setattr(Path, "rglob", lambda folder, pattern: searched.append(folder.name) or rglob(folder, pattern))
+    lines = code_digest([], [tmp_path / "task" / "task.py"]).decode().splitlines()
+    assert {line.split()[0] for line in lines} == files.keys() - {"task/task.py"}
+    assert searched.count("lab_net") == 1
 
 
 def test_the_record_names_the_plug_in(study, install):
