@@ -187,7 +187,7 @@ def test_steps_that_diverge_leave_no_squares(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("held", "free_models", "warns"), [(16, 28, True), (16, 32, False), (0, 50, True), (0, 60, False)]
+    ("held", "free_models", "warns"), [(16, 30, True), (16, 40, False), (0, 50, True), (0, 60, False)]
 )
 def test_a_small_disk_is_named_before_the_first_step(tmp_path, monkeypatch, held, free_models, warns):
     usage = shutil.disk_usage(tmp_path)._replace(free=free_models * 4 * 6760)

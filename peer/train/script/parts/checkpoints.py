@@ -25,8 +25,8 @@ from peer.train.trainer.saving import is_large_script
 
 REPEATED = 0.1  # the share of its time that a script may have to repeat
 WRITING = 0.05  # the share of its time that checkpoints may take
-NEEDED_MODELS = 30  # on the disk: checkpoints, resting copies, the optimizer's state, snapshots, history and versions
-NEEDED_BY_WHOLE = 56  # the same if checkpoints are not lean
+LEAN_MODELS, WHOLE_MODELS = 2.5, 8  # the sizes of a checkpoint of a script with Adam
+OTHER_MODELS = 24  # resting copies, the optimizer's state, snapshots and versions
 
 
 class CheckpointPlan(Part):
@@ -44,7 +44,8 @@ class CheckpointPlan(Part):
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         config = self._learner.config
-        needed_bytes = snapshot_size(opened.width) * (NEEDED_MODELS if are_lean(config) else NEEDED_BY_WHOLE)
+        checkpoint_models = LEAN_MODELS if are_lean(config) else WHOLE_MODELS
+        needed_bytes = snapshot_size(opened.width) * (checkpoint_models * (config.keep + 1) + OTHER_MODELS)
         with contextlib.suppress(OSError):
             free_bytes = shutil.disk_usage(config.folder).free
             own_bytes = sum(path.stat().st_size for path in config.folder.iterdir())

@@ -86,7 +86,7 @@ class LeanCheckpoints(Part):
 
 
 def _forget_last_mean(store: Store) -> None:
-    """Remove both copies of the last mean, and tell their stages so. No tensor changes."""
+    """Remove both copies of the last mean, and reset their counters. No tensor changes in place."""
     for name in list(store):
         if name in (LAST_MEAN, MEAN):
             del store[name]
