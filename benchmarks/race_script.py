@@ -95,6 +95,7 @@ def with_hivemind(race: Race, site: int, optimizer: torch.optim.Optimizer) -> It
         use_local_updates=True,
         delay_state_averaging=True,
         state_averaging_compression=getattr(hivemind.compression, race.compression)(),
+        matchmaking_time=3.0,  # its advice for a small run; with the default, it trains still less
         averaging_timeout=120.0,
         verbose=True,
     )
