@@ -2,6 +2,9 @@
 
 The method knows one number of steps and one β₂, but a script's parameters may each have their own. So both directions
 convert by Adam's bias correction.
+
+With pieces, Adam takes steps between `read` and `write`. Its mean of the gradients keeps those steps, so its squares
+must keep them too. Otherwise a weight whose first gradient falls into that time is divided by almost 0.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from collections import deque
 from dataclasses import replace
 
 import torch
+from torch import Tensor, nn
 
 from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SQUARES, STEPS, SharedSquares
 from aggregation.param_space import ParamSpace
@@ -31,6 +35,7 @@ class ScriptSquares:
         self._learner = learner
         self._process = process
         self._steps_seen = deque[int](maxlen=learner.turns.count)  # of Adam, after each round of the last cycle
+        self._as_read: dict[nn.Parameter, AdamState] = {}  # copies of the piece that is being mixed
 
     @property
     def are_shared(self) -> bool:
@@ -55,6 +60,7 @@ class ScriptSquares:
 
     def read(self, store: Store, num_steps: int, space: ParamSpace) -> None:
         """Copy Adam's squares of the tensors in `space` into their `store`, after `num_steps` local steps."""
+        self._as_read = {}
         if not num_steps or not self._learner.config.features.squares:
             return
         if not (states := self._states_after_steps()) or self._veto:
@@ -71,18 +77,22 @@ class ScriptSquares:
         squares_D = store.state(SQUARES, store["x"])[0]
         for span, state in self._spans(states, space):
             squares_D[span].copy_(state.squares.reshape(-1)).mul_(_filled(store) / state.filled)
+            if self._learner.turns.has_pieces:
+                self._as_read[state.parameter] = state._replace(squares=state.squares.clone())
 
-    def write(self, store: Store, space: ParamSpace) -> bool:
-        """Give Adam the shared squares of the tensors in `space`. Return False if the last mix has brought none."""
+    def write(self, store: Store, space: ParamSpace) -> None:
+        """Give Adam the shared squares of the tensors in `space`, if the last mix has brought any."""
         if not self.are_shared or MIXED_AT not in store or not 0 < int(store[MIXED_AT]) == int(store[STEPS]):
-            return False
+            return
         if not self._steps_seen:  # after a restart
             self._process.optimizers.search()
         for span, state in self._spans(self._process.optimizers.adam_states(), space):
-            shared = store[SQUARES][0, span] * (state.filled / _filled(store))
-            state.squares.copy_(shared.view(state.squares.shape))
+            shared = store[SQUARES][0, span].view(state.squares.shape)
+            if not self._learner.turns.has_pieces:
+                state.squares.copy_(shared * (state.filled / _filled(store)))
+            elif (read := self._as_read.pop(state.parameter, None)) and read.steps <= state.steps:
+                _replace_earlier_part(state, read, shared * (read.filled / _filled(store)))
         self._process.spread_squares()
-        return True
 
     @property
     def _veto(self) -> str:
@@ -109,6 +119,13 @@ class ScriptSquares:
         spans = {segment.shared_name: segment.span for segment in space.segments}
         names = {parameter: name for name, parameter in self._process.named_parameters()}
         return [(spans[names[one.parameter]], one) for one in states if names[one.parameter] in spans]
+
+
+def _replace_earlier_part(state: AdamState, earlier: AdamState, shared: Tensor) -> None:
+    """Replace what is left of the `earlier` squares with what would be left of the `shared` ones."""
+    left = state.beta2 ** (state.steps - earlier.steps)
+    state.squares.sub_(earlier.squares, alpha=left).clamp_min_(0.0)
+    state.squares.add_(shared.to(state.squares), alpha=left)
 
 
 def _total_steps(states: list[AdamState]) -> int:

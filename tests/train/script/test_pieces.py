@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from aggregation.algorithms.shared_squares import SHARED
 from aggregation.sites import Weighting
 from aggregation.stages.pieces import base
 from peer.store.snapshots import SnapshotStore
@@ -177,6 +178,33 @@ def test_steps_that_diverge_are_dropped(tmp_path):
     play(sites, range(PIECES))
     assert bases(sites[0]) == bases(sites[1]) == [2, 4, 6, 8]
     assert "training_diverged" in dict(sites[1].notices)
+
+
+def test_shared_squares_keep_the_gradients_of_the_steps_during_their_exchange(tmp_path):
+    """Each row gets its only gradient in another step. Without its square, Adam would divide by almost 0."""
+    longest = []
+
+    def with_adam(name):
+        model = nn.ParameterList(torch.ones(WIDTH, WIDTH) for _ in range(PIECES))
+        optimizer = torch.optim.Adam(model.parameters(), lr=STEP)
+
+        def steps():
+            for step in range(10**6):
+                before = nn.utils.parameters_to_vector(model.parameters()).detach()
+                for weight in model:
+                    weight.grad = (torch.arange(WIDTH) == step).float().repeat(WIDTH, 1).T
+                optimizer.step()
+                longest.append(float((nn.utils.parameters_to_vector(model.parameters()).detach() - before).abs().max()))
+                made.trainer._background.wait()
+                yield 1.0
+
+        made = Site(tmp_path / name, new_swarm(local_steps=2 * PIECES, pieces=True), Script(model, 8), steps())
+        return made
+
+    sites = [with_adam("a"), with_adam("b")]
+    play(sites, range(4 * PIECES))
+    assert sites[0].trainer.learner.state.store[SHARED].any()
+    assert max(longest) < 10 * STEP  # see `MIN_KEPT`
 
 
 def test_the_setting_changes_in_a_running_swarm(tmp_path):

@@ -125,9 +125,9 @@ class ScriptInPieces(ScriptSteps):
         local_C = self._read(piece)
         correct(local_C, sent.local, base(store)[0, piece.span], piece.space)
         self.loop.load(local_C, piece.space)
-        with store.within(piece.span) as part:
-            if not self.has_loop_ended and self.squares.write(part, piece.space):
-                self._uncounted[piece.number] = 0
+        if not self.has_loop_ended:
+            with store.within(piece.span) as part:
+                self.squares.write(part, piece.space)
 
     def _send(self, piece: Piece, gossip_step: int, store: Store) -> bool:
         """Give the method the script's steps on `piece`. Return False if they have diverged, and are dropped."""
