@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from peer.identity import Identity, create_key_file, seal
 from tests.forked_commands import fork_setups
 from tests.processes.devices import LISTEN, TICKET
 
@@ -13,6 +14,7 @@ pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
 NAMES = ("cleveland", "budapest", "zurich", "long-beach")
+SHORT_RUN = ("--set", "rounds.total=50", "--set", "rounds.interval_s=0")
 
 
 def quick_start():
@@ -23,15 +25,18 @@ def quick_start():
     return [words[1:] for words in lines if words[:1] == ["murmuration"]]
 
 
-def finish(devices):
+def give_fixed_keys(folder):
+    """All random numbers of the training follow from the devices' keys."""
+    for name in NAMES:
+        identity = Identity(name.encode().ljust(32))
+        (folder / name).mkdir()
+        create_key_file(folder / name / "identity.key", seal(identity.seed, identity.public_key, None))
+
+
+def await_version(devices):
     def statuses():
         return [one for name in NAMES if (one := devices.status(name)) and one.round]
 
-    devices.until(lambda: len(statuses()) == len(NAMES))
-    total = max(one.round for one in statuses()) + 50
-    for setting in (("rounds.total", str(total)), ("rounds.interval_s", "0")):
-        changed = devices.does("swarm", "set", *setting, "cleveland")
-        assert changed.returncode == 0, changed.stderr
     devices.until(lambda: [one.state for one in statuses()] == ["done"] * len(NAMES))
     devices.until(lambda: all(one.version.state == "ready" for one in statuses()))
     versions = [one.version.current for one in statuses()]
@@ -42,21 +47,22 @@ def finish(devices):
 def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices, monkeypatch):
     """A logistic regression with all data in one place: 83 %. The best hospital alone: 80 %.
 
-    Unlike a user, the test listens on loopback, has no pause between rounds, and ends after 50 rounds of all four.
+    Unlike a user, the test has fixed keys, listens on loopback, has no pause between rounds, and ends after 50 rounds.
     """
     fork_setups(monkeypatch)
     (devices.folder / "examples").symlink_to(ROOT / "examples")
+    give_fixed_keys(devices.folder)
     printed = {}
     for words in quick_start():
         match words:
             case ["swarm", "new", name, *_]:
-                devices.starts(name, *words, *LISTEN)
+                devices.starts(name, *words, *LISTEN, *SHORT_RUN)
                 ticket = devices.printed(name, TICKET)
             case ["join", "TICKET", name, *others]:
                 devices.starts(name, "join", ticket, name, *others, *LISTEN)
             case [command, *_]:
                 if command == "status":
-                    finish(devices)
+                    await_version(devices)
                 done = devices.does(*words)
                 assert done.returncode == 0, done.stderr
                 printed[command] = done.stdout + done.stderr * (command == "evaluate")
