@@ -114,7 +114,7 @@ COLUMNS = (
     ("bytes_sent", "sent (MB)", 1e-6, 1),
     ("at_s", "time (s)", 1.0, 0),
 )
-"""Fields of the last row of totals, with their title, factor and decimals in LaTeX. CSV has the raw values."""
+"""Fields of the last row of totals, with their title, factor and fewest decimals in LaTeX. CSV has the raw values."""
 
 _LATEX = {
     **{char: f"\\{char}" for char in "&%$#_{}"},
@@ -180,12 +180,18 @@ def _results_csv(pools: Sequence[Pool]) -> str:
 
 
 def _results_tex(pools: Sequence[Pool]) -> str:
-    rows = (
-        [latex(pool.label), *(_shown(pool.final(name), factor, digits) for name, _, factor, digits in COLUMNS)]
-        for pool in pools
-    )
+    columns = [_column(pools, name, factor, digits) for name, _, factor, digits in COLUMNS]
+    rows = ([latex(pool.label), *cells] for pool, *cells in zip(pools, *columns, strict=True))
     about = "Means over the runs, with half the width of their 95 % confidence intervals (Student's t)."
     return _tabular(about, ["", *(latex(title) for _, title, _, _ in COLUMNS)], rows)
+
+
+def _column(pools: Sequence[Pool], name: str, factor: float, digits: int) -> list[str]:
+    """Return the cells of one figure. It gets more decimals if its smallest mean would have fewer than two digits."""
+    values = [pool.final(name) for pool in pools]
+    if sizes := [factor * value.mean for value in values if 0 < value.mean < math.inf]:
+        digits = max(digits, 1 - math.floor(math.log10(min(sizes))))
+    return [_shown(value, factor, digits) for value in values]
 
 
 def _tests_csv(found: Sequence[PairedComparison]) -> str:

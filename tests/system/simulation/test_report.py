@@ -25,6 +25,7 @@ from netsim.experiments.report.graph_layout import by_degree, by_forces, layout
 from netsim.experiments.report.graph_plots import graph_plots
 from netsim.experiments.report.measured import RunArrays
 from netsim.experiments.report.page import conclusion, run_folders, write_report
+from netsim.experiments.report.paper import _results_tex
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import (
     bytes_unit,
@@ -117,6 +118,13 @@ def test_the_page_begins_with_a_conclusion(page_of_one: Page, folder: Path) -> N
     assert sentence.startswith(f"Mean accuracy goes from {before} before hub-loss to {end} (worst peer: ")
     assert "with 27 of 30 peers online" in sentence
     assert f"\n{run.record.name}\n{sentence}" in page_of_one.text
+
+
+def test_the_table_of_a_paper_shows_little_traffic(folder: Path) -> None:
+    run = read_run(folder)
+    rows = {sent: msgspec.structs.replace(run.totals[-1], bytes_sent=sent) for sent in (0, 33_900, 2_500_000)}
+    pools = [Pool(str(sent), [msgspec.structs.replace(run, totals=[row])], {}) for sent, row in rows.items()]
+    assert mentions(_results_tex(pools), "$0.000$ … $0.034$ … $2.500$")
 
 
 def test_a_conclusion_ranks_settings_and_admits_overlap(folder: Path) -> None:
