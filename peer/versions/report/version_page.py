@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from html import escape
 
 from peer.config.changes import flat_settings
+from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
@@ -262,13 +263,14 @@ class VersionPage:
         swarm = self._swarm
         method = swarm.method
         chosen = "each site's best model so far" if self._version.is_earlier else "the sites' models"
+        step = "the script's own optimizer" if swarm.task.name == SCRIPT_TASK else f"the step {method.step.name}"
         facts = [
             ("SHA-256 of the model", self._row.hash),
             ("CID", self._row.cid),
             ("swarm id", swarm_id(self._genesis).hex()),
             ("task", swarm.task.name),
             ("recipe", self._genesis.recipe or "none"),
-            ("method", f"{method.algorithm.name}, with the step {method.step.name} and the mixer {method.mixer.name}"),
+            ("method", f"{method.algorithm.name}, with {step} and the mixer {method.mixer.name}"),
             ("exchange", f"protocol {swarm.protocol.name}, on the graph {swarm.topology.name}"),
             ("version", f"the merge of {chosen}, after round {self._version.round:,}"),
             ("privacy", self._privacy()),

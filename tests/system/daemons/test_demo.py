@@ -49,6 +49,7 @@ def test_scripts_run_to_their_last_line_and_give_a_version(
     for site in "01":
         assert mentions(out, f"[{site}] last line of train{site}.py … Version 1 is ready: 2 members … join TICKET")
     assert mentions(err, "Warning … same.pt")
+    assert "own optimizer and the mixer linear" in Path("demo-output/report.html").read_text()
     results = json.loads(Path("demo-output/results.json").read_text())
     assert results["version"]["members"] == 2
     assert [Path(site["folder"], "swarm.toml").exists() for site in results["sites"]] == [True, True]
