@@ -82,7 +82,7 @@ def limits_of(swarm: SwarmFile) -> Iterator[str]:
         and any(task.params.get("quantiles", {}).values())
         and not task.params.get("start")
     ):
-        yield "Members see rounded quantiles of numbers and dates, unless --param embeds=false."
+        yield "Members see rounded quantiles of columns, unless --param embeds=false."
     if task_traits(task.name).has_columns and task.params.get("ridge"):
         yield "The model is linear. Its ridge draws predictions to the middle, so rare classes seem too likely."
         if recipe == "monna":
