@@ -68,6 +68,7 @@ async def new(mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     """Makes executors, and surely ends their processes. Time can be made to jump, and else runs as it does."""
     fork_trainers(monkeypatch)
     mock_clock.rate = 1.0
+    monkeypatch.setattr("peer.train.client.process._REAP_S", math.inf)  # a limit can leave a killed process unreaped
     made: list[Watched] = []
 
     def new(config: TrainConfig, **settings: float) -> Watched:
@@ -161,10 +162,9 @@ async def test_after_a_crash_open_starts_the_next_one(new: New, tmp_path: Path) 
 
 
 @pytest.fixture
-def only_jumps(new: New, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stop the clock, so that a slow machine adds no silence. Wait for a killed process without a limit."""
+def only_jumps(new: New, mock_clock: MockClock) -> None:
+    """Stop the clock, so that a slow machine adds no silence."""
     mock_clock.rate = 0.0
-    monkeypatch.setattr("peer.train.client.process._REAP_S", math.inf)
 
 
 @pytest.mark.usefixtures("only_jumps")
