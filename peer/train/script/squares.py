@@ -122,7 +122,7 @@ class ScriptSquares:
 
 
 def _replace_earlier_part(state: AdamState, earlier: AdamState, shared: Tensor) -> None:
-    """Replace what is left of the `earlier` squares with what would be left of the `shared` ones."""
+    """Replace the `earlier` squares in `state` with the `shared` ones. Both decay by the steps since then."""
     left = state.beta2 ** (state.steps - earlier.steps)
     state.squares.sub_(earlier.squares, alpha=left).clamp_min_(0.0)
     state.squares.add_(shared.to(state.squares), alpha=left)
