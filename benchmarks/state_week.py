@@ -25,8 +25,8 @@ from peer.state.documents import Changes, DocumentStore
 from peer.state.journal import ChainDeleted, Change, Journal
 from peer.state.key_values import KeyValues
 from peer.state.member_report import pause_s
+from peer.state.retention import Retention
 from peer.state.schema import SCHEMA, MetricValue, OfferedModel, TimestampCorrection, UserValue, as_text, read
-from peer.state.shared_state import Retention
 
 SWARM = b"s" * 32
 SWARM_SIZE = 1000

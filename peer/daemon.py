@@ -256,7 +256,7 @@ class Daemon:
             is_linked=self._links.is_linked,
             on_mismatch=self.node.leave_out,
         )
-        self._alone = SoloBaselines(self.content, self.current.common, self.current.supervisor)
+        self._alone = SoloBaselines(self.content, self.current.common, self.current.supervisor, self.notices)
 
         # Output for users
         self.reporting = self._make_reporting(executor)
@@ -344,7 +344,8 @@ class Daemon:
         # Admission: apply bans and new keys as they arrive
         access, update_names = self._access_control, self._addresses.update_discovery_names
         nursery.start_soon(access.follow, self.admission, self.node, self.state, self._apply_founder_changes)
-        nursery.start_soon(access.tidy, self.admission, partial(update_names, looks_back=True))
+        nursery.start_soon(access.tidy, self.admission, self.notices, partial(update_names, looks_back=True))
+        nursery.start_soon(access.keep_room, self.admission, self.state, self.notices)
         nursery.start_soon(access.ask_for_keys, self.admission, self.node, self._transport, update_names)
 
         # Find the other members
@@ -442,6 +443,7 @@ class Daemon:
             uplink=Uplink(net.upload_bytes_per_s, net.upload_bytes_per_s_per_peer),
             on_incarnation_behind=self._on_incarnation_behind,
             offload=offload,
+            notices=self.notices,
         )
 
     def _make_state(self, wall_clock: WallClock) -> SharedState:

@@ -11,6 +11,7 @@
     │       └── RootError    a root block is malformed
     ├── NetError             a peer or the network failed; a retry may help
     │   ├── FramingError     the remote violated the wire format, so its stream is reset
+    │   ├── InvalidModelError  a model for a version has arrived, but cannot be used
     │   └── FetchError       a snapshot could not be fetched
     ├── JoinRejectedError    the swarm rejects this device
     ├── StateError           the shared state rejects a write of this device
@@ -79,6 +80,10 @@ class RootError(IntegrityError):
 
 class NetError(MurmurationError):
     """The network or a remote peer failed; trying again later may help."""
+
+
+class InvalidModelError(NetError):
+    """A model for a version has arrived, but is not finite, far too large, or of another layout."""
 
 
 class FramingError(NetError):

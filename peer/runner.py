@@ -93,7 +93,7 @@ class CurrentLearning:
         self._scope = trio.CancelScope()  # around the current loop
         self._versions = versions
         self.common = HeldOutMetric(swarm, state, node.membership)
-        self.gain = SiteGain(swarm, node.membership)
+        self.gain = SiteGain(swarm, node.membership, notices)
         self._round_s, self._round_ended_at = 0.0, trio.current_time()  # the last round's duration includes its pause
         self._new_data = DataWatcher(peer.data, peer.store.folder, notices, node.offload, self._note_new_data)
         self._saved_round = saved_round(peer, swarm) if executor is not None else 0

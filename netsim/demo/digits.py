@@ -59,7 +59,7 @@ def run_on_digits(plan: SwarmPlan, options: DemoOptions, console: Console) -> Re
             statuses = _last_statuses(run, console)
         learning_s = run.display.elapsed_s
         has_version = plan.swarm.rounds.versions and all(status.state == "done" for status in statuses.values())
-        version = await_version(run.honest, ends_early=False) if has_version else None
+        version = await_version(run, ends_early=False) if has_version else None
         swarm.stop()
         say(console, "Training the same model alone and on all honest data in one place, to compare ...")
         run.check_alone(waits=True)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from netsim.demo.results import POLL_S
+from netsim.demo.run import DemoRun, raise_if_stuck
 from netsim.local_swarm import LocalDaemon, SwarmError
 from peer.cli.init import quoted, relative_path
 from peer.cli.model.source import device_in, running_user_code
@@ -29,18 +30,21 @@ class MissedTargetError(MurmurationError):
     """The demo ran, but its model is not good enough."""
 
 
-def await_version(daemons: Sequence[LocalDaemon], *, ends_early: bool) -> VersionRow:
-    """Return the version once all `daemons` rest with it. The first one is the founder. Raises `SwarmError`."""
-    founder = daemons[0]
+def await_version(run: DemoRun, *, ends_early: bool) -> VersionRow:
+    """Return the version once all honest daemons rest with it. The first one is the founder. Raises `SwarmError`."""
+    founder = run.honest[0]
     if ends_early:
         FINISH.send(peer_file_in(founder.folder), FinishRequest())
     deadline = time.monotonic() + VERSION_LIMIT_S
-    while time.monotonic() < deadline and all(daemon.is_running for daemon in daemons):
-        if version := common_version([daemon.status() for daemon in daemons]):
+    while time.monotonic() < deadline:
+        statuses = [daemon.status() for daemon in run.honest]
+        if version := common_version(statuses):
             return version
+        for daemon, name, status in zip(run.honest, run.names, statuses, strict=False):
+            raise_if_stuck(daemon, name, status)
         time.sleep(POLL_S)
     status = founder.status()
-    cause = "" if status is None else f" {version_line(status)}"
+    cause = "" if status is None else " ".join(["", version_line(status), *(one.says for one in status.notices)])
     raise SwarmError(f"the devices have not agreed on a version; their logs are in {founder.folder.parent}.{cause}")
 
 

@@ -119,7 +119,7 @@ class DemoRun:
             yield statuses
             for daemon, name, status in zip(self.swarm.daemons, self.names, statuses, strict=True):
                 if not self.outage.is_down(daemon):
-                    _raise_if_stuck(daemon, name, status)
+                    raise_if_stuck(daemon, name, status)
             self.check_alone(waits=False)
             time.sleep(POLL_S)
 
@@ -132,7 +132,8 @@ class DemoRun:
             raise SwarmError(f"training alone failed; see {self.alone_log}")
 
 
-def _raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> None:
+def raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> None:
+    """Raise `SwarmError` if waiting cannot help this device."""
     if not daemon.is_running:
         raise SwarmError(f"the daemon of {name} ended; its log ends with:\n{daemon.log_tail()}")
     if status is None:
@@ -141,3 +142,5 @@ def _raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> No
         raise SwarmError(f"{name} needs {status.waiting_for}")
     if status.trainer.failures >= MAX_FAILURES:
         raise SwarmError(f"{name} cannot train: {status.trainer.last_error}")
+    if blocking := next((notice for notice in status.notices if notice.is_blocking), None):
+        raise SwarmError(f"{name} is stuck. {blocking.says} See {daemon.log_path}")

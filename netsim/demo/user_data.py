@@ -262,7 +262,7 @@ def _train(
                 raise SwarmError(f"{run.names[behind]} has not caught up after its kill; see {logs[behind]}")
             if start.swarm.rounds.versions:
                 display.draw(comparison_table(found, "agreeing on a version", states), "Agreeing on a version ...")
-                found = replace(found, version=await_version(run.honest, ends_early=found.rounds < total))
+                found = replace(found, version=await_version(run, ends_early=found.rounds < total))
             run.swarm.stop()
             found, ending = _conclude(found, run.honest, run.alone_log, options.out)
             display.finish(comparison_table(found, outage.note))

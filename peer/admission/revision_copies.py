@@ -14,7 +14,8 @@ from collections.abc import Mapping
 from peer.admission.statements import Changes, announce_copy, copy_revision, delete_copies
 from peer.core.admission.revisions import DatedRevision, Revision, superseded
 from peer.core.messages import PeerId
-from peer.state.documents import MAX_DOCUMENT_BYTES, document_bytes
+from peer.state.documents import document_bytes
+from peer.state.room import applied, room_for_evaluations
 from peer.state.schema import Entries
 
 MAX_COPY_BYTES = 8192  # some 50 revisions; a thief may have filled its document with them
@@ -27,7 +28,7 @@ def publish_copies(own: Entries, copies: Mapping[PeerId, Mapping[int, Revision]]
     for founder, revisions in copies.items():
         wanted |= _bounded(founder, revisions)
     changes = {key: text for key, text in wanted.items() if own.get(key) != text}
-    return changes if _size_bytes({**own, **changes}) <= MAX_DOCUMENT_BYTES - SPARE_BYTES else {}
+    return changes if room_for_evaluations(applied(own, changes)) >= SPARE_BYTES else {}
 
 
 def _bounded(founder: PeerId, revisions: Mapping[int, Revision]) -> Changes:

@@ -18,6 +18,7 @@ import structlog
 import trio
 
 from peer.admission import statements
+from peer.admission.allow_list import AllowList
 from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import derive_discovery_key
 from peer.admission.register import MemberDocument, RegisterInputs, members_of, names_of, register_of
@@ -66,11 +67,13 @@ from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_of, verify
 from peer.quoting import short_id
 from peer.state.member_report import KEEPS_MODEL, UNDOES_BANNED, capabilities_in
+from peer.state.room import MAX_POSTS_BYTES, applied
 from peer.state.schema import Entries
 from peer.status.members import Register
 
 MAX_NAMED = 8  # members whose addresses a newcomer receives
 MAX_IN_TICKET = 3
+SPARE_BYTES = 1024  # that the grants of allowed devices leave for the figures in a document
 MAX_REFERRED = 256
 REFERRED_S = 300.0  # how long a relay serves a newcomer that it has referred to other members
 
@@ -115,7 +118,9 @@ class AdmissionService:
         discovery: DiscoverySettings | None = None,
         frozen: FrozenDocuments | None = None,
         restored: RestoredStatements | None = None,
+        allow_list: AllowList | None = None,
     ) -> None:
+        self._allow_list = allow_list or AllowList(identity.peer_id)
         self._frozen = frozen or FrozenDocuments()
         self._restored = restored or RestoredStatements()
         self._swarm = swarm
@@ -254,7 +259,7 @@ class AdmissionService:
             decision = self._join_handler.decide(
                 request,
                 newcomer,
-                known.grants if known is not None else (),
+                known.grants if known is not None else self._unpublished_grants(peer),
                 now_s=self.now_s(),
                 at=self._documents.timestamp(),
             )
@@ -282,6 +287,10 @@ class AdmissionService:
         if any(self._follows(peer, founder) for founder in self.policy.deposed):
             newer = []  # it would pass them to the deposed founder
         return JoinAccepted(canonical(self._swarm), decision.grants, first.key, self._places(), newer_keys=tuple(newer))
+
+    def _unpublished_grants(self, peer: PeerId) -> Grants:
+        is_allowed_again = peer in self._statements_of(self._identity.public_key).allowed
+        return () if is_allowed_again else self._allow_list.grants.get(peer, ())
 
     def _without_seat(self, peer: PeerId, request: JoinRequest) -> JoinRejected | ClientTooOld | None:
         """Return the answer to a newcomer that the limit of members keeps out, or None."""
@@ -360,6 +369,12 @@ class AdmissionService:
         if changes:
             async with self._lock:
                 await self._documents.write(changes)
+        self._allow_list.forget_joined(shown)
+
+    async def make_room(self) -> None:
+        """Move grants out of a document that is too full. Raises `StateError` or `StoreError`."""
+        async with self._lock:
+            await self._write({})
 
     def now_s(self) -> float:
         """Return the swarm's Unix time, so that a wrong local clock neither shortens nor extends tickets."""
@@ -368,6 +383,9 @@ class AdmissionService:
     async def _write(self, changes: statements.Changes) -> None:
         if changes and (grants := self._own_grants()):  # `introduce` may not have been written yet
             changes |= statements.publish_grants({self._identity.peer_id: grants})
+        document = applied(self._documents.entries_by_author().get(self._identity.public_key, {}), changes)
+        room_bytes = SPARE_BYTES + MAX_POSTS_BYTES * self.settings.coming().rounds.versions
+        changes |= self._allow_list.take_from(document, room_bytes, self._shown())
         if changes:
             await self._documents.write(changes)
             self.read()

@@ -29,6 +29,8 @@ from peer.node.content import SwarmContent
 from peer.state.held_out import SoloModel
 from peer.state.member_report import MAX_ALONE
 from peer.status.device import GainStatus
+from peer.status.failures import GAIN, OTHERS_GAIN
+from peer.status.notices import Notices
 from peer.store.content_objects import StoredObject
 from peer.train.client.requests import TrainerOpened
 from peer.train.client.version_requests import CompareWithAlone, Measure
@@ -47,7 +49,8 @@ log = structlog.get_logger()
 class SiteGain:
     """Keeps the gain of a table up to date, once this device has trained with others."""
 
-    def __init__(self, swarm: SwarmFile, membership: MembershipCore) -> None:
+    def __init__(self, swarm: SwarmFile, membership: MembershipCore, notices: Notices) -> None:
+        self._notices = notices
         has_swarms_model = traits_of(swarm.protocol.name).all_members_train and not is_secret(
             swarm.protocol
         )  # in each trainer
@@ -67,8 +70,10 @@ class SiteGain:
             try:
                 self.newest = (await learning.supervisor.call(CompareWithAlone())).found
                 compared, due_at = model, trio.current_time() + COMPARE_S
+                self._notices.recover(GAIN)
             except (StoreError, TrainerError) as error:
                 log.info("gain_not_measured", error=str(error))
+                self._notices.fail(GAIN, error)
                 await trio.sleep(MEASURE_S)  # the comparison may be what exhausts the trainer's memory
 
     def _has_peers(self, learning: LearningLoop) -> bool:
@@ -82,8 +87,13 @@ class SoloBaselines:
     """Keeps the model that this device trained alone, and measures those of all members on the local held-out rows."""
 
     def __init__(
-        self, content: SwarmContent, common: HeldOutMetric, supervisor: Callable[[], TrainerSupervisor]
+        self,
+        content: SwarmContent,
+        common: HeldOutMetric,
+        supervisor: Callable[[], TrainerSupervisor],
+        notices: Notices,
     ) -> None:
+        self._notices = notices
         self._content, self._common, self._supervisor = content, common, supervisor
         self.own: SoloModel | None = None
         self._sums: dict[SoloModel, Sums | None] = {}  # None: the trainer cannot measure it
@@ -141,3 +151,6 @@ class SoloBaselines:
                 self._retries[model] = now, pause
         except (NetError, StoreError, TrainerError) as error:
             log.info("alone_model_not_measured", cid=model.cid, error=str(error))
+            self._notices.fail(OTHERS_GAIN, error)
+        else:
+            self._notices.recover(OTHERS_GAIN)

@@ -7,7 +7,6 @@ The trainer keeps its old samples until it has read the new ones. So training co
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -20,6 +19,7 @@ from peer.config.peer_file import DataSettings
 from peer.errors import StoreError, TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import Offload
+from peer.status.failures import RELOADING
 from peer.status.notices import Notices
 from peer.train.client.data_requests import Reload
 from peer.train.readers.changes import Stamps, is_open_for_writing, stamps_of, version_of
@@ -51,8 +51,12 @@ class DataWatcher:
         """Watch until cancelled. It continues with the next supervisor after a change of settings."""
         while self._settings.path is not None and self._settings.reload_after_s:
             await trio.sleep(self._pause_s)
-            with contextlib.suppress(TrainerError, StoreError):  # already logged; a new trainer reads the files
+            try:
                 await self._look(supervisor)
+            except (TrainerError, StoreError) as error:  # a new trainer reads the files
+                self._notices.fail(RELOADING, error)
+            else:
+                self._notices.recover(RELOADING)
 
     async def _look(self, supervisor: TrainerSupervisor) -> None:
         opened = supervisor.progress.opened

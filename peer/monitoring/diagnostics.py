@@ -26,6 +26,7 @@ from peer.core.routing.reachability import ReachStatus
 from peer.errors import PACKAGES, pip_install
 from peer.release import VERSION, numbers, version_in
 from peer.status.device import Finding, Level, Status
+from peer.status.failures import COMMON_START, GAIN, OLDER_VERSIONS, OTHERS_GAIN
 from peer.status.waiting import Wait
 from peer.train.out_of_memory import SMALLER, reports_shortage
 
@@ -50,6 +51,8 @@ ADVICE = (
     "half precision",
     "method",
     "personal layers",
+    "histograms",
+    *(activity.topic for activity in (OLDER_VERSIONS, COMMON_START, GAIN, OTHERS_GAIN)),
 )  # topics of notices that leave a device working
 ANYWHERE = 'net.listen = ["/ip4/0.0.0.0/tcp/4001", "/ip4/0.0.0.0/udp/4001/quic-v1"]'
 

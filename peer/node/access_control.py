@@ -12,13 +12,14 @@ An open swarm has no discovery key and no grants, so only bans apply. `leave` ta
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Final
 
 import structlog
 import trio
 
+from peer.admission.allow_list import AllowList
 from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import Keyring, MembershipCard, read_card
 from peer.admission.restored import RestoredStatements
@@ -40,6 +41,8 @@ from peer.net.probes import PROBE_PROTOCOL
 from peer.net.transport import OURS, Transport
 from peer.node.node import Node
 from peer.state.shared_state import SharedState
+from peer.status.failures import TIDYING
+from peer.status.notices import Notices
 from peer.train.team.task_files import content_to_send
 
 SELF_CHECKING_PROTOCOLS: Final = frozenset({LINK_PROTOCOL, MOVE_PROTOCOL, JOIN_PROTOCOL, PROBE_PROTOCOL})
@@ -48,6 +51,7 @@ SELF_CHECKING_PROTOCOLS: Final = frozenset({LINK_PROTOCOL, MOVE_PROTOCOL, JOIN_P
 READ_PAUSE_S = 0.2  # minimum time between two readings of the documents
 READ_SHARE = 0.05  # maximum share of time for reading: judging 1,000 members takes 0.1 s, and any member can trigger it
 TIDY_S = 3600.0
+ROOM_PAUSE_S = 20.0
 PATIENCE_S = 45.0  # for `leave`; less than a client waits for an answer
 SELF_DESCRIPTION_MAPS = frozenset({"member", "bench", "snapshots"})  # the maps in which a member describes itself
 
@@ -67,6 +71,7 @@ class AccessControl:
         self._tickets = TicketBook(state)
         self._frozen = FrozenDocuments(state)
         self._restored = RestoredStatements(state)
+        self._allow_list = AllowList(identity.peer_id, state)
         self.policy = AdmissionPolicy(rules_of(swarm), verify=verify, peer_id_of=peer_id_of, own=identity.peer_id)
         self._keyring = Keyring(card, self._own_card(card), identity) if self.policy.rules.is_private else None
 
@@ -153,6 +158,7 @@ class AccessControl:
             discovery=discovery,
             frozen=self._frozen,
             restored=self._restored,
+            allow_list=self._allow_list,
         )
         state.retention.founders = self._founders()
         server = JoinServer(service.answer, node.faults, ip_of=ip_of, files=self._files, uplink=node.server.uplink)
@@ -195,20 +201,37 @@ class AccessControl:
             await trio.sleep(max(READ_PAUSE_S, (trio.current_time() - began_at) / READ_SHARE))
             await changed.wait()
 
-    async def tidy(self, service: AdmissionService, on_tidied: Callable[[], None] = lambda: None) -> None:
+    async def tidy(self, service: AdmissionService, notices: Notices, on_tidied: Callable[[], None]) -> None:
         """Delete this member's obsolete statements periodically, until cancelled."""
         while True:
             await trio.sleep(random.uniform(0.5, 1.0) * TIDY_S)
-            try:
-                await service.tidy()
-            except (StateError, StoreError) as error:
-                log.warning("admissions_not_tidied", reason=str(error))
+            await _try_tidying(service.tidy, notices)
             on_tidied()
+
+    async def keep_room(self, service: AdmissionService, state: SharedState, notices: Notices) -> None:
+        """Keep room for posts until cancelled. Shared values or an older release may have filled the document."""
+        while True:
+            changed = state.changed
+            is_done = await _try_tidying(service.make_room, notices)
+            await trio.sleep(ROOM_PAUSE_S)
+            if is_done:
+                await changed.wait()
 
     def _renew(self, node: Node, grants: Grants) -> None:
         assert self._keyring is not None  # an open swarm has no grants
         node.membership.update_own(grants=grants)
         self._keyring.renew(grants)
+
+
+async def _try_tidying(step: Callable[[], Awaitable[None]], notices: Notices) -> bool:
+    try:
+        await step()
+    except (StateError, StoreError) as error:
+        log.warning("admissions_not_tidied", reason=str(error))
+        notices.fail(TIDYING, error, step)
+        return False
+    notices.recover(TIDYING, step)
+    return True
 
 
 def grants_shown_in(author: PublicKey, state: SharedState) -> Grants:

@@ -42,6 +42,7 @@ from peer.status.content import (
     row_of,
     unpin,
 )
+from peer.status.failures import PUBLIC_MODEL
 from peer.store.content import ContentStore, Describe, add_provided
 from peer.store.content_index import FETCHED, POINTED, PROVIDED, is_user_pin, newest_for
 from peer.store.content_objects import StoredObject
@@ -321,6 +322,9 @@ class SwarmContent:
                 await self._end_pointing(self._pointed.pop(0))
         except StoreError as error:  # pruned in the meantime, or no room; the previous pointer stays
             log.warning("pointer_not_set", error=str(error))
+            self._node.notices.fail(PUBLIC_MODEL, error)
+        else:
+            self._node.notices.recover(PUBLIC_MODEL)
 
     async def _end_pointing(self, digest: bytes) -> None:
         """Remove a snapshot that is no longer pointed to, unless it is still in use."""

@@ -40,6 +40,7 @@ from peer.net.transport import FaultLog, Offload, Transport
 from peer.node.layouts import LayoutChecker
 from peer.node.snapshot_cache import SnapshotCache
 from peer.state.shared_state import SharedState
+from peer.status.notices import Notices
 from peer.store.content import ContentStore
 from topology.errors import ComponentError
 from topology.families.base import Family
@@ -103,7 +104,9 @@ class Node:
         on_incarnation_behind: Callable[[int], None],
         uplink: Uplink | None = None,
         offload: Offload = trio.to_thread.run_sync,
+        notices: Notices | None = None,
     ) -> None:
+        self.notices = notices or Notices()
         self.links = links
         self.store = store
         self.offload = offload

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -243,7 +243,7 @@ class DocumentStore:
         if document.entries:
             self._on_change(author, dict.fromkeys(document.entries))
 
-    def authors(self) -> Iterable[PublicKey]:
+    def authors(self) -> Collection[PublicKey]:
         return self._documents.keys()
 
     def entries(self, author: PublicKey) -> Entries:

@@ -188,7 +188,7 @@ def publish_speeds(state: SharedState, speeds: Speeds) -> None:
     known: dict[tuple[str, str], str | None] = {key: as_text(figure) for key, figure in figures.items() if figure.value}
     if speeds.transfer_s:
         known[RELAYED] = as_text(MetricValue(0, 1.0)) if speeds.is_relayed else None
-    if changes := {key: text for key, text in known.items() if state.own_entries.get(key) != text}:
+    if changes := {key: text for key, text in known.items() if state.planned_entries.get(key) != text}:
         state.put(changes)
 
 
@@ -218,21 +218,21 @@ def _current_report(state: SharedState, report: MemberReport) -> Changes:
         alone = _solo_metrics(report)
         changes.update(
             dict.fromkeys(
-                key for key in state.own_entries if key[1].startswith((ALONE, ALONE_HERE)) and key[0] == "bench"
+                key for key in state.planned_entries if key[1].startswith((ALONE, ALONE_HERE)) and key[0] == "bench"
             )
         )
         changes.update({("bench", key): as_text(figure) for key, figure in alone.items()})
-        others = {STEP_S, TRANSFER_S, RELAYED, NO_MOMENTUM} & state.own_entries.keys()
+        others = {STEP_S, TRANSFER_S, RELAYED, NO_MOMENTUM} & state.planned_entries.keys()
         num_used = len(alone) + sum(map(bool, health.values())) + len(others)
         room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_METRICS - num_used)
         changes.update(_changed_scores(state, report.round, report.standings, room))
-        changes.update(shared_sums(report.held_out, report.round, state.own_entries))
-        changes.update(_shared_scores(report, state.own_entries))
+        changes.update(shared_sums(report.held_out, report.round, state.planned_entries))
+        changes.update(_shared_scores(report, state.planned_entries))
     if report.device:
         changes["member", "capabilities"] = as_text([report.device, *CAPABILITIES])
     if report.snapshot is not None:
         cid, snapshot = report.snapshot
-        changes.update(dict.fromkeys(key for key in state.own_entries if key[0] == "snapshots"))
+        changes.update(dict.fromkeys(key for key in state.planned_entries if key[0] == "snapshots"))
         changes["snapshots", cid] = as_text(snapshot)
     return changes
 
@@ -242,7 +242,7 @@ def _shared_scores(report: MemberReport, own: Entries) -> Changes:
     changes: dict[tuple[str, str], str | None] = {key: None for key in own if key[0] == "scores" or key == LOG_LOSS}
     if report.held_out is None:
         return changes
-    if report.log_loss is not None:
+    if report.log_loss is not None and math.isfinite(report.log_loss):
         changes[LOG_LOSS] = as_text(MetricValue(0, float(f"{report.log_loss:.5g}")))
     return changes | {("scores", str(number)): as_text(one) for number, one in enumerate(report.histograms)}
 
@@ -261,7 +261,7 @@ def _solo_metrics(report: MemberReport) -> dict[str, MetricValue]:
 
 def _changed_scores(state: SharedState, round: int, standings: Mapping[PeerId, float], room: int) -> Changes:
     """Return the scores that have changed. Beyond `room` scores, the oldest ones are deleted."""
-    before = figures_under(state.own_entries, CONTRIBUTION_PREFIX)
+    before = figures_under(state.planned_entries, CONTRIBUTION_PREFIX)
     now = {f"{CONTRIBUTION_PREFIX}{peer}": float(f"{standing:.2f}") for peer, standing in standings.items()}
     kept = sorted(now) + sorted(before.keys() - now.keys(), key=lambda key: (-before[key].round, key))
     changes: dict[tuple[str, str], str | None] = {("bench", key): None for key in kept[room:] if key in before}

@@ -1,9 +1,9 @@
-"""This device's own chain of entries: their numbers, and the room that its document has left."""
+"""This device's own chain of entries: their numbers and their times."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 
 import msgspec
 import trio
@@ -16,15 +16,14 @@ from peer.core.replication.replica import ReplicaCore
 from peer.errors import StateError
 from peer.identity import Identity
 from peer.net.transport import Offload
-from peer.state.documents import ITEM_BYTES, MAX_DOCUMENT_BYTES, Changes, DocumentStore, document_bytes
+from peer.state.documents import Changes, DocumentStore, document_bytes
 from peer.state.journal import Journal
+from peer.state.room import fitted
 from peer.state.schema import (
     MAX_DEPTH,
     MAX_KEY_LENGTH,
     MAX_VALUE_BYTES,
-    Entries,
     TimestampCorrection,
-    read,
     with_corrected_time,
 )
 
@@ -36,47 +35,19 @@ PATIENCE_S = 15.0  # wait for linked members that do not answer
 CONFIRMATIONS = 3  # or all linked members, if there are fewer
 LOOK_S = 0.1
 
-# The user's values must leave room for bans, tickets, settings and metrics. A device applies this rule only to its
-# own document, and accepts full documents from others.
-RESERVED_BYTES = 4 * 1024
-VALUES_BYTES = MAX_DOCUMENT_BYTES - RESERVED_BYTES
-WARNING_SHARE = 0.8
-
 _EXPLANATIONS = {
     "unknown_key": f"a key has 1 to {MAX_KEY_LENGTH} characters, and no control characters",
     "value_too_long": f"the value is too long: {MAX_VALUE_BYTES} bytes of JSON are allowed",
     "text_too_long": f"a key has 1 to {MAX_KEY_LENGTH} characters, and no control characters",
     "value_too_deep": f"the value nests more than {MAX_DEPTH} deep",
-    "bad_value": "the value has the wrong type for this key",
+    "bad_value": "the value has the wrong type or length for this key",
     "too_many_keys": "there are too many keys of this kind",
-    "document_too_large": "this device's shared values are at their limit; `murmuration kv delete KEY` makes room",
 }
 
 
 def explain_entry_rejection(reason: str) -> str:
     """Explain to the user why an entry is rejected. `reason` is a snake_case word from `peer.state.documents`."""
     return _EXPLANATIONS.get(reason, f"the members would reject this change ({reason})")
-
-
-def leaves_reserve(present: Entries, changes: Changes) -> bool:
-    """Return whether these changes leave `RESERVED_BYTES` free, or at least do not enlarge the user's values."""
-    after = {key: text for key, text in {**present, **changes}.items() if text is not None}
-    return document_bytes(after) <= VALUES_BYTES or _value_bytes(after) <= _value_bytes(present)
-
-
-def is_nearly_full(entries: Entries, removable: Collection[str]) -> bool:
-    """Return whether the document fills `WARNING_SHARE` of `VALUES_BYTES`, not counting the `removable` keys."""
-    needed = {(root, key): text for (root, key), text in entries.items() if root != "kv" or key not in removable}
-    return document_bytes(needed) >= WARNING_SHARE * VALUES_BYTES
-
-
-def _value_bytes(entries: Entries) -> int:
-    """Return the bytes of the users' keys and values. A deletion counts as its key."""
-    return sum(
-        ITEM_BYTES + len(key.encode()) + (len(text.encode()) if read(root, key, text).value is not None else 0)
-        for (root, key), text in entries.items()
-        if root == "kv"
-    )
 
 
 class OwnChain:
@@ -136,7 +107,8 @@ class OwnChain:
             while True:
                 await self.ask_others(ALONE_S)
                 present = self._documents.entries(self._identity.public_key)
-                changes = {key: text for key, text in wanted().items() if present.get(key) != text}
+                with_room = fitted(present, wanted(), len(self._documents.authors()))
+                changes = {key: text for key, text in with_room.items() if present.get(key) != text}
                 if not changes and not self.is_misdated:
                     return
                 seq = self.seq
@@ -145,8 +117,6 @@ class OwnChain:
                 entry = self._next(changes, dates)
                 if reason := self._documents.rejection_for(entry):
                     raise StateError(explain_entry_rejection(reason))
-                if not leaves_reserve(present, changes):
-                    raise StateError(explain_entry_rejection("document_too_large"))
                 await self._offload(self._journal.add_own, entry)
                 if self.seq == seq:
                     break

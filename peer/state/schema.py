@@ -39,6 +39,7 @@ from peer.evaluation.histograms import MAX_CLASSES, Histogram
 SCHEMA = 1
 MAX_KEY_LENGTH = 128  # characters
 MAX_VALUE_BYTES = 4096
+MAX_PACKED_LENGTH = 2048  # characters of a statement or a post; all releases enforce these limits
 MAX_DEPTH = 32  # of nested values; the JSON reader's own limit, near 1,000, depends on the call stack
 
 Entries = Mapping[tuple[str, str], str]  # a document: (map, key) -> text
@@ -73,7 +74,7 @@ class UserValue(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     at: Count
 
 
-_Packed = Annotated[str, msgspec.Meta(max_length=2048)]  # bytes in base64
+_Packed = Annotated[str, msgspec.Meta(max_length=MAX_PACKED_LENGTH)]  # bytes in base64
 
 TYPES: dict[str, dict[str, Any]] = {
     "meta": {"schema": Annotated[int, msgspec.Meta(ge=SCHEMA, le=SCHEMA)]},
@@ -105,6 +106,7 @@ CONTRIBUTION_PREFIX = "contribution/"
 HELD_OUT = "held-out/"
 ALONE = "alone/"
 ALONE_HERE = "alone-here/"
+POST_PREFIX = "version/"  # of the keys in `admitted` that `peer.versions.posts` writes
 STATEMENTS = frozenset({"bans", "admitted", "allowed"})  # the maps on admission, which outlast their author
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")

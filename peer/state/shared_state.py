@@ -12,6 +12,7 @@ saved before it is sent.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import random
 import sys
@@ -46,8 +47,11 @@ from peer.net.transport import Offload
 from peer.state.documents import Changes, DocumentStore, Key
 from peer.state.journal import ChainDeleted, Change, open_journal
 from peer.state.key_values import KeyValues
-from peer.state.own_chain import WARNING_SHARE, OwnChain, explain_entry_rejection, is_nearly_full
-from peer.state.schema import STATEMENTS, Entries, UserValue, as_text, read
+from peer.state.own_chain import OwnChain, explain_entry_rejection
+from peer.state.retention import Retention
+from peer.state.room import WARNING_SHARE, applied, is_histogram, is_nearly_full
+from peer.state.schema import STATEMENTS, TYPES, Entries, UserValue, as_text, read
+from peer.status.failures import PUBLISHING, SAVING_STATE
 from peer.status.notices import Notices
 
 MAX_UNSAVED = 65_536  # changes that wait for a slow disk
@@ -55,12 +59,6 @@ TIDY_S = 60.0  # between two searches for documents and values to delete
 PUT_PAUSE_S = 1.0  # between two entries from `put`; changes are collected meanwhile
 HAND_OVER_LOOK_S = 0.2
 DISK_PAUSE_S = 30.0  # after a failed write
-
-MAX_STRANGERS = 256  # at most 25 MB on the disk; twice as many until the next check
-MAX_FORGOTTEN = 16_384  # 1.5 MB
-CHECKS_UNTIL_DEPARTED = (
-    60  # checks until a stranger loses its vote: an hour, because a new daemon may not know all members yet
-)
 
 TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 TIMEX_BYTES = 512  # larger than `struct timex` on any architecture; all zeros make the call read-only
@@ -89,73 +87,6 @@ def describe_clock_fault(fault: ClockFault) -> tuple[str, str]:
         f"This device's clock is {apart} the other member's: one of the two is wrong.",
         "Set both with a time server (NTP).",
     )
-
-
-class Retention:
-    """Decides whose documents the device `own` keeps. `is_member` is true for online and lost members.
-
-    The documents of members are always kept. A stranger's document is kept while it has a ban, an admission or a value
-    that still applies. A former member looks the same as a member whose record has not arrived yet. So a limited number
-    of strangers' documents is accepted first, and checked later.
-
-    All replicas keep the same `MAX_STRANGERS`: the founders, then those with the smallest keys. Founders come first,
-    because a thousand forged authors could otherwise push out their bans.
-
-    Replicas delete at different times. A deleted document is accepted again only if its author rejoins. Otherwise the
-    replicas would keep restoring it to each other.
-    """
-
-    def __init__(
-        self, own: PublicKey, documents: DocumentStore, values: KeyValues, is_member: Callable[[PublicKey], bool]
-    ) -> None:
-        self._own = own
-        self._documents = documents
-        self._values = values
-        self._is_member = is_member
-        # The owner sets these two. `was_member` checks whether a document proves present or past membership.
-        self.founders: frozenset[PublicKey] = frozenset()
-        self.was_member: Callable[[PublicKey], bool] = lambda _author: True
-        self._strangers: set[PublicKey] = set()
-        self._num_looks: dict[PublicKey, int] = {}  # consecutive checks that found a kept author to be no member
-        self._forgotten: dict[PublicKey, None] = {}
-
-    def takes(self, author: PublicKey) -> bool:
-        """Return whether entries of `author` are accepted."""
-        if author == self._own or author in self.founders or self._is_member(author):
-            return True
-        if author in self._forgotten:
-            return False
-        if author not in self._strangers and len(self._strangers) >= 2 * MAX_STRANGERS:
-            return False
-        self._strangers.add(author)
-        return True
-
-    def departed(self) -> frozenset[PublicKey]:
-        """Return the kept authors that have not been members for a long time. They have no vote."""
-        return frozenset(author for author, num_looks in self._num_looks.items() if num_looks >= CHECKS_UNTIL_DEPARTED)
-
-    def forget(self) -> list[PublicKey]:
-        """Return the authors whose documents can be deleted, and reject their entries from now on."""
-        strangers = [a for a in self._documents.authors() if a != self._own and not self._is_member(a)]
-        counting = [author for author in strangers if self._counts(author)]
-        counting.sort(key=lambda author: (author not in self.founders, author))
-        obsolete = sorted(set(strangers).difference(counting[:MAX_STRANGERS]))
-        self._strangers = set(strangers).difference(obsolete)
-        self._num_looks = {author: self._num_looks.get(author, 0) + 1 for author in self._strangers}
-        self._forgotten.update(dict.fromkeys(obsolete))
-        for author in list(self._forgotten)[: max(0, len(self._forgotten) - MAX_FORGOTTEN)]:
-            del self._forgotten[author]
-        return obsolete
-
-    def _counts(self, author: PublicKey) -> bool:
-        """Return whether a document has a statement or a value that still applies to the swarm."""
-        if not self.was_member(author):
-            return False
-        own = ("allowed", peer_id_of(author))  # the author's own grants do not count
-        return any(
-            (root in STATEMENTS and (root, key) != own) or (root == "kv" and self._values.is_current(author, key))
-            for root, key in self._documents.entries(author)
-        )
 
 
 @dataclass(frozen=True)
@@ -277,7 +208,9 @@ class SharedState:
 
         The entry is durable and queued for sending on return. After `StateError` or `StoreError`, nothing has changed.
         """
+        outdated = {key: self._puts[key] for key in changes if key in self._puts}
         await self._write(lambda: changes)
+        self._forget_puts(outdated)
 
     async def _write(self, wanted: Callable[[], Changes]) -> None:
         """Write the result of `wanted()`. It is called late, because members may correct our clock while we wait."""
@@ -292,7 +225,7 @@ class SharedState:
         self.act(trio.current_time())
 
     def put(self, changes: Changes) -> None:
-        """Write these changes soon, in a batch with other calls. A failure is only logged."""
+        """Write these changes soon, in a batch with other calls. A failed write is repeated."""
         if not self.is_leaving:
             self._puts.update(changes)
             self._has_puts.set()
@@ -312,6 +245,11 @@ class SharedState:
     @property
     def own_entries(self) -> Entries:
         return self.documents.entries(self._own)
+
+    @property
+    def planned_entries(self) -> Entries:
+        """This device's document with the changes of `put` that are not written yet."""
+        return applied(self.own_entries, self._puts)
 
     def events(self) -> dict[str, int]:
         """Return the event counters, under the names in `peer.status.prometheus.EVENTS`."""
@@ -453,47 +391,89 @@ class SharedState:
     async def _save(self) -> None:
         while True:
             await self._has_unsaved.wait()
-            if not await self._offload(self._save_now, self._take_unsaved()):
+            if error := await self._offload(self._save_now, self._take_unsaved()):
+                self._notices.fail(SAVING_STATE, error)
                 await trio.sleep(DISK_PAUSE_S)
+            else:
+                self._notices.recover(SAVING_STATE)
 
-    def _save_now(self, changes: list[Change]) -> bool:
+    def _save_now(self, changes: list[Change]) -> StoreError | None:
         is_own = any(isinstance(change, Accepted) and change.envelope.author == self._own for change in changes)
         try:
             self._journal.note(changes, durable=is_own)
         except StoreError as error:
             log.warning("state_not_saved", reason=str(error), num_changes=len(changes))
-            return False
-        return True
-
-    def _without_obsolete(self, changes: Changes) -> Changes:
-        """Return `changes` plus the deletion of this device's obsolete values."""
-        obsolete = self.values.obsolete(self._own, self.clock.timestamp())
-        return {**{("kv", key): None for key in obsolete}, **changes}
+            return error
+        return None
 
     async def _write_puts(self) -> None:
         while True:
             await self._has_puts.wait()
             await self._chain.ask_others()
             self._has_puts = trio.Event()
+            if ("member", "joined") in self.own_entries:  # members may have returned it since the `put`
+                self._puts.pop(("member", "joined"), None)
             try:
-                puts, self._puts = self._puts, {}
-                if ("member", "joined") in self.own_entries:  # members may have returned it since the `put`
-                    puts.pop(("member", "joined"), None)
-                await self._write(partial(self._without_obsolete, puts))
+                await self._write_valid_puts()
             except (StateError, StoreError) as error:
                 log.warning("state_not_written", reason=str(error))
+                self._notices.fail(PUBLISHING, error)
+                self._has_puts.set()
                 await trio.sleep(DISK_PAUSE_S)
+            else:
+                self._notices.recover(PUBLISHING)
             await trio.sleep(PUT_PAUSE_S)
+
+    async def _write_valid_puts(self) -> None:
+        """Write all changes of `put`. If they are rejected, write the valid figures and statements separately."""
+        try:
+            await self._write_batch(dict(self._puts))
+        except StateError:
+            valid = {key: text for key, text in self._puts.items() if not _violation(key, text)}
+            for roots in (TYPES.keys() - STATEMENTS, STATEMENTS):
+                with contextlib.suppress(StateError):
+                    await self._write_batch({key: text for key, text in valid.items() if key[0] in roots})
+            raise
+
+    async def _write_batch(self, puts: Changes) -> None:
+        await self._write(partial(self._still_due, puts))
+        self._forget_puts(puts)
+        self._check_histograms(puts)
+
+    def _still_due(self, puts: Changes) -> Changes:
+        """Return the `puts` that no `write` has replaced, and the deletion of this device's obsolete values."""
+        obsolete = self.values.obsolete(self._own, self.clock.timestamp())
+        due = {key: text for key, text in puts.items() if key in self._puts and not self.is_leaving}
+        return {**{("kv", key): None for key in obsolete}, **due}
+
+    def _forget_puts(self, done: Changes) -> None:
+        self._puts = {key: text for key, text in self._puts.items() if (key, text) not in done.items()}
+
+    def _check_histograms(self, puts: Changes) -> None:
+        if any(map(is_histogram, self.own_entries)):
+            self._notices.end("histograms")
+        elif any(text and is_histogram(key) for key, text in puts.items()):
+            self._notices.say(
+                "histograms",
+                "This device has no room to publish its histograms, so the swarm's AUC during training lacks its rows.",
+                "The choice of a version does not depend on them. Fewer shared values or bans would make room.",
+            )
 
 
 def _check(changes: Changes) -> None:
     """Raise `StateError` if a value violates the schema, without waiting for the write."""
-    for (root, key), text in changes.items():
-        try:
-            if text is not None:
-                read(root, key, text)
-        except ValueError as error:
-            raise StateError(explain_entry_rejection(str(error))) from None
+    for key, text in changes.items():
+        if violation := _violation(key, text):
+            raise StateError(violation if key[0] == "kv" else f"{key[1]}: {violation}")
+
+
+def _violation(key: Key, text: str | None) -> str:
+    try:
+        if text is not None:
+            read(*key, text)
+    except ValueError as error:
+        return explain_entry_rejection(str(error))
+    return ""
 
 
 def _is_authentic(entry: Envelope | EntryHeader) -> bool:

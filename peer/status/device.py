@@ -80,6 +80,7 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
     says: str  # the cause
     do: str = ""  # the remedy
     since_s: float = 0.0  # Unix time
+    is_blocking: bool = False  # the run cannot end well, and neither the network nor the disk is the cause
 
 
 class DataStatus(msgspec.Struct, frozen=True, kw_only=True):

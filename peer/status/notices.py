@@ -9,8 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import structlog
+import trio
 
 from peer.status.device import Notice
+from peer.status.failures import Activity, Failure
 from peer.system.atomic import quarantined_in
 
 MAX_NOTICES = 32
@@ -19,9 +21,10 @@ log = structlog.get_logger()
 
 
 class Notices:
-    """Current problems that need the operator's attention, one for each topic. Thread-safe.
+    """Current problems that need the operator's attention, one for each topic.
 
     A notice is logged once. `murmuration status` and `doctor` show it until it ends.
+    Any thread may call `say` and `end`. Failures need trio's clock.
     """
 
     def __init__(self, wall_s: Callable[[], float] = time.time) -> None:
@@ -29,8 +32,9 @@ class Notices:
         self._lock = threading.Lock()
         self._notices: dict[str, Notice] = {}
         self._quarantined: dict[str, Path] = {}  # by topic
+        self._failures: dict[Activity, dict[object, Failure]] = {}  # by step
 
-    def say(self, topic: str, says: str, do: str = "") -> None:
+    def say(self, topic: str, says: str, do: str = "", *, is_blocking: bool = False) -> None:
         """Set the notice of `topic`. A repeated notice is not logged again.
 
         `says` is one sentence with the cause. `do` is one sentence with the command or setting that helps.
@@ -41,7 +45,9 @@ class Notices:
                 return
             if known is None and len(self._notices) >= MAX_NOTICES:
                 del self._notices[next(iter(self._notices))]
-            self._notices[topic] = Notice(topic=topic, says=says, do=do, since_s=self._wall_s())
+            self._notices[topic] = Notice(
+                topic=topic, says=says, do=do, since_s=self._wall_s(), is_blocking=is_blocking
+            )
         log.warning("notice", topic=topic, says=says, do=do)
 
     def end(self, topic: str) -> None:
@@ -51,8 +57,29 @@ class Notices:
         if ended is not None:
             log.info("notice_ended", topic=topic, said=ended.says)
 
+    def fail(self, activity: Activity, error: Exception, step: object = None) -> None:
+        """Note a failure, which gets a notice if it lasts a minute. Each `step` of an activity recovers by itself."""
+        steps = self._failures.setdefault(activity, {})
+        steps[step] = Failure.of(activity, error, trio.current_time(), steps.get(step))
+        self._show_failure(activity)
+
+    def recover(self, activity: Activity, step: object = None) -> None:
+        """Note that a step has succeeded, or is no longer needed."""
+        if self._failures.get(activity, {}).pop(step, None) is not None:
+            self._show_failure(activity)
+
+    def _show_failure(self, activity: Activity) -> None:
+        lasting = [one for one in self._failures[activity].values() if one.is_lasting(activity, trio.current_time())]
+        if lasting:
+            worst = max(lasting, key=lambda one: one.is_blocking)
+            self.say(activity.topic, worst.says, worst.do, is_blocking=worst.is_blocking)
+        else:
+            self.end(activity.topic)
+
     def all(self) -> tuple[Notice, ...]:
         """Return the notices, the oldest first. The notice of a damaged file ends when the user deletes the file."""
+        for activity in self._failures:
+            self._show_failure(activity)
         for topic, path in self._quarantined.copy().items():
             if not os.path.lexists(path):
                 self._quarantined.pop(topic, None)

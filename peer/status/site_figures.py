@@ -173,6 +173,27 @@ def _pooled_groups(parts: Sequence[SetFigures]) -> tuple[AnswerGroup, ...]:
     return tuple(group for part in parts for group in part.groups if group.is_possible)
 
 
+def joined(groups: Sequence[AnswerGroup], max_groups: int) -> list[AnswerGroup]:
+    """Add up neighbouring groups, so that at most `max_groups` of about equal size remain."""
+    if len(groups) <= max_groups:
+        return list(groups)
+    total = sum(group.count for group in groups)
+    parts: dict[int, list[AnswerGroup]] = {}
+    before = 0
+    for group in groups:
+        parts.setdefault(max_groups * before // total, []).append(group)
+        before += group.count
+    return [
+        AnswerGroup(
+            sum(group.count for group in part),
+            sum(group.answers for group in part),
+            sum(group.targets for group in part),
+            sum(group.squared_errors for group in part),
+        )
+        for part in parts.values()
+    ]
+
+
 def median_site(sites: Sequence[SiteFigures]) -> SetFigures | None:
     """Return the figures of the site in the middle, which few liars cannot move far. None: there are too few sites."""
     parts = [site.main for site in sites if site.main and math.isfinite(site.main.value)]

@@ -160,6 +160,8 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
     provisional: VersionRow | None = None  # it is newer than `current`
     default: VersionRow | None = None  # an earlier version that commands use, because the newest one lacks sites
     is_resting: bool = False  # there is nothing new to learn, although the state may be "waiting"
+    awaited: tuple[str, ...] = ()  # the names of some members whose next step the agreement waits for
+    is_stuck: bool = False  # a step keeps failing on this device, and a notice has the cause
 
     def in_words(self) -> str:
         """Return a few sentences, and the command that comes next."""
@@ -187,8 +189,11 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     def _of_next(self) -> str:
         version = f"Version {self.next_number}"
+        if self.state == "agreeing" and self.is_stuck:
+            return f"{version} is due, but a step keeps failing on this device. `murmuration doctor` shows the cause."
         if self.state == "agreeing":
-            return f"{version} is being merged and evaluated."
+            awaited = f" It waits for {', '.join(self.awaited)}." if self.awaited else ""
+            return f"{version} is being merged and evaluated.{awaited}"
         if self.state == "waiting":
             more = self.num_voters - self.num_online - len(self.missing)
             missing = ", ".join(self.missing) + f" and {more} more" * (more > 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 HISTORY_FILE = "history.jsonl"
 TICKET_BOOK_FILE = "tickets.json"
 BANNED_FOUNDERS_FILE = "banned-founders"
+ALLOW_LIST_FILE = "allow-list"
 RESTORED_FILE = "restored-statements"
 FLOWER_STATE_FILE = "flower-state"
 

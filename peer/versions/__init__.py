@@ -8,6 +8,7 @@ provisional.py  makes and adopts versions without a majority
 training.py     runs the learning loop until a version, and rests after it
 site.py         publishes this site's data stamp, loss curve and stage
 merging.py      offers, merges and approves models for the next version, with `averaging.py` and `evaluating.py`
+packing.py      shortens the figures of an evaluation until they fit into a post
 review.py       wakes the swarm if a version serves this site badly
 best.py         keeps the best model so far, and the history
 member_log.py   records joins and outages

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import structlog
@@ -11,7 +11,7 @@ import trio
 from peer.core.messages import PeerId
 from peer.core.versions.log import stamp_of
 from peer.core.versions.planning import MAX_AT_ONCE
-from peer.errors import NetError, StoreError
+from peer.errors import InvalidModelError, NetError, StoreError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.store.content_index import MERGED_MODEL, NEXT_VERSION
 from peer.store.content_objects import StoredObject
@@ -32,10 +32,17 @@ class Average(NamedTuple):
     model: StoredObject
     unreached: frozenset[PeerId]
     invalid: frozenset[PeerId]
+    cause: str  # for one of them
 
     @property
     def failed(self) -> frozenset[PeerId]:
         return self.unreached | self.invalid
+
+
+def too_few_models(unreached: Collection[PeerId], cause: str) -> NetError:
+    """Return the error of a merge that lacks models. `cause` is why one of them was left out."""
+    message = "too few members have delivered a valid model for the version" + f" ({cause})" * bool(cause)
+    return NetError(message) if unreached else InvalidModelError(message)
 
 
 class ModelAverager:
@@ -51,6 +58,7 @@ class ModelAverager:
         self._name = name
         self._round = round
         self._is_robust = is_robust
+        self._cause = ""  # why the last model was left out
         self._space = opened.space
         self._size_bytes = snapshot_size(opened.width)
 
@@ -70,12 +78,12 @@ class ModelAverager:
                     merged = [await self._merge(parts)]
                 await self._files.release(MERGED_MODEL, keep=[stored.digest for stored, _ in merged])
             if not merged:
-                raise NetError("no member has delivered a valid model for the version")
+                raise too_few_models(unreached, self._cause)
             model = await self._files.fetch(merged[0][0].digest, (), NEXT_VERSION, self._size_bytes)
         finally:
             with trio.CancelScope(shield=True):  # only the local store is involved
                 await self._files.release(MERGED_MODEL)
-        return Average(model, frozenset(unreached), frozenset(invalid))
+        return Average(model, frozenset(unreached), frozenset(invalid), self._cause)
 
     def _batches(self, shares: Mapping[PeerId, float]) -> list[list[PeerId]]:
         """Return the groups of members whose models are in the store at one time."""
@@ -95,7 +103,7 @@ class ModelAverager:
             try:
                 parts[peer] = await self._files.fetch(digests[peer], [peer], MERGED_MODEL, self._size_bytes)
             except (NetError, StoreError) as error:
-                log.warning("model_not_in_version", peer=peer, reason=str(error))
+                self._leave_out(peer, str(error))
 
         async with trio.open_nursery() as nursery:
             for peer in digests:
@@ -107,8 +115,12 @@ class ModelAverager:
         if stored.root.space == self._space:
             reason = (await self._supervisor.call(AdmitModel(stored.path))).reason
         if reason:
-            log.warning("model_not_in_version", peer=peer, reason=reason)
+            self._leave_out(peer, reason)
         return not reason
+
+    def _leave_out(self, peer: PeerId, reason: str) -> None:
+        log.warning("model_not_in_version", peer=peer, reason=reason)
+        self._cause = reason
 
     async def _merge(self, parts: Sequence[tuple[StoredObject, float]]) -> tuple[StoredObject, float]:
         total = sum(weight for _, weight in parts)

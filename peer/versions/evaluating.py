@@ -13,6 +13,8 @@ from peer.status.site_figures import SetFigures, SiteFigures, is_far_worse
 from peer.store.content_objects import StoredObject
 from peer.train.client.version_requests import EvaluateModel
 from peer.versions.files import VersionFiles
+from peer.versions.packing import encodings
+from peer.versions.posts import fits
 
 
 class ModelEvaluator:
@@ -41,25 +43,32 @@ class ModelEvaluator:
         figures = await self.figures(stored)
         return figures.loss if figures else None
 
-    async def signed(self, stored: StoredObject) -> SignedEvaluation | None:
-        """Return a model's evaluation, or None if its file is invalid. After a crash of the trainer, it is empty."""
+    async def details(self, stored: StoredObject) -> SiteFigures | None:
+        """Return all figures of a model, or None if its file is invalid. A crash of the trainer leaves them empty."""
         alone = next((one.path for one in await self._files.pinned(TRAINED_ALONE)), None)
         answer = await self._supervisor.attempt(EvaluateModel(stored.path, alone=alone))
         figures = SiteFigures() if answer is None else answer.figures
         opened = self._supervisor.progress.opened
         if figures is None or opened is None or stored.root.space != opened.space:
             return None
-        figures = self._compared_with_local(figures)
+        return self._compared_with_local(figures)
+
+    def signed(self, model: bytes, figures: SiteFigures, room_bytes: int) -> SignedEvaluation:
+        """Return the most detailed evaluation that fits into a post and into `room_bytes`, or else the shortest."""
         main = figures.main
-        evaluation = SignedEvaluation(
-            peer=self._identity.peer_id,
-            model=stored.digest,
-            loss=main.loss if main else None,
-            rows=main.rows if main else 0,
-            figures=msgspec.msgpack.encode(figures),
-        )
-        signature = self._identity.sign(evaluation.signed_part(self._swarm_id))
-        return msgspec.structs.replace(evaluation, signature=signature)
+        for encoded in encodings(figures):
+            unsigned = SignedEvaluation(
+                peer=self._identity.peer_id,
+                model=model,
+                loss=main.loss if main else None,
+                rows=main.rows if main else 0,
+                figures=encoded,
+            )
+            signature = self._identity.sign(unsigned.signed_part(self._swarm_id))
+            evaluation = msgspec.structs.replace(unsigned, signature=signature)
+            if fits(evaluation, room_bytes):
+                break
+        return evaluation
 
     def _compared_with_local(self, figures: SiteFigures) -> SiteFigures:
         """Add whether the model is far worse than the local one, before or after its last mix."""

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-import msgspec
 import trio
 
 from peer.config.swarm_file import SwarmFile, canonical
@@ -26,20 +25,20 @@ from peer.core.versions.choice import (
     version_entry,
     with_model_of,
 )
-from peer.core.versions.log import Contributor, LogEntry, SignedEvaluation, Version
+from peer.core.versions.log import Contributor, LogEntry, Version
 from peer.core.versions.planning import VersionPlanner
 from peer.core.versions.posts import Approval, Candidates, ModelOffer, mark_of, marks_of
 from peer.core.versions.survey import Survey
 from peer.core.versions.trust import deserves_approval, is_approved
-from peer.errors import NetError
+from peer.errors import InvalidModelError, NetError
 from peer.identity import Identity
 from peer.learning.shell import LearningLoop
 from peer.node.node import Node
-from peer.status.site_figures import favours_earlier_models
+from peer.status.site_figures import SiteFigures, favours_earlier_models
 from peer.store.content_index import NEXT_VERSION
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
-from peer.versions.averaging import Average, ModelAverager
+from peer.versions.averaging import Average, ModelAverager, too_few_models
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import VersionFiles
@@ -48,6 +47,7 @@ from peer.versions.posts import APPROVAL, CANDIDATES, EVALUATIONS, LATE_EVALUATI
 from peer.versions.review import VersionReview
 
 MAX_APPROVED = 12  # models in one post
+MAX_DISTRUSTED = 100  # leaders in one post; this is more than a third of the voters
 MAX_NEIGHBOURS = 200  # in one offer
 REJECTED_PART = 0.1  # of its due weight; a neighbour with less is not in the local model
 SOURCE_PATIENCE = 1 / 3  # of a step's patience; then any member that has the candidates will do
@@ -186,7 +186,7 @@ class VersionMerge:
         offers = {peer: offer for peer, offer in survey.offers.items() if peer not in newest.failed}
         present = [*offers, *(peer for peer in newest.unreached if is_mixed(survey, peer))]
         if not survey.is_quorum(offers if survey.is_robust else present):  # a median needs enough honest models
-            raise NetError("too few members have delivered a valid model for the version")
+            raise too_few_models(newest.unreached, newest.cause)
         models = [newest.model]
         if any(offer.best != offer.newest for offer in offers.values()):
             with contextlib.suppress(NetError):
@@ -225,13 +225,17 @@ class VersionMerge:
         models = dict(zip(EVALUATIONS, survey.candidates, strict=False))
         if survey.parent is not None:
             models[PARENT_EVALUATION] = survey.parent
-        signed = {key: await self._evaluator.signed(await self._fetch(model, sources)) for key, model in models.items()}
-        posts: dict[str, msgspec.Struct | None] = {**dict.fromkeys([*EVALUATIONS, PARENT_EVALUATION]), **signed}
-        if survey.is_robust:
-            posts[APPROVAL] = await self._approval(survey, [one for one in signed.values() if one])
-        await self._board.publish(posts)
-        if not all(signed.values()):
-            raise NetError("a candidate does not fit this device's model, so it is not evaluated")
+        figures: dict[bytes, SiteFigures] = {}
+        for model in models.values():
+            if (found := await self._evaluator.details(await self._fetch(model, sources))) is not None:
+                figures[model] = found
+        approval = {APPROVAL: await self._approval(survey, figures)} if survey.is_robust else {}
+        room_bytes = self._board.room_for_evaluations(approval) // len(models)
+        valid = {key: model for key, model in models.items() if model in figures}
+        signed = {key: self._evaluator.signed(model, figures[model], room_bytes) for key, model in valid.items()}
+        await self._board.publish({**dict.fromkeys([*EVALUATIONS, PARENT_EVALUATION]), **signed, **approval})
+        if valid != models:
+            raise InvalidModelError("a candidate does not fit this device's model, so it is not evaluated")
 
     def _sources(self, survey: Survey) -> list[PeerId]:
         """Return the members to fetch the candidates from, or nothing to wait. Only a few use the leader's line."""
@@ -248,23 +252,24 @@ class VersionMerge:
             return []
         return holders or [leader] * (waited >= 1)
 
-    async def _approval(self, survey: Survey, evaluations: Sequence[SignedEvaluation]) -> Approval:
+    async def _approval(self, survey: Survey, figures: Mapping[bytes, SiteFigures]) -> Approval:
         """Approve the models that are about as good here as this site's offer, or else as its own merge."""
         before = survey.approvals.get(self._board.own_id, Approval(survey.log.epoch))
         leader = survey.leader
-        approved = await self._as_good_as(await self._fetch(self._offer.newest), evaluations) if self._offer else []
+        approved = await self._as_good_as(await self._fetch(self._offer.newest), figures) if self._offer else []
         if set(approved).isdisjoint(survey.candidates):  # the local model may fit the local rows unusually well
             own = await self._average(survey, {peer: offer.newest for peer, offer in survey.offers.items()})
-            approved = await self._as_good_as(own.model, evaluations)
+            approved = await self._as_good_as(own.model, figures)
         distrusted = before.distrusted
-        if leader is not None and set(approved).isdisjoint(survey.candidates):
+        if leader is not None and set(approved).isdisjoint(survey.candidates) and len(distrusted) < MAX_DISTRUSTED:
             distrusted |= {mark_of(leader)}
         kept = [model for model in before.models if model not in approved]
         return Approval(before.epoch, (*kept, *approved)[-MAX_APPROVED:], distrusted)
 
-    async def _as_good_as(self, honest: StoredObject, evaluations: Sequence[SignedEvaluation]) -> list[bytes]:
+    async def _as_good_as(self, honest: StoredObject, figures: Mapping[bytes, SiteFigures]) -> list[bytes]:
         honest_loss = await self._evaluator.loss(honest)
-        return [one.model for one in evaluations if deserves_approval(one.finite_loss, honest_loss)]
+        losses = {model: one.main.loss for model, one in figures.items() if one.main}
+        return [model for model in figures if deserves_approval(losses.get(model), honest_loss)]
 
     async def _evaluate_late(self, survey: Survey) -> None:
         """Evaluate the newest version, if this member has missed that."""
@@ -274,6 +279,7 @@ class VersionMerge:
             return
         if own_id not in survey.log.evaluations(version) and own_id not in survey.evaluations(version.model):
             stored = await self._files.keep_version(version, survey.online)
-            if (signed := await self._evaluator.signed(stored)) is None:
-                raise NetError(f"{stored.cid} does not fit this device's model, so it is not evaluated")
+            if (figures := await self._evaluator.details(stored)) is None:
+                raise InvalidModelError(f"{stored.cid} does not fit this device's model, so it is not evaluated")
+            signed = self._evaluator.signed(stored.digest, figures, self._board.room_for_evaluations({}))
             await self._board.publish({LATE_EVALUATION: signed})

@@ -40,7 +40,9 @@ from peer.core.versions.survey import Survey
 from peer.identity import peer_id_of, public_key_of, verify
 from peer.node.node import Node
 from peer.release import numbers
-from peer.state.schema import Entries, as_text, read
+from peer.state.documents import document_bytes
+from peer.state.room import room_for_evaluations
+from peer.state.schema import MAX_PACKED_LENGTH, POST_PREFIX, Entries, as_text, read
 from peer.state.shared_state import SharedState
 
 VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "order"
@@ -49,6 +51,7 @@ ROLLBACK, SET_ASIDE, START = "rollback", "set-aside", "start"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1")  # of the two candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
+SPARE_BYTES = 256  # that evaluations leave free, because the vote grows after them
 LOOK_S = 1.0  # a survey is repeated after this time, even without a change
 PAUSE_S = 0.05  # between two surveys, so that a burst of changes stays cheap
 
@@ -125,6 +128,11 @@ class PostBoard:
         if any(own.get(key) != text for key, text in changes.items()):
             await self._state.write(changes)
 
+    def room_for_evaluations(self, others: Mapping[str, msgspec.Struct]) -> int:
+        """Return the bytes that new evaluations may have together, if `others` are published with them."""
+        added = {_key(name): _packed(post) for name, post in others.items()}
+        return room_for_evaluations({**self._state.own_entries, **added}) - SPARE_BYTES
+
     def _new_survey(self) -> Survey:
         before = self._read
         self._read = {}
@@ -190,8 +198,14 @@ class PostBoard:
         return is_own and verify(author, evaluation.signed_part(self.swarm_id), evaluation.signature)
 
 
+def fits(evaluation: SignedEvaluation, room_bytes: int) -> bool:
+    """Return whether members accept this post, and it takes at most `room_bytes` of a document."""
+    text = _packed(evaluation)
+    return len(text.strip('"')) <= MAX_PACKED_LENGTH and document_bytes({_key(PARENT_EVALUATION): text}) <= room_bytes
+
+
 def _key(name: str) -> tuple[str, str]:
-    return "admitted", f"version/{name}"
+    return "admitted", POST_PREFIX + name
 
 
 def _packed(post: msgspec.Struct) -> str:

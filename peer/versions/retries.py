@@ -1,4 +1,4 @@
-"""Repeats the steps of versions, and reports one that keeps failing because of the local disk or store."""
+"""Repeats the steps of versions, and reports one that keeps failing."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ import trio
 
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import NetError, StateError, StoreError, TrainerError
+from peer.status.failures import VERSION_STEP, Activity
 from peer.status.notices import Notices
 
-RETRY = Backoff(base_s=0.5, cap_s=60.0)
-QUIET_FAILURES = 3  # the store may be full only until a transfer ends
-TOPIC = "versions-stuck"
+RETRY = Backoff(base_s=0.5, cap_s=30.0)
+
+Step = Callable[[], Awaitable[object]]
 
 log = structlog.get_logger()
 
@@ -24,33 +25,27 @@ class Retries:
     def __init__(self, notices: Notices, rng: UniformSource) -> None:
         self._notices = notices
         self._rng = rng
-        self._stuck: set[object] = set()
 
-    async def repeat(self, step: Callable[[], Awaitable[object]], pause: Callable[[], Awaitable[None]]) -> None:
+    async def repeat(self, step: Step, pause: Callable[[], Awaitable[None]], activity: Activity = VERSION_STEP) -> None:
         """Call `step` until cancelled. `pause` follows it unless it returns true, and a backoff if it fails."""
         while True:
-            try:
-                has_more = await self.until_done(step)
-            finally:
-                self._stuck.discard(step)
-                if not self._stuck:
-                    self._notices.end(TOPIC)
-            if has_more:
+            if await self.until_done(step, activity):
                 await trio.lowlevel.checkpoint()
             else:
                 await pause()
 
-    async def until_done(self, step: Callable[[], Awaitable[object]]) -> object:
+    async def until_done(self, step: Step, activity: Activity = VERSION_STEP) -> object:
         """Call `step` until it succeeds, and return its result."""
         failures = 0
-        while True:
-            try:
-                return await step()
-            except (NetError, StateError, StoreError, TrainerError) as error:
-                if failures & (failures - 1) == 0:  # ever more rarely
-                    log.info("version_step_failed", error=str(error))
-                if isinstance(error, StoreError) and failures >= QUIET_FAILURES and step not in self._stuck:
-                    self._stuck.add(step)
-                    self._notices.say(TOPIC, f"This device cannot store the files of a version: {error}.")
-            await trio.sleep(RETRY.delay(failures, self._rng))
-            failures += 1
+        try:
+            while True:
+                try:
+                    return await step()
+                except (NetError, StateError, StoreError, TrainerError) as error:
+                    if failures & (failures - 1) == 0:  # ever more rarely
+                        log.info("version_step_failed", error=str(error))
+                    self._notices.fail(activity, error, step)
+                await trio.sleep(RETRY.delay(failures, self._rng))
+                failures += 1
+        finally:
+            self._notices.recover(activity, step)

@@ -23,6 +23,7 @@ from peer.learning.shell import LearningLoop
 from peer.node.device_parts import DeviceParts
 from peer.quoting import listed, short_id
 from peer.state.shared_state import SharedState
+from peer.status.failures import COMMON_START, OLDER_VERSIONS, VERSION_STEP
 from peer.status.versions import VersionRow, VersionState, VersionStatus
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
@@ -92,11 +93,11 @@ class VersionService:
                 self._vote,
                 self._provisionals.step,
                 self._keep_current,
-                self._keep_others,
                 self._note_members,
                 self._show_notices,
             ):
                 nursery.start_soon(self._retries.repeat, step, self._board.changed)
+            nursery.start_soon(self._retries.repeat, self._keep_others, self._board.changed, OLDER_VERSIONS)
 
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
@@ -120,6 +121,8 @@ class VersionService:
         return await self._voter.step()
 
     async def _show_notices(self) -> None:
+        if self._log.newest is not None:
+            self._notices.recover(COMMON_START)
         note_reunions(self._notices, self._board.survey(), self._board.timestamp())
         note_left_out(self._notices, self._board.survey(), self._board.own_id)
         if conflicts := self._voter.conflicts:
@@ -252,7 +255,16 @@ class VersionService:
             provisional=provisional,
             default=None if saved.current == saved.newest else self._row(saved, saved.current),
             is_resting=survey.is_resting or not survey.has_news,
+            awaited=tuple(sorted(map(self._name, self._awaited(survey)))[:MAX_MISSING]),
+            is_stuck=any(notice.topic == VERSION_STEP.topic for notice in self._notices.all()),
         )
+
+    def _awaited(self, survey: Survey) -> set[PeerId]:
+        """Return the members whose offer, merge or evaluation the next version still lacks."""
+        if self._voter.planner.reason is None:
+            return set()
+        done = survey.evaluators(survey.candidates) if survey.candidates else survey.offers
+        return set(survey.participants).difference(done) or set(filter(None, [survey.leader]))
 
     def _state(self, survey: Survey, newest: VersionRow | None) -> VersionState:
         is_checking = self._training is not None and self._training.is_checking

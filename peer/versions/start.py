@@ -19,6 +19,7 @@ from peer.core.versions.survey import Survey
 from peer.errors import NetError, StateError, StoreError, TrainerError
 from peer.learning.shell import LearningLoop, wait_for_learners
 from peer.net.content.download import FetchProgress
+from peer.status.failures import COMMON_START
 from peer.status.waiting import Wait
 from peer.store.content_index import FIRST_WEIGHTS
 from peer.store.content_objects import StoredObject
@@ -29,6 +30,7 @@ from peer.versions.merging import MemberParts
 from peer.versions.posts import START
 
 MEETING_S = 10.0  # a device that has just started has met the online members after this time
+MAX_ROUNDED_BYTES = 1024  # in a post, for 8,192 tensors; further ones differ by their rounding until the first mix
 MAX_WAIT_S = 300.0  # for a post or a further part of its file; the script of that member may never start
 
 log = structlog.get_logger()
@@ -54,6 +56,7 @@ class CommonStart:
             await (self._take_half(opened) if opened.has_half_start else self._take_exact())
         except (StateError, StoreError, TrainerError) as error:
             log.warning("start_not_fetched", detail=str(error))
+            self._node.notices.fail(COMMON_START, error)
 
     async def _take_exact(self) -> None:
         start = await self._chosen(await self._best.write_newest(FIRST_WEIGHTS, FIRST_WEIGHTS))
@@ -74,7 +77,7 @@ class CommonStart:
         rounded = tuple(post.rounded for post in posts if post.model == start.digest)
         taken = await learning.supervisor.call(TakeHalfStart(start.path, rounded))
         learning.progress.opened = replace(learning.progress.opened or opened, base=taken.base)
-        await self._post(FirstWeights(start.digest, taken.rounded))
+        await self._post(FirstWeights(start.digest, taken.rounded[:MAX_ROUNDED_BYTES]))
 
     async def _post(self, start: FirstWeights) -> None:
         await self._board.confirmed()
@@ -98,6 +101,7 @@ class CommonStart:
                 return await self._files.fetch(own.digest, (), FIRST_WEIGHTS, 0)
             await self._board.changed()
         log.warning("start_not_fetched", detail=cause)
+        self._node.notices.fail(COMMON_START, NetError(cause))
         return own
 
     def _note_progress(self, progress: FetchProgress) -> None:

@@ -6,7 +6,7 @@ from peer.admission import statements
 from peer.core.messages import Grant, PeerId
 from peer.state.documents import MAX_DOCUMENT_BYTES, DocumentStore, document_bytes
 from peer.state.key_values import KeyValues
-from peer.state.shared_state import Retention
+from peer.state.retention import Retention
 from tests.state.authors import Author
 
 AT = 1_800_000_000_000 << 11

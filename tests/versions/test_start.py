@@ -9,6 +9,7 @@ import trio
 from peer.core.versions.posts import FirstWeights, MemberPosts
 from peer.errors import NetError
 from peer.net.content.download import FetchProgress
+from peer.status.notices import Notices
 from peer.versions.start import MAX_WAIT_S, CommonStart
 
 OWN = SimpleNamespace(root=SimpleNamespace(size_bytes=4))
@@ -31,5 +32,5 @@ async def test_each_connection_may_bring_only_a_part(autojump_clock, bytes_a_con
     posts = {"founder": MemberPosts(start=FirstWeights(bytes(32)))}
     survey = SimpleNamespace(posts=posts, online={"founder"}, founders=("founder",))
     board = SimpleNamespace(survey=lambda: survey, changed=partial(trio.sleep, 1))
-    parts = SimpleNamespace(board=board, files=SimpleNamespace(fetch=fetch), node=None)
+    parts = SimpleNamespace(board=board, files=SimpleNamespace(fetch=fetch), node=SimpleNamespace(notices=Notices()))
     assert await CommonStart(parts, None, None, 2)._chosen(OWN) == expected

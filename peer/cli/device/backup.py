@@ -31,6 +31,7 @@ from peer.errors import ConfigError, StoreError
 from peer.identity import Identity, parse_key_file, seal, unseal, write_new
 from peer.release import VERSION
 from peer.store.state_files import (
+    ALLOW_LIST_FILE,
     BANNED_FOUNDERS_FILE,
     FLOWER_STATE_FILE,
     HELD_OUT_RELEASES,
@@ -86,6 +87,7 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
                 ADDRESS_BOOK_FILE,
                 TICKET_BOOK_FILE,
                 BANNED_FOUNDERS_FILE,
+                ALLOW_LIST_FILE,
                 RESTORED_FILE,
                 FLOWER_STATE_FILE,
                 PAUSE_FILE,

@@ -49,6 +49,7 @@ from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.shell import CoreShell
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.failures import EXCHANGES
 from peer.status.waiting import Wait
 from peer.system.atomic import sync_file
 from peer.train.client.event_requests import (
@@ -107,8 +108,10 @@ class GraphFit:
             try:
                 await self._fit(graph, changes)
                 seen = graph
+                self._node.notices.recover(EXCHANGES, Graph)
             except (TrainerError, StoreError) as error:  # the next trainer gets the parameters
                 log.info("graph_not_fitted", detail=str(error))
+                self._node.notices.fail(EXCHANGES, error, Graph)
             except TopologyError as error:  # the graph is disconnected for now
                 seen = graph
                 log.info("graph_not_fitted", detail=str(error))
@@ -256,8 +259,11 @@ class PairExchange(CoreShell[PairCore]):
             await self.node.offload(frozen.path.unlink)
             is_ready = not event.theirs or await self._compare(event.id, event.theirs)
         except (TrainerError, StoreError) as error:
-            log.info("exchange_abandoned", peer=event.peer, detail=str(error))
             is_ready = False
+            log.info("exchange_abandoned", peer=event.peer, detail=str(error))
+            self.node.notices.fail(EXCHANGES, error)
+        else:
+            self.node.notices.recover(EXCHANGES)
         if is_ready:
             self.core.frozen(event.id, own, trio.current_time())
         else:
@@ -303,6 +309,9 @@ class PairExchange(CoreShell[PairCore]):
                 is_ready = await self._compare(key, accept.vectors)
             except (TrainerError, StoreError) as error:
                 log.info("exchange_abandoned", peer=sender, detail=str(error))
+                self.node.notices.fail(EXCHANGES, error, Accept)
+            else:
+                self.node.notices.recover(EXCHANGES, Accept)
         if is_ready:
             self.core.receive_message(accept, sender, trio.current_time())
         else:

@@ -45,6 +45,7 @@ from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.shell import CoreShell
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.failures import EXCHANGES
 from peer.train.client.event_requests import ApplyHandovers, Handover, SplitShares, StepsFinished
 from peer.train.client.requests import Executor, TrainerOpened
 
@@ -284,3 +285,6 @@ class PushLearning(EventLearning[PushExchange]):
             await exchange.give(turn)
         except (TrainerError, StoreError) as error:  # the next round tries again
             log.info("nothing_given", turn=turn, detail=str(error))
+            self._node.notices.fail(EXCHANGES, error)
+        else:
+            self._node.notices.recover(EXCHANGES)

@@ -40,6 +40,7 @@ from peer.learning.protocols.snapshot_files import SnapshotFiles
 from peer.learning.shell import CoreShell
 from peer.learning.sites import Sites
 from peer.node.node import Node
+from peer.status.failures import DOWNLOADS
 from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.train.client.requests import Mixed
 
@@ -275,8 +276,10 @@ class RoundExchange(CoreShell[ExchangeCore]):
             await self.files.fetch(peer, want, size_bytes)
         except (FetchError, StoreError) as error:
             log.info("fetch_failed", peer=peer, detail=str(error))
+            self.node.notices.fail(DOWNLOADS, error)
             self.core.fetch_failed(peer, want.request_id, trio.current_time())
         else:
+            self.node.notices.recover(DOWNLOADS)
             answer = FileHeader(want.request_id, want.sha256, size_bytes)
             self.core.receive_message(answer, peer, trio.current_time())
         self.node.flush()

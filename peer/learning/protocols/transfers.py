@@ -18,6 +18,7 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.content.download import FetchSpec
 from peer.node.node import Node
 from peer.node.snapshot_cache import num_kept
+from peer.status.failures import DOWNLOADS
 from peer.store.content import Describe
 from peer.store.content_index import EXCHANGE, newest_for
 from peer.store.content_objects import StoredObject
@@ -125,11 +126,15 @@ class ModelTransfers:
             if attempt:
                 await trio.sleep(RETRY.delay(attempt - 1, self._rng))
             try:
-                return await self._node.fetcher.fetch(wanted, [provider])
+                stored = await self._node.fetcher.fetch(wanted, [provider])
             except (FetchError, StoreError) as error:
                 log.info("fetch_failed", peer=provider, detail=str(error))
+                self._node.notices.fail(DOWNLOADS, error)
                 if isinstance(error, FetchError) and error.misbehaved:
                     break
+            else:
+                self._node.notices.recover(DOWNLOADS)
+                return stored
         return None
 
     def release(self, digest: bytes) -> None:

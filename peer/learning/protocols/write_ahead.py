@@ -17,6 +17,7 @@ from peer.core.timers import UniformSource
 from peer.errors import StoreError
 from peer.learning.trainer_supervisor import DISK_RETRY
 from peer.node.node import Node
+from peer.status.failures import EXCHANGES
 from peer.store.record import write_record
 
 R = TypeVar("R", bound=msgspec.Struct)
@@ -79,11 +80,13 @@ class WriteAheadSender(Generic[R]):
                     await self._node.offload(partial(write_record, self._path, record))
                 except StoreError as error:
                     log.warning(self._stalled, error=str(error))
+                    self._node.notices.fail(EXCHANGES, error, self._path)
                     await trio.sleep(DISK_RETRY.delay(failures, self._rng))
                     failures += 1
                     continue
                 self._written = record
                 self._on_written(record)
                 break
+            self._node.notices.recover(EXCHANGES, self._path)
             for _ in range(num_messages):
                 self._send(*self.unsent.popleft())

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from peer.evaluation.histograms import MIN_CLASS_ROWS, wilson_interval
 from peer.status.history import Point
-from peer.status.site_figures import MIN_ROWS, AnswerGroup, SetFigures
+from peer.status.site_figures import MIN_ROWS, AnswerGroup, SetFigures, joined
 from peer.versions.ledger import CATCH_UP_ROUNDS, MemberEvent
 from peer.versions.report.charts import ALL, LOCAL, XY, SvgChart, span
 
@@ -25,34 +25,13 @@ def answer_plots(figures: SetFigures) -> list[str]:
     if len(groups) < MIN_GROUPS:
         return []
     if not figures.num_classes:
-        return [_residuals(joined(groups))]
+        return [_residuals(joined(groups, MAX_DOTS))]
     positives = sum(group.targets for group in groups)
     negatives = sum(group.count for group in groups) - positives
     if min(positives, negatives) < MIN_CLASS_ROWS:
         return []
     classes = " Each row counts once for each class." if figures.num_classes > 2 else ""
-    return [_roc(groups, classes), _calibration(joined(groups), classes)]
-
-
-def joined(groups: Sequence[AnswerGroup]) -> list[AnswerGroup]:
-    """Add up neighbouring groups, so that at most `MAX_DOTS` of about equal size remain."""
-    if len(groups) <= MAX_DOTS:
-        return list(groups)
-    total = sum(group.count for group in groups)
-    parts: dict[int, list[AnswerGroup]] = {}
-    before = 0
-    for group in groups:
-        parts.setdefault(MAX_DOTS * before // total, []).append(group)
-        before += group.count
-    return [
-        AnswerGroup(
-            sum(group.count for group in part),
-            sum(group.answers for group in part),
-            sum(group.targets for group in part),
-            sum(group.squared_errors for group in part),
-        )
-        for part in parts.values()
-    ]
+    return [_roc(groups, classes), _calibration(joined(groups, MAX_DOTS), classes)]
 
 
 def roc_points(groups: Sequence[AnswerGroup]) -> list[XY]:

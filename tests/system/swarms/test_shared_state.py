@@ -221,7 +221,7 @@ async def test_a_document_that_an_older_version_has_filled_can_still_be_changed(
     async with state_swarm(tmp_path) as swarm:
         a = await swarm.start("a")
         with monkeypatch.context() as older:
-            older.setattr("peer.state.own_chain.leaves_reserve", lambda present, changes: True)
+            older.setattr("peer.state.room.leaves_reserve", lambda present, changes: True)
             for place in range(8):
                 await a.state.set_value(f"{place}", "a" * 4000)
         await a.state.set_value("0", "b" * 4000)

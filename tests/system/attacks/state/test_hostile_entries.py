@@ -12,7 +12,6 @@ from peer.core.messages import PublicKey
 from peer.core.replication.chains import MAX_BODY_BYTES, Envelope, Fork
 from peer.core.replication.gossip import BURST_BYTES
 from peer.identity import peer_id_of
-from peer.state import shared_state
 from peer.state.documents import client_of
 from peer.state.key_values import KeyValues
 from tests.state.authors import Author
@@ -139,7 +138,7 @@ async def test_who_floods_is_taken_slowly_and_delays_nobody(stage: Stage) -> Non
 async def test_of_strangers_a_bounded_number_is_heard_and_none_is_kept(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared_state, "MAX_STRANGERS", 2)
+    monkeypatch.setattr("peer.state.retention.MAX_STRANGERS", 2)
     eve = await stage.attacker()
     made_up = [Author(f"nobody {number}") for number in range(20)]
     for author in made_up:
@@ -156,7 +155,7 @@ async def test_made_up_authors_drive_out_neither_the_founder_nor_each_other_diff
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The founder is away, and its bans must outlive a thousand documents that say nothing."""
-    monkeypatch.setattr(shared_state, "MAX_STRANGERS", 3)
+    monkeypatch.setattr("peer.state.retention.MAX_STRANGERS", 3)
     founder, state = Author("founder"), stage.victim.state
     state.retention.founders = frozenset({founder.key})
     eve = await stage.attacker()
