@@ -493,7 +493,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
         int,
         setting(
             "After this many rounds without progress, devices pause between rounds, each time 1.5 times as long. 0: "
-            "never. 200 suits most swarms. Only for protocol `rounds`; simulations ignore it.",
+            "never. 200 suits most swarms. Only for protocol `rounds`. Scripts, Flower apps and simulations "
+            "never pause.",
             unit="rounds",
             ge=0,
             le=100_000,

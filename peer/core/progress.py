@@ -8,6 +8,7 @@ the mean. A table's network sends its held-out loss with the model (`aggregation
 already knows these rounds. New data or members restart the count, but only for `MAX_POSTPONED` times the patience.
 
 If no version can end the training, the detectors in `peer.core.rounds.early_stopping` space out the rounds instead.
+A script ends its training itself, so they never delay it.
 """
 
 from __future__ import annotations
@@ -86,11 +87,13 @@ class ProgressMonitor:
     """Judges the progress of one learning loop.
 
     `patience` is the number of rounds without progress that lead to a version, or 0 if something else ends the
-    training. Without `backoff`, rounds never slow down.
+    training. Without `backoff`, there are no pauses. `keeps_rate` means that a flat loss does not slow down a device
+    that is alone either.
     """
 
-    def __init__(self, patience: int = 0, backoff: PlateauBackoff | None = None) -> None:
+    def __init__(self, patience: int = 0, backoff: PlateauBackoff | None = None, *, keeps_rate: bool = False) -> None:
         self.patience = patience
+        self._keeps_rate = keeps_rate
         self.backoff = backoff
         self.alone = EarlyStopping()
         self.curve = LossCurve()
@@ -119,7 +122,8 @@ class ProgressMonitor:
     @property
     def hurries_alone(self) -> bool:
         """Whether a device that is alone skips its deadlines. A version undoes any overfitting."""
-        return self.alone.improves or bool(self.patience and self.is_measured and self.verdict is Verdict.TRAIN)
+        awaits_version = bool(self.patience and self.is_measured and self.verdict is Verdict.TRAIN)
+        return self._keeps_rate or self.alone.improves or awaits_version
 
     def round_ended(self, metric: float | None, loss: float | None, rounds_without: int | None) -> None:
         """Record the figures by which rounds slow down, as in `PlateauBackoff.round_ended`."""

@@ -90,6 +90,22 @@ def patience_of(swarm: SwarmFile) -> int:
     return swarm.rounds.version_patience
 
 
+def round_monitor(swarm: SwarmFile, common: PlateauDetector, *, is_secret: bool) -> ProgressMonitor:
+    """Return the monitor for the protocol `rounds`. `common` is the progress of the whole swarm."""
+    rounds = swarm.rounds
+    is_script = swarm.task.name == SCRIPT_TASK  # or a Flower app
+    if is_script or is_secret or not rounds.patience:
+        return ProgressMonitor(patience_of(swarm), keeps_rate=is_script)
+    backoff = PlateauBackoff(
+        patience=rounds.patience,
+        interval_s=rounds.interval_s,
+        max_s=rounds.rest_max_s,
+        common=common,
+        is_private=not Disclosure.for_swarm(swarm).data_may_steer,
+    )
+    return ProgressMonitor(patience_of(swarm), backoff)
+
+
 def _largest_file(opened: TrainerOpened) -> int:
     """Return the bytes of a snapshot or a version, whichever is larger."""
     return max(opened.model_bytes, snapshot_size(opened.width))
@@ -273,7 +289,7 @@ class LearningFactory:
         swarm = self._swarm
         supervisor = TrainerSupervisor(self._executor, restart=self._restart, rng=self._rng)
         writer = SnapshotWriter(self._node, supervisor, self._describe, partial(self._sign_snapshot, supervisor))
-        monitor = ProgressMonitor(patience_of(swarm), None if protocol.config.secret else self._plateau())
+        monitor = round_monitor(swarm, self._common, is_secret=protocol.config.secret)
         partners = self._partners()
         options = RoundOptions(
             start_members=swarm.rounds.start_members,
@@ -493,15 +509,3 @@ class LearningFactory:
             produced_ms=time.time_ns() // 1_000_000,
         )
         return signed(self._identity, Disclosure.for_swarm(self._swarm).redact(manifest))
-
-    def _plateau(self) -> PlateauBackoff | None:
-        rounds = self._swarm.rounds
-        if not rounds.patience:
-            return None
-        return PlateauBackoff(
-            patience=rounds.patience,
-            interval_s=rounds.interval_s,
-            max_s=rounds.rest_max_s,
-            common=self._common,
-            is_private=not Disclosure.for_swarm(self._swarm).data_may_steer,
-        )
