@@ -16,8 +16,8 @@ from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.admission.grants import AdmissionRules, Invitation
 from peer.core.admission.messages import MAX_PLACES, MemberAddress
 from peer.core.admission.ticket import MAX_PUBLIC_NODES, PublicEntry, Ticket
-from peer.core.messages import Grants, PeerId
-from peer.core.routing.addresses import is_circuit, is_websocket, split_peer
+from peer.core.messages import MAX_ADDRESSES, Grants, PeerId
+from peer.core.routing.addresses import is_circuit, is_websocket, network_of, split_peer
 from peer.identity import Identity, public_key_of
 from peer.store.record import is_intact, with_check
 from peer.store.state_files import TICKET_BOOK_FILE
@@ -28,9 +28,9 @@ DAY_S = 86_400
 KEPT_S = 30 * DAY_S  # a ticket's note is kept this long after it expires
 MAX_VALID_S = 30 * DAY_S
 WEEK_S = 7 * DAY_S
-ADDRESSES_EACH = 2  # per member, so that the ticket fits into a QR code
 MAX_WEBSOCKET_BYTES = 200  # a circuit through a relay with a long name
 MAX_ADDRESS_BYTES = 128  # a member may publish a longer address, but that would make the ticket unreadable
+MAX_MEMBER_BYTES = 2 * (MAX_ADDRESS_BYTES + MAX_WEBSOCKET_BYTES)  # of all addresses of one member
 
 log = structlog.get_logger()
 
@@ -90,20 +90,28 @@ def rules_of(swarm: SwarmFile) -> AdmissionRules:
 
 
 def member_addresses(members: Mapping[PeerId, Sequence[str]]) -> tuple[MemberAddress, ...]:
-    """Return each member's best address and one more. That is a circuit if it has one, because a circuit works.
+    """Return the addresses at which a newcomer tries each member. They are few, so that a ticket stays short."""
+    chosen = {peer: _ways_to(addresses) for peer, addresses in members.items()}
+    return tuple(MemberAddress(public_key_of(peer), ways) for peer, ways in chosen.items() if ways)[:MAX_PLACES]
+
+
+def _ways_to(addresses: Sequence[str]) -> tuple[str, ...]:
+    """Return a member's best address and one more, which is a circuit if it has one. Add one for each other network.
 
     WebSockets are added to these. Older versions cannot dial them, and devices behind a proxy dial nothing else.
     """
-    places = []
-    for peer, addresses in members.items():
-        ways = [way for way, _ in map(split_peer, addresses)]
-        plain = [way for way in ways if not is_websocket(way) and len(way.encode()) <= MAX_ADDRESS_BYTES]
-        plain[1:] = sorted(plain[1:], key=lambda way: not is_circuit(way))
-        websockets = [way for way in ways if is_websocket(way) and len(way) <= MAX_WEBSOCKET_BYTES]
-        websockets[1:] = [way for way in websockets[1:] if is_circuit(way)]
-        if chosen := plain[:ADDRESSES_EACH] + websockets[:ADDRESSES_EACH]:
-            places.append(MemberAddress(public_key_of(peer), tuple(chosen)))
-    return tuple(places[:MAX_PLACES])
+    ways = [way for way, _ in map(split_peer, addresses)]
+    plain = [way for way in ways if not is_websocket(way) and len(way.encode()) <= MAX_ADDRESS_BYTES]
+    websockets = [way for way in ways if is_websocket(way) and len(way) <= MAX_WEBSOCKET_BYTES]
+    chosen = [*plain[:1], *sorted(plain[1:], key=lambda way: not is_circuit(way))][:2]
+    chosen += [*websockets[:1], *filter(is_circuit, websockets[1:])][:2]
+    for way in (*plain, *websockets):
+        direct = [one for one in chosen if not is_circuit(one) and (one in plain or way in websockets)]
+        covered = {network_of(one, ipv4_bits=32) for one in direct}  # two tunnels may share a /24
+        has_room = len(chosen) < MAX_ADDRESSES and len("".join([*chosen, way]).encode()) <= MAX_MEMBER_BYTES
+        if has_room and not is_circuit(way) and network_of(way, ipv4_bits=32) not in covered:
+            chosen.append(way)
+    return tuple(way for way in dict.fromkeys((*plain, *websockets)) if way in chosen)
 
 
 def note_secret(inviter: Identity, expires: int) -> bytes:

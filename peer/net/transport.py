@@ -14,6 +14,7 @@ The file also has the helpers that all protocols share: the fault log, protobuf 
 from __future__ import annotations
 
 import ipaddress
+import re
 import socket
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -26,7 +27,7 @@ import trio
 from google.protobuf.message import DecodeError, Message
 
 from peer.core.messages import HARMLESS_FAULTS, MAX_ADDRESSES, PeerId
-from peer.core.routing.addresses import endpoint_of, scope_of
+from peer.core.routing.addresses import covering, endpoint_of, scope_of
 from peer.core.routing.kademlia import DialableAddresses, ip_of
 from peer.errors import FramingError
 
@@ -334,19 +335,32 @@ async def _read_length(stream: Stream, max_bytes: int) -> int | None:
 # Addresses as text (multiaddr)
 
 UNSPECIFIED = {"0.0.0.0": socket.AF_INET, "::": socket.AF_INET6}  # noqa: S104  # to be replaced, not bound
+BRIDGE_NAMES = re.compile(
+    r"(docker|podman|nerdctl|cni|virbr|lx[cd]br|incusbr|mpqemubr|vmnet|vboxnet|flannel|cilium|kube-|weave).*"
+    r"|br-[0-9a-f]+|bridge1\d\d|vxlan\.calico"
+)
+"""Interfaces that lead only to containers or virtual machines. The name decides, because VPNs use the same ranges.
+`br0` and `br-lan` are usually the LAN, and a container calls its own interface `eth0`."""
 
 
 def expand(addresses: Iterable[str]) -> list[str]:
-    """Replace 0.0.0.0 and :: by the addresses of this device's interfaces; loopback comes last.
+    """Replace 0.0.0.0 and :: by the addresses of this device's interfaces; bridges and loopback come last.
 
     At most `MAX_ADDRESSES` are returned, as many as a record can carry.
     """
-    expanded: dict[str, bool] = {}  # address -> is loopback; keeps the order
+    expanded = []
     for address in addresses:
         _, kind, host, *rest = address.split("/")
-        for ip in interface_addresses(UNSPECIFIED[host]) if host in UNSPECIFIED else [host]:
-            expanded["/".join(("", kind, ip, *rest))] = _is_loopback(ip)
-    return sorted(expanded, key=lambda address: expanded[address])[:MAX_ADDRESSES]
+        ips = interface_addresses(UNSPECIFIED[host]) if host in UNSPECIFIED else [host]
+        expanded += ["/".join(("", kind, ip, *rest)) for ip in ips]
+    return covering(expanded, MAX_ADDRESSES, bridge_ips())
+
+
+def bridge_ips() -> frozenset[str]:
+    """Return this device's addresses on the bridges of its containers and virtual machines."""
+    named = [(name, one.address) for name, interface in psutil.net_if_addrs().items() for one in interface]
+    others = {ip for name, ip in named if not BRIDGE_NAMES.fullmatch(name)}
+    return frozenset(ip for _, ip in named) - others  # Kubernetes may repeat the LAN's address
 
 
 def interface_addresses(family: socket.AddressFamily) -> list[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections import Counter
-from collections.abc import Hashable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from functools import lru_cache
 from typing import Literal, NamedTuple, TypeVar
 from urllib.parse import quote, unquote
@@ -212,3 +212,36 @@ def split_circuit(address: str) -> tuple[str, str | None]:
     if rest and (target[0] or target[1] is None):
         raise ValueError(f"{address}: only /p2p/<id> can follow /p2p-circuit")
     return relay, target[1]
+
+
+def host_of(address: str) -> str:
+    """Return the IP or the name with which an address starts."""
+    return "".join(address.split("/")[2:3])
+
+
+def network_of(address: str, ipv4_bits: int = 24) -> str:
+    """Return the likely network of an address, or else its host name. An address does not show its netmask."""
+    host = host_of(address)
+    try:
+        return str(ipaddress.ip_network((host, 64 if ":" in host else ipv4_bits), strict=False))
+    except ValueError:
+        return host
+
+
+def covering(addresses: Iterable[str], count: int, bridges: Collection[str] = ()) -> list[str]:
+    """Choose at most `count` addresses. Each network gets one, then one of each other transport, and then the rest.
+
+    They keep their order. But the IPs in `bridges`, and then loopback, come last and get only the room that is left.
+    """
+    ranks: dict[str, tuple[bool, bool, int, bool]] = {}
+    networks: set[str] = set()
+    repeats: Counter[tuple[str, bool, bool]] = Counter()
+    for address in dict.fromkeys(addresses):
+        host, network = host_of(address), network_of(address)
+        way = (network, is_quic(address), is_websocket(address))
+        is_loopback = host == "localhost" or scope_of(host) == "loopback"
+        ranks[address] = (is_loopback, host in bridges, repeats[way], network in networks)
+        networks.add(network)
+        repeats[way] += 1
+    chosen = sorted(ranks, key=ranks.__getitem__)[:count]
+    return sorted((address for address in ranks if address in chosen), key=lambda address: ranks[address][:2])

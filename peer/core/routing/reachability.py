@@ -17,7 +17,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from peer.core.messages import MAX_ADDRESSES, PeerId
-from peer.core.routing.addresses import Endpoint, Net, endpoint_of, scope_of, subnet_of, websocket_of
+from peer.core.routing.addresses import Endpoint, Net, covering, endpoint_of, scope_of, subnet_of, websocket_of
 from peer.core.routing.proxy import DialObstacle
 
 MAX_OF_ONE_NETWORK = 2  # two votes can reveal a symmetric NAT, but cannot outvote other networks
@@ -386,6 +386,7 @@ class ReachInputs:
 
     announced: tuple[str, ...] = ()
     listening: tuple[str, ...] = ()  # of the interfaces, including loopback
+    bridges: frozenset[str] = frozenset()  # the IPs among them that only local containers reach
     forwarded: tuple[Endpoint, ...] = ()  # by the router
     seen: tuple[MappedAddress, ...] = ()
     nat: NatKind = "unknown"
@@ -426,8 +427,9 @@ def plan_reachability(known: ReachInputs, *, relay: RelayMode) -> ReachPlan:
     3. Forwarded or observed addresses that are not known to be unreachable.
     4. LAN addresses.
     5. Public addresses of interfaces that dial-backs did not reach, because nearby peers may still use them.
-    6. Loopback, if there is nothing else or the operator listens only there.
-    7. Circuits, which always work but burden a relay. They keep their room if a record cannot hold all addresses.
+    6. Bridges of containers.
+    7. Loopback, if there is nothing else or the operator listens only there.
+    8. Circuits, which always work but burden a relay. They keep their room if a record cannot hold all addresses.
     """
     judgement = _reach_verdict(known)
     by_scope = {
@@ -449,9 +451,12 @@ def plan_reachability(known: ReachInputs, *, relay: RelayMode) -> ReachPlan:
     circuits = known.circuits[:MAX_CIRCUITS] if wants_relays else ()
     punchable = dict.fromkeys([*outer, *by_scope["public"], *by_scope["private"], *by_scope["loopback"]])
     has_websocket = any(websocket_of(address) for address in (*known.announced, *known.listening))
+    room = MAX_ADDRESSES - len(circuits)
+    announced = list(dict.fromkeys(known.announced))[:room]
+    found = covering((address for address in order if address not in announced), room - len(announced), known.bridges)
     return ReachPlan(
         judgement=judgement,
-        direct=tuple(dict.fromkeys(order))[: MAX_ADDRESSES - len(circuits)],
+        direct=(*announced, *found),
         circuits=circuits,
         for_punching=tuple(address for address in punchable if not websocket_of(address)),
         is_behind_nat=is_behind_nat,

@@ -45,7 +45,7 @@ from peer.net.nat.punch import HolePuncher
 from peer.net.stack.circuits import WANT
 from peer.net.stack.connection import Connection
 from peer.net.stack.host import Host, endpoint_in
-from peer.net.transport import UNSPECIFIED, expand, own_ips
+from peer.net.transport import UNSPECIFIED, bridge_ips, expand, own_ips
 
 
 class Listening:
@@ -53,13 +53,17 @@ class Listening:
 
     def __init__(self, host: Host, interfaces: Callable[[], Sequence[str]]) -> None:
         self.ips: tuple[str, ...] = ()
+        self.bridges: frozenset[str] = frozenset()
         self._host = host
         self._interfaces = interfaces
 
     def look(self) -> set[str] | None:
         """Read the interfaces. Returns the IPs that have disappeared, or None if nothing has changed."""
         before, self.ips = self.ips, tuple(self._interfaces())
-        return None if self.ips == before else set(before) - set(self.ips)
+        if self.ips == before:
+            return None
+        self.bridges = bridge_ips()
+        return set(before) - set(self.ips)
 
     def endpoints(self) -> list[Endpoint]:
         """Return the listening endpoints, with 0.0.0.0 and :: replaced by the interface addresses."""
@@ -71,7 +75,7 @@ class Listening:
             is_any = endpoint.ip in UNSPECIFIED
             ips = [ip for ip in self.ips if (":" in ip) == endpoint.is_v6] if is_any else [endpoint.ip]
             found += [endpoint._replace(ip=ip) for ip in ips]
-        return list(dict.fromkeys(found))
+        return sorted(dict.fromkeys(found), key=lambda endpoint: endpoint.ip in self.bridges)
 
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses of `endpoints`, and those of the WebSocket listeners."""
@@ -292,6 +296,7 @@ class Reachability:
         return ReachInputs(
             announced=tuple(split_peer(address)[0] for address in self.config.announce),
             listening=self.listening.addresses(),
+            bridges=self.listening.bridges,
             forwarded=tuple(mapping.endpoint for mapping in self.mapper.mappings),
             seen=tuple(self.observed.mapped(now)),
             nat=self.observed.nat_kind(self.listening.ips, now),
