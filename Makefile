@@ -17,7 +17,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 # Installations share .venv, and the tests use all cores by themselves.
 .NOTPARALLEL:
-.PHONY: help setup dev setup-all kubo demo sim test check test-all test-system lint lint-async types unit quick lowest pretrained slow \
+.PHONY: help setup dev setup-all kubo demo sim test check test-all test-system lint lint-async types collect unit quick lowest pretrained slow \
 	methods soak experiments bench reference site docs clean
 
 help:            ## Show the targets
@@ -79,7 +79,7 @@ sim: $(VENV)/.demo ## A hundred simulated peers lose their hubs, with and withou
 test: $(VENV)/.test ## The main tests, with one real swarm; needs only the demo's packages and pytest
 	$(PYTEST) -q --workers 0 -m 'not slow and not extra' $(FIRST_TESTS)
 
-check: lint types test unit ## For contributors: lint, types and all short tests; needs no root
+check: lint types collect test unit ## For contributors: lint, types and all short tests; needs no root
 
 test-all: check lint-async test-system ## `check`, and the system tests: daemons under faults, NATs, browser, containers, exports
 
@@ -98,9 +98,12 @@ lint-async: dev ## flake8-async, which is slow
 types: dev       ## mypy strict
 	$(BIN)/mypy
 
+collect: dev     ## Import the system tests, but run none
+	$(PYTEST) -qq --collect-only tests/system
+
 unit: dev        ## The short tests that `test` leaves out
 	$(PYTEST) --workers 0 --ignore tests/system $(addprefix --ignore ,$(FIRST_TESTS))
-	$(PYTEST) -m 'extra and not slow' $(FIRST_TESTS)
+	$(PYTEST) --workers 0 -m 'extra and not slow' $(FIRST_TESTS)
 
 quick: dev       ## Tests of what has changed since the branch main, for a minute at most
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.quick

@@ -19,11 +19,12 @@ import pytest
 import structlog
 
 from tests import idle_clock
+from tests.quick import changed_files
 
 if TYPE_CHECKING:
     from tests.processes.devices import Devices
 
-pytest_plugins = ["tests.workers", "tests.processor_seconds", "tests.gpu.plugin"]
+pytest_plugins = ["tests.workers", "tests.leftovers", "tests.scheduler", "tests.processor_seconds", "tests.gpu.plugin"]
 
 # The same examples in every run, and no limits of time; to look for others: --hypothesis-profile default.
 hypothesis.settings.load_profile("ci")
@@ -49,10 +50,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)  # the first mark counts, and pytest-trio gives one to every asynchronous test
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deadlines of tests within one process are counted by `idle_clock`: a slow machine breaks none.
 
-    Files that start other processes come first, or the last of them would keep one worker busy and the others idle.
+    Changed files run first, because they fail most often. Files that start other processes follow, or the last of
+    them would keep one worker busy and the others idle.
     """
     for item in items:
         test = getattr(item, "obj", None)
@@ -60,7 +62,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if inspect.iscoroutinefunction(test) and item.get_closest_marker("processes") is None:
             item.add_marker(pytest.mark.trio(run=idle_clock.run))
     long = {item.path for item in items if item.get_closest_marker("processes") is not None}
-    items.sort(key=lambda item: item.path not in long)
+    changed = {config.rootpath / name for name in changed_files()}
+    items.sort(key=lambda item: (item.path not in changed, item.path not in long))
 
 
 def pytest_collection_finish() -> None:

@@ -4,6 +4,7 @@ Tests named like a changed file run first, then those of its folder: `peer/state
 `tests/**/test_facts.py`, `tests/state`.
 """
 
+import shutil
 import subprocess
 import sys
 import time
@@ -45,12 +46,18 @@ def _git(*words):
     return subprocess.run(["git", *words], capture_output=True, text=True, check=False).stdout.splitlines()
 
 
+def changed_files():
+    """Return the paths that are new or have changed since the branch `main`. Without git, there are none."""
+    if not shutil.which("git"):
+        return []
+    base = (_git("merge-base", "HEAD", "main") or ["HEAD"])[0]
+    return [*_git("diff", "--name-only", base), *_git("ls-files", "--others", "--exclude-standard", "--full-name")]
+
+
 def main():
     """Run them. Returns the exit status."""
-    base = (_git("merge-base", "HEAD", "main") or ["HEAD"])[0]
-    changed = [*_git("diff", "--name-only", base), *_git("ls-files", "--others", "--exclude-standard")]
     tests = [str(path) for path in Path("tests").rglob("test_*.py")]
-    found = related_tests([path for path in changed if path.endswith(".py")], tests)
+    found = related_tests([path for path in changed_files() if path.endswith(".py")], tests)
     if not found:
         sys.stdout.write("no Python file with tests has changed since `main`\n")
         return 0

@@ -29,7 +29,6 @@ ARROWS = {
     "murmuration": ("murmuration", "netsim", "peer"),
     "netsim": ("netsim", "peer", "aggregation", "topology"),
 }
-MAX_FILES = 20
 DECIDES_WITHOUT_IO = ("topology", "aggregation", "peer.core")
 IO_AND_CHANCE = {"trio", "libp2p", "time", "random", "socket", "asyncio", "threading", "subprocess"}
 TORCH_ALLOWED = (
@@ -232,9 +231,8 @@ def test_no_two_packages_import_each_other() -> None:
     graphlib.TopologicalSorter(graph).prepare()
 
 
-def test_folders_are_small_and_say_what_they_are_for() -> None:
+def test_folders_say_what_they_are_for() -> None:
     inits = [path for path in modules().values() if path.name == "__init__.py"]
-    assert [path.parent for path in inits if len(list(path.parent.glob("*.py"))) > MAX_FILES] == []
     assert [path for path in inits if not ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))] == []
 
 

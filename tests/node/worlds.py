@@ -73,6 +73,7 @@ from peer.train.client.requests import AnyRequest, Mix, Train, TrainFrom, WriteS
 from peer.train.trainer import checkpoint
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
+from tests.scheduler import seeded_scheduler
 from topology.registry import ComponentSpec
 
 PROTOCOLS = {  # protocol, algorithm, sampler
@@ -488,7 +489,7 @@ def _virtual_machines(seed: int) -> Iterator[None]:
         patch.object(content_objects, "_BOOT_ID", SimpleNamespace(read_text=lambda: f"boot {running.get().num_boots}")),
         patch.object(checkpoint, "threading", SimpleNamespace(Thread=InlineThread, Event=threading.Event)),
         patch("peer.learning.factory.GroupConfig", partial(GroupConfig, forget_s=120.0)),  # an hour takes too long
-        patch.multiple(trio._core._run, _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=random.Random(seed)),
+        seeded_scheduler(seed),
     ):
         yield
 
