@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from peer.errors import TrainerError
+from peer.train.failures import Attempt
 from peer.train.oracles.base import ignore
 from peer.train.script.moving_average import averages_of, is_copy_of, is_named_average
 from peer.train.script.process import Stateful, swapped
@@ -126,10 +127,9 @@ class _Saved:
 
 
 def _length_of(loader: Any) -> float:
-    try:
+    with Attempt():
         return len(loader)
-    except TypeError:
-        return math.inf
+    return math.inf
 
 
 def _epoch_steps(num_batches: float, accumulated: int) -> int | None:
@@ -137,10 +137,9 @@ def _epoch_steps(num_batches: float, accumulated: int) -> int | None:
 
 
 def _count_samples(loader: Any) -> int:
-    try:
+    with Attempt():
         return len(loader.dataset)
-    except (AttributeError, TypeError):
-        raise TrainerError("the training data have no length: give the callback their number, `samples=...`") from None
+    raise TrainerError("the training data have no length: give the callback their number, `samples=...`")
 
 
 class _ScheduleAndBest:

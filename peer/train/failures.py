@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from peer.errors import PACKAGES, MurmurationError, TrainerError, not_installed
-from peer.train.out_of_memory import describe_shortage
+from peer.train.out_of_memory import describe_shortage, is_out_of_memory
 from topology.errors import TopologyError
 from topology.registry import plug_in_points
 
@@ -49,13 +49,16 @@ class TracebackEntry(NamedTuple):
 
 
 class Attempt:
-    """Ignores an error of the team's code in its block, unless memory has run out."""
+    """Ignores an error of the team's code in its block, unless memory has run out.
+
+    Keep our own analysis outside the block, because its errors must show.
+    """
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _at: object) -> bool:
-        return isinstance(error, Exception) and not isinstance(error, MemoryError) and "memory" not in str(error)
+        return isinstance(error, Exception) and not is_out_of_memory(error)
 
 
 def describe_exit(returncode: int) -> str:

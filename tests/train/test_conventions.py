@@ -5,6 +5,7 @@ import pytest
 
 from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
+from peer.train.models.modes import in_evaluation
 from peer.train.stored.model import StoredModel, evaluate_set
 from peer.train.stored.predictions import answers_to
 from peer.train.task import tasks
@@ -47,7 +48,7 @@ def source(output, loss="", more=""):
 def stored_of(config):
     """Return the model as commands load it, in a swarm that has recorded nothing."""
     task = tasks.build("file", config.task.params)
-    return StoredModel(task, task.model().eval(), None, 0, data_path=config.data.path)
+    return StoredModel(task, in_evaluation(task.model()), None, 0, data_path=config.data.path)
 
 
 def predicted(config):

@@ -296,3 +296,87 @@ def test_a_recorded_kind_stays_and_gets_a_notice_if_it_is_wrong(tmp_path, capsys
     capsys.readouterr()
     predicted(config)
     assert ("--from" in capsys.readouterr().err) == is_wrong
+
+
+SELECTIONS = {
+    "hardest": "out.detach().view(len(y), -1)[:, 0].argsort()",
+    "sorted": "y.argsort()",
+    "reversed": "torch.arange(len(y)).flip(0)",
+    "half": "torch.randperm(len(y))[:4]",
+    "repeated": "torch.arange(len(y)).repeat(2)",
+    "one class": "y == y.min()",
+}
+
+
+@pytest.mark.parametrize("selection", SELECTIONS)
+@pytest.mark.parametrize(
+    ("width", "loss", "given", "expected"),
+    [
+        (2, "ce(out[i], y[i])", "y", ("logits", "")),
+        (3, "ce(model(x[i]), y[i])", "y", ("logits", "")),
+        (3, "mixup(model, x[i], y[i], ce)", "y", ("logits", "")),
+        (3, "ce(out[i], y[i] - 1)", "y + 1", ("logits", "from 1")),
+        (3, "ce(out[i], y[i], ignore_index=255)", UNLABELLED.format(255), ("logits", "from 0")),
+        (3, "ce(out[i], 2 - y[i])", "y", ("logits", "other")),
+        (1, "with_logits(out[i, 0], t[i])", "y", ("logits", "")),
+        (1, "F.mse_loss(out[i, 0], t[i])", "y", ("probabilities", "")),
+    ],
+)
+def test_the_order_and_choice_of_samples_do_not_matter(tmp_path, selection, width, loss, given, expected):
+    task, model = built(tmp_path, source(width, "z", f"(lambda i: {loss})({SELECTIONS[selection]})", given))
+    assert bool(doubt_about(task, model)) == ("other" in expected)
+    assert (task.outputs, task.labels) == expected
+
+
+@pytest.mark.parametrize(
+    ("loss", "labels"),
+    [
+        ("ce(out[y == 0], y[y == 0]) + ce(out[y == 1], y[y == 1])", ""),
+        ("ce(out, out.argmax(1)) - out.log_softmax(1).gather(1, y[:, None]).mean()", ""),
+        ("ce(out[y.argsort()], y[y.argsort()]) * (1 / (len(y.unique()) - 1))", ""),  # fails for a single label
+        ("ce(out, 1 - y) * (1 / (len(y.unique()) - 1))", "other"),
+        ("ce(out, y) + (out[y > 5] * x[y > 5, :2]).relu().sum()", ""),  # an empty factor
+    ],
+)
+def test_labels_change_their_meaning_only_on_proof(tmp_path, loss, labels):
+    task, model = built(tmp_path, source(2, "z", loss))
+    assert bool(doubt_about(task, model)) == bool(labels)
+    assert (task.outputs, task.labels) == ("logits", labels)
+
+
+@pytest.mark.parametrize("steps", [30, 1100])
+@pytest.mark.parametrize(("output", "loss"), [("loop({})", "bce(out, t)"), ("{}", "bce(loop(out), t)")])
+def test_a_loop_is_not_followed_path_by_path(tmp_path, output, loss, steps):
+    loop = f"def loop(p):\n    for _ in range({steps}): p = torch.stack([p, p, p, p]).mean(0)\n    return p"
+    task, model = built(tmp_path, source(1, output.format("z[:, 0].sigmoid()"), loss) + loop)
+    assert (doubt_about(task, model), task.outputs) == ("", "probabilities")
+
+
+@pytest.mark.parametrize("function", ["outputs.bounds_of", "losses.signs_in"])
+def test_an_error_of_the_analysis_is_reported(tmp_path, monkeypatch, function):
+    monkeypatch.setattr(f"peer.train.conventions.{function}", lambda *_: 1 / 0)
+    doubt = doubt_about(*built(tmp_path, source(1, "z.sigmoid()[:, 0]", "bce(out, t)")))
+    assert mentions(doubt, "ZeroDivisionError … outputs")
+
+
+@pytest.mark.parametrize("output", ["z, z", "dict(scores=z)", "self.memory"])
+def test_a_model_that_only_its_loss_can_use_gets_no_notice(tmp_path, output):
+    task, model = built(tmp_path, source(3, output) + "def loss(model, batch): return model.head.weight.sum()")
+    assert (doubt_about(task, model), task.outputs) == ("", "")
+
+
+@pytest.mark.parametrize("labels", ["other", "from 1"])
+def test_wrongly_recorded_labels_get_a_notice(tmp_path, labels):
+    task, model = built(tmp_path, source(2, "z", "ce(out.flip(0), y.flip(0))"), outputs="logits", labels=labels)
+    assert mentions(doubt_about(task, model), f"{labels} … from 0 … --from")
+
+
+def test_a_task_predicts_after_the_models_own_eval(tmp_path):
+    own = """
+class Reversing(nn.Sequential):
+    sign = -1
+    def forward(self, x): return self.sign * super().forward(x)
+    def eval(self): self.sign = 1
+def model(inner=model): return Reversing(inner())
+"""
+    assert predicted(team(tmp_path, FROM_ONE + own))["label"][:3] == ["1", "2", "3"]

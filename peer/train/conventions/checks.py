@@ -53,27 +53,32 @@ def _is_error(task: LocalTask, model: nn.Module, batch: Any) -> bool:
     """Return whether a smaller metric is better, by its name or by its values for a useless model."""
     if task.running_metric is not None:
         return getattr(task.running_metric, "higher_is_better", None) is False
-    if task.has_own("metric"):
-        with Attempt():
-            first = sums_of(task.metric(model, batch))
-            value = first.value or 0.0
-            if first.kind == "loss" or not value > 0:
-                return False
-            if _ERRORS.fullmatch(task.metric_name.replace("_", " ")) and not task.metric_name.lower().startswith("neg"):
-                return True
-            useless = []
-            for _ in range(NUM_DRAWS):
-                with _random_weights(model):
-                    useless.append(sums_of(task.metric(model, batch)).value or 0.0)
-            return sorted(useless)[1] > max(1.0, 2 * value) and max(useless) > WORSE_BY * value
-    return False
+    value = _metric_of(task, model, batch) if task.has_own("metric") else 0.0
+    if not value > 0:
+        return False
+    if _ERRORS.fullmatch(task.metric_name.replace("_", " ")) and not task.metric_name.lower().startswith("neg"):
+        return True
+    useless = []
+    for _ in range(NUM_DRAWS):
+        with _random_weights(model):
+            useless.append(_metric_of(task, model, batch))
+    return sorted(useless)[1] > max(1.0, 2 * value) and max(useless) > WORSE_BY * value
+
+
+def _metric_of(task: LocalTask, model: nn.Module, batch: Any) -> float:
+    """Return the team's metric, or 0 if it fails or is declared as a loss."""
+    with Attempt():
+        sums = sums_of(task.metric(model, batch))
+        return 0.0 if sums.kind == "loss" else sums.value or 0.0
+    return 0.0
 
 
 @contextlib.contextmanager
 def _random_weights(model: nn.Module) -> Iterator[None]:
     """Give the last trained parameters large random values in this block. The memory of their own stays untouched."""
     own, room = [], MAX_DRAWN
-    for parameter in reversed([one for one in model.parameters() if one.requires_grad]):
+    plain = [one for one in model.parameters() if type(one) is nn.Parameter and one.layout == torch.strided]
+    for parameter in reversed([one for one in plain if one.requires_grad]):
         if room > 0:
             own.append((parameter, parameter.data))
         room -= parameter.numel()

@@ -1,16 +1,18 @@
 """Reads from autograd's graph which operations have made a model's output, and how a loss uses it.
 
 The graph depends on the code, and not on the weights. So an untrained and a trained model get the same answers.
-An operation that is not listed here proves nothing.
+An operation that is not listed here proves nothing. No walk follows each path, because a loop has exponentially many.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 Node = Any  # of autograd; each kind has its own saved attributes
@@ -20,7 +22,7 @@ SLACK = 1e-4  # for rounding
 
 _SELECTING = re.compile(
     r"Alias|Clone|ToCopy|(Unsafe)?View|Reshape(Alias)?|(Uns|S)queeze|Expand|Repeat|Permute|T|Transpose|AsStrided|Flip"
-    r"|Select|Slice|Index(Select)?|Gather|MaskedSelect|Unbind|Split(WithSizes)?|Cat|Stack|Where"
+    r"|Roll|Select|Slice|Index(Select)?|Gather|MaskedSelect|Unbind|Split(WithSizes)?|Cat|Stack|Where"
     r"|Mean|A?[Mm]ax|A?[Mm]in|Maximum|Minimum|(Adaptive)?(Avg|Max)Pool\w+|Upsample(Nearest|(Bi|Tri)?[Ll]inear)\w+"
 )
 """Operations whose results lie between their inputs."""
@@ -85,30 +87,41 @@ def inputs_of(node: Node) -> list[Node | None]:
 
 
 def operations_of(tensor: Tensor) -> Iterator[Node]:
-    """Yield each operation that has led to `tensor`."""
-    waiting: list[Node] = [tensor.grad_fn]
+    """Yield each operation that has led to `tensor` once, after those that have made its arguments."""
+    waiting: list[tuple[Node, bool]] = [(tensor.grad_fn, False)]
     seen = {None}
     while waiting:
-        if (node := waiting.pop()) not in seen:
-            seen.add(node)
-            waiting += inputs_of(node)
+        node, is_ready = waiting.pop()
+        if is_ready:
             yield node
+        elif node not in seen:
+            seen.add(node)
+            waiting += [(node, True), *((one, False) for one in inputs_of(node))]
 
 
-def bounds_of(node: Node | None, depth: int = MAX_DEPTH) -> Bounds | None:
-    """Return the bounds of the result of `node`, or None if its operations do not show them."""
-    if node is None or not depth:
-        return None
+def bounds_of(last: Node | None) -> Bounds | None:
+    """Return the bounds of the result of `last`, or None if its operations do not show them."""
+
+    @functools.cache
+    def within(depth: int, node: Node | None) -> Bounds | None:
+        return None if node is None or not depth else _bounds(node, functools.partial(within, depth - 1))
+
+    found = within(MAX_DEPTH, last)
+    within.cache_clear()  # frees the graph without the garbage collector
+    return found
+
+
+def _bounds(node: Node, of_input: Callable[[Node | None], Bounds | None]) -> Bounds | None:
     name, inputs = name_of(node), inputs_of(node)
     if name in _FIXED:
         return _FIXED[name]
     if _AFFINE.fullmatch(name):  # the weights come last
-        return ANY if any(bounds_of(one, depth - 1) == ANY for one in reversed(inputs)) else None
+        return ANY if any(of_input(one) == ANY for one in reversed(inputs)) else None
     if name in ("Clamp", "Hardtanh") and (limits := _limits_of(node)).may_be_probabilities:
         return limits
-    found = [_constant(node, place) if one is None else bounds_of(one, depth - 1) for place, one in enumerate(inputs)]
+    found = [_constant(node, place) if one is None else of_input(one) for place, one in enumerate(inputs)]
     known = [one for one in found if one is not None]
-    return _combined(name, known, is_by_constant=inputs[-1] is None) if len(known) == len(found) else None
+    return _combined(name, known, is_by_constant=inputs[-1] is None) if known and len(known) == len(found) else None
 
 
 def _combined(name: str, parts: list[Bounds], *, is_by_constant: bool) -> Bounds | None:
@@ -153,21 +166,32 @@ def _constant(node: Node, place: int) -> Bounds | None:
         return _CONSTANT
     if name_of(node) not in ("Mul", "Div"):
         return None
-    factor = node._saved_other if place else node._saved_self
-    return Bounds(float(factor.min()), float(factor.max())) if isinstance(factor, Tensor) else Bounds(factor, factor)
+    factor = saved_by(node, "other" if place else "self")
+    if not isinstance(factor, Tensor):
+        return Bounds(factor, factor) if isinstance(factor, int | float) else None
+    is_plain = factor.layout == torch.strided and not (factor.is_complex() or factor.is_nested)
+    return Bounds(float(factor.min()), float(factor.max())) if is_plain and factor.numel() else None
 
 
-def signs_of(node: Node | None, outputs: Collection[Node], depth: int = MAX_DEPTH) -> set[int]:
-    """Return {1} if the result of `node` rises with one of the `outputs`, and {-1} if it falls.
+def saved_by(node: Node, name: str) -> Any:
+    """Return an argument or the "result" of an operation, or None if autograd does not have it."""
+    try:
+        return getattr(node, f"_saved_{name}", None)
+    except RuntimeError:  # the team's code has freed it, or changed it in place
+        return None
+
+
+def signs_in(loss: Tensor, outputs: Collection[Node]) -> dict[Node, set[int]]:
+    """Return for each operation of `loss` {1} if its result rises with one of the `outputs`, and {-1} if it falls.
 
     The set has both if that depends on the sample. It is empty if other operations lie between.
     """
-    if node in outputs:
-        return {1}
-    if node is None or not depth:
-        return set()
-    pairs = zip(inputs_of(node), _directions(node), strict=False)
-    return {sign * own for one, signs in pairs for sign in signs_of(one, outputs, depth - 1) for own in signs}
+    signs: dict[Node, set[int]] = {}
+    for node in operations_of(loss):
+        given = [signs.get(one, set()) for one in inputs_of(node)]
+        pairs = zip(given, _directions(node) if any(given) else [], strict=False)
+        signs[node] = {1} if node in outputs else {one * two for ones, twos in pairs for one in ones for two in twos}
+    return signs
 
 
 def _directions(node: Node) -> list[set[int]]:

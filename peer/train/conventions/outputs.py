@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from peer.train.conventions.graph import LOGARITHMS, SLACK, bounds_of
 from peer.train.conventions.losses import CLASSIFYING, RANKING, SCORING, LossGraph
+from peer.train.failures import Attempt
 from peer.train.local_task import Labels, LocalTask, Outputs, output_of, targets_of
 
 _REMEDY = 'If that is wrong, write outputs = "{}" in the task\'s file, or define predict(model, batch).'
@@ -30,14 +31,16 @@ class Finding(NamedTuple):
     labels: Labels = ""
     is_proven: bool = False  # by operations, so every site finds the same, whichever samples it has
     is_classifier: bool = False  # by the operations of the loss
+    has_all_classes: bool = False  # the loss shows `labels`, and the samples have each class and no other label
 
 
 def outputs_of(task: LocalTask, model: nn.Module, batch: Any, targets: Sequence[Tensor | None]) -> Finding:
-    """Judge the model on `batch`. `targets` are those of many samples. Exceptions from the team's code propagate."""
+    """Judge the model on `batch`. `targets` are those of many samples."""
     own = targets_of(batch)
     if isinstance(batch, Mapping) and own is not None and own.ndim > 1 and not own.is_floating_point():
         return Finding("logits")  # of tokens
-    output = output_of(model, batch)
+    if (output := tried_output(model, batch)) is None:
+        return Finding("")
     if own is None:
         return _without_targets(task, batch, output)
     if output.ndim > 2 and own.is_floating_point():
@@ -45,7 +48,10 @@ def outputs_of(task: LocalTask, model: nn.Module, batch: Any, targets: Sequence[
     if output.ndim > 2 or not (task.has_own("loss") or own.is_floating_point()):
         return scores_of(output)._replace(is_classifier=True)
     num_outputs = output.shape[1:].numel()
-    every = torch.cat([one.reshape(1, -1) for one in targets if one is not None]).double()
+    rows = [one.cpu().flatten() for one in targets if one is not None]
+    if len({len(row) for row in rows}) != 1 or not len(rows[0]) or own.is_complex():  # such as sequences
+        return Finding("")
+    every = torch.stack(rows).double()
     loss = LossGraph(task, model, batch)
     if every.shape[1] > 1:
         is_one_class = every.shape[1] == num_outputs and _are_chances(every) and _is_near(every.sum(1), 1.0, 0.02)
@@ -53,12 +59,20 @@ def outputs_of(task: LocalTask, model: nn.Module, batch: Any, targets: Sequence[
     if not every.equal(every.round()):
         is_soft_label = num_outputs == 1 and bool(task.classes) and _are_chances(every)
         return _of_classes(output, loss) if is_soft_label else Finding("amounts")
-    return _for_labels(task, output, loss, own.flatten(), set(every.flatten().tolist()))
+    return _for_labels(task, output, loss, own.cpu().flatten(), set(every.flatten().tolist()))
+
+
+def tried_output(model: nn.Module, batch: Any) -> Tensor | None:
+    """Return the model's output, or None if only the team's loss knows how to call the model or to read the result."""
+    output = None
+    with Attempt():
+        output = output_of(model, batch)
+    return output if isinstance(output, Tensor) and not output.is_nested else None
 
 
 def scores_of(output: Tensor) -> Finding:
     """Return the kind of class scores that the model's own operations make."""
-    values = output.detach().double()
+    values = output.detach().cpu().double()  # some GPUs have no float64
     are_chances, are_negative = _are_chances(values), bool((values <= SLACK).all())
     if not (are_chances or are_negative):
         return Finding("logits", is_proven=bool(values.isfinite().all()))
@@ -103,7 +117,8 @@ def _for_labels(task: LocalTask, output: Tensor, loss: LossGraph, targets_N: Ten
     if labels == "other":
         return _with_other_labels(task, found)
     if labels is not None:
-        return found._replace(labels=labels)
+        first = int(labels == "from 1")
+        return found._replace(labels=labels, has_all_classes=values == set(range(first, first + num_classes)))
     is_named = len(task.classes) == num_classes
     if max(values) >= num_classes or (targets_N.is_floating_point() and min(values) < 0):
         if num_outputs > 1 and (loss.has(*RANKING) or (is_named and not targets_N.is_floating_point())):
@@ -134,10 +149,9 @@ def _of_two_classes(found: Finding, loss: LossGraph, labels_N: Tensor) -> Findin
     """Return where two classes meet on one output. An estimate of the label is a probability, and not a logit."""
     if found.outputs != "logits" or loss.has(*CLASSIFYING, "Sigmoid"):
         return found
-    targets = loss.error_targets()
-    if any(one.shape == labels_N.shape and _is_near(one - labels_N, 0.0, 0.01) for one in targets):
+    if loss.estimates(labels_N):
         return Finding("probabilities")
-    if loss.has(*SCORING) or any(one.min() < -0.5 for one in targets):
+    if loss.has(*SCORING) or any((one < -0.5).any() for one in loss.error_targets()):
         return found
     why = "The loss does not show where the two classes meet, so the output counts as a logit, with the limit 0."
     return Finding("logits", f"{why} {_REMEDY.format('probabilities')}")

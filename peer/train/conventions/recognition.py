@@ -13,21 +13,21 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from peer.train.conventions.outputs import Finding, outputs_of, scores_of
+from peer.train.conventions.outputs import Finding, outputs_of, scores_of, tried_output
 from peer.train.data.loaders import Collate, even_picks, is_float64, to_device
 from peer.train.data.splits import is_indexable
-from peer.train.failures import Attempt
+from peer.train.failures import Attempt, describe_error
 from peer.train.local_task import (
     SQUASHED,
     BatchLayout,
     LocalTask,
     as_in_training,
-    output_of,
     parts_of,
     size_of,
     targets_of,
 )
-from peer.train.models.modes import in_mode
+from peer.train.models.modes import evaluating
+from peer.train.out_of_memory import is_out_of_memory
 
 TRIED = 8  # samples that the model computes
 MAX_TARGETS = 256  # samples whose targets are looked at
@@ -48,13 +48,14 @@ def recognise(task: LocalTask, model: nn.Module, samples: Any, collate: Collate,
         task.layout = layout_of(some[0], collate)
         if task.has_own("answers"):
             return ""
-        found = Finding("")
-        with contextlib.suppress(Exception), _recording():  # only the team's loss may know how to call the model
-            targets = [targets_of(collate(copy.deepcopy([sample]))) for sample in some]
-            batch = tried_batch(model, _varied(some, targets), collate, at_once)
-            found = outputs_of(task, model, batch, targets)
-            if not task.has_own("loss") and found.outputs in SQUASHED:
-                task.trains_on_logits |= _trains_on_logits(model, batch)
+        try:
+            with _recording():
+                found = _finding_in_memory(task, model, some, collate, at_once)
+        except Exception as error:  # of our analysis, which must not end a task that can train
+            return (
+                f"Murmuration could not examine the model's outputs, so figures and predictions may be wrong: "
+                f"{describe_error(error)}. Write `outputs` in the task's file, and report this error."
+            )
     has_new_labels = not task.labels and (found.is_proven or not task.has_recorded_outputs)
     if has_new_labels:
         task.labels = found.labels
@@ -65,24 +66,58 @@ def recognise(task: LocalTask, model: nn.Module, samples: Any, collate: Collate,
     return _contradiction(task, found) or (found.doubt if loses_accuracy else "")
 
 
+def _finding_in_memory(task: LocalTask, model: nn.Module, some: list[Any], collate: Collate, at_once: int) -> Finding:
+    """Halve the batch until it fits into the memory."""
+    count = min(TRIED, at_once)
+    while True:
+        try:
+            return _finding(task, model, some, collate, count)
+        except (MemoryError, RuntimeError) as error:
+            if count <= 1 or not is_out_of_memory(error):
+                raise
+        count //= 2
+
+
+def _finding(task: LocalTask, model: nn.Module, some: list[Any], collate: Collate, at_once: int) -> Finding:
+    targets: list[Tensor | None] = []
+    with Attempt():
+        targets = [targets_of(collate(copy.deepcopy([sample]))) for sample in some]
+    if not targets:
+        return Finding("")
+    varied = _varied(some, targets)
+    batch = None
+    with Attempt():
+        batch = tried_batch(model, varied, collate, at_once)
+    found = Finding("") if batch is None else outputs_of(task, model, batch, targets)
+    if not task.has_own("loss") and found.outputs in SQUASHED:
+        task.trains_on_logits |= _trains_on_logits(model, batch)
+    return found
+
+
 def _trains_on_logits(model: nn.Module, batch: Any) -> bool:
     """Return whether the model leaves out its last sigmoid or softmax while it trains."""
     buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}  # training may update them
     with as_in_training(model):
-        found = scores_of(output_of(model, batch))
+        output = tried_output(model, batch)
     for name, buffer in model.named_buffers():
-        buffer.detach().copy_(buffers[name])
+        if name in buffers and buffer.shape == buffers[name].shape:  # a cache may have grown
+            buffer.data.copy_(buffers[name])
+    found = Finding("") if output is None else scores_of(output)
     return found.is_proven and found.outputs == "logits"
 
 
 def _contradiction(task: LocalTask, found: Finding) -> str:
-    """Return a warning if operations disprove the kind of outputs that the swarm has recorded."""
+    """Return a warning if operations disprove the kind of outputs or labels that the swarm has recorded."""
     recorded = "logits" if task.outputs == "margins" else task.outputs
     is_proven = found.is_proven and (found.is_classifier or recorded != "amounts")
-    if not (task.has_recorded_outputs and is_proven) or found.outputs == recorded:
+    if task.has_recorded_outputs and is_proven and found.outputs != recorded:
+        fault = f"the model returns {task.outputs}, but its operations show {found.outputs}"
+    elif found.has_all_classes and task.labels in ("from 1", "other") and task.labels != found.labels:
+        fault = f'labels = "{task.labels}", but the loss numbers the classes {found.labels or "from 0"}'
+    else:
         return ""
     return (
-        f"The swarm has recorded that the model returns {task.outputs}, but its operations show {found.outputs}. "
+        f"The swarm has recorded that {fault}. "
         "Its figures and predictions may be wrong. "
         "Continue in a new swarm, which tries the model again: `murmuration swarm new NEW_DIR --from DIR`."
     )
@@ -104,7 +139,7 @@ def _varied(samples: list[Any], targets: Sequence[Tensor | None]) -> list[Any]:
     seen: Counter[float] = Counter()
     repeats = []
     for target in targets:
-        key = 0.0 if target is None else float(target.sum())
+        key = 0.0 if target is None else float(target.sum().real)
         repeats.append(seen[key])
         seen[key] += 1
     return [samples[place] for place in sorted(range(len(samples)), key=repeats.__getitem__)[:TRIED]]
@@ -112,17 +147,18 @@ def _varied(samples: list[Any], targets: Sequence[Tensor | None]) -> list[Any]:
 
 def layout_of(sample: Any, collate: Collate) -> BatchLayout:
     """Find the dimension that grows with the number of samples."""
+    pairs = []
     with torch.random.fork_rng(devices=[]), Attempt():
         two, three = (collate([copy.deepcopy(sample) for _ in range(count)]) for count in (2, 3))
-        if (size_of(two), size_of(three)) == (2, 3):
+        if (size_of(two), size_of(three)) != (2, 3):
+            pairs = [(fewer.shape, more.shape) for fewer, more in zip(parts_of(two), parts_of(three), strict=True)]
+    for part, (fewer, more) in enumerate(pairs):
+        if len(fewer) != len(more):
             return BatchLayout()
-        pairs = list(zip(parts_of(two), parts_of(three), strict=True))
-        for part, (fewer, more) in enumerate(pairs):
-            for dim, sizes in enumerate(zip(fewer.shape, more.shape, strict=True)):
-                if sizes == (2, 3):
-                    return BatchLayout(False, part, dim)
-        return BatchLayout(all(fewer.shape == more.shape for fewer, more in pairs))  # then each sample is a batch
-    return BatchLayout()
+        for dim, sizes in enumerate(zip(fewer, more, strict=True)):
+            if sizes == (2, 3):
+                return BatchLayout(False, part, dim)
+    return BatchLayout(all(fewer == more for fewer, more in pairs))  # then each sample is a batch
 
 
 def some_of(samples: Any, count: int) -> list[Any]:
@@ -141,6 +177,6 @@ def tried_batch(model: nn.Module, samples: list[Any], collate: Collate, at_once:
 @contextlib.contextmanager
 def undisturbed(model: nn.Module) -> Iterator[None]:
     """Evaluate `model` in this block. Afterwards its layers have their modes again, and the CPU its random state."""
-    with torch.random.fork_rng(devices=[]), torch.no_grad(), in_mode(model, is_training=False):
+    with torch.random.fork_rng(devices=[]), torch.no_grad(), evaluating(model):
         torch.default_generator.manual_seed(0)
         yield

@@ -76,6 +76,7 @@ class _Scores(nn.Module):
 def write_onnx(model: nn.Module, batches: Sequence[Batch], classes: Sequence[str], path: Path) -> None:
     """Write `model` to `path`. Raises `TrainerError` if torch cannot convert it, or if its outputs would change."""
     scores = _Scores(model, list(batches[0])).eval()
+    model.eval()  # the wrapper does not call an override
     try:
         with _quiet():
             program: Any = torch.onnx.export(

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from peer.train.failures import Attempt
 from peer.train.models.layout import is_quantized
 from peer.train.models.watch import sample_of
 
@@ -56,7 +57,7 @@ class MasterWeights:
     def _found(self) -> Iterator[_MasterCopy]:
         own = set(self._model.parameters())
         for optimizer in live_optimizers():
-            trained = [one for group in getattr(optimizer, "param_groups", ()) for one in group["params"]]
+            trained = [one for group in optimizer.param_groups for one in group["params"]]
             for parameter in own.intersection(trained):
                 state = optimizer.state.get(parameter, {})
                 copies = [one for one in state.values() if _is_copy(one, parameter) and bool(sample_of(one).any())]
@@ -91,13 +92,20 @@ def live_optimizers() -> list[torch.optim.Optimizer]:
 
 
 def _unfrozen_optimizers() -> list[torch.optim.Optimizer]:
-    return [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
+    return [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer) and _is_whole(one)]
+
+
+def _is_whole(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether it has groups and a state. A wrapper may lack them, but the search also finds its inner one."""
+    with Attempt():
+        return hasattr(optimizer.state, "get") and all("params" in group for group in optimizer.param_groups)
+    return False
 
 
 def _is_copy(value: object, parameter: nn.Parameter) -> bool:
     if not isinstance(value, Tensor) or not value.is_floating_point() or value.layout != torch.strided:
         return False
-    if is_quantized(value) or is_quantized(parameter):
+    if value.is_meta or is_quantized(value) or is_quantized(parameter):
         return False
     if value.numel() != parameter.numel() or value.dtype.itemsize < parameter.dtype.itemsize:
         return False

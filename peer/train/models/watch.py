@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakIdKeyDictionary
 
 from aggregation.param_space import ParamSpace, plain_parts
@@ -38,6 +39,12 @@ def sample_of(tensor: Tensor) -> Tensor:
     """Return a copy of evenly spaced entries, on the tensor's device. Of a sharded tensor, it reads the local shard."""
     flat = plain_parts(local_part(tensor))[0].reshape(-1)
     return flat[:: len(flat) // NUM_SAMPLED | 1].clone()  # an odd stride visits all columns of usual matrices
+
+
+def fingerprint_of(tensor: Tensor) -> Tensor:
+    """Return a sample of any tensor on the CPU, because code may move it. It is empty for one without dense values."""
+    has_values = not (is_lazy(tensor) or tensor.is_meta) and tensor.layout == torch.strided
+    return sample_of(tensor).cpu() if has_values else torch.empty(0)
 
 
 def named(names: Collection[str]) -> str:

@@ -62,7 +62,9 @@ def adapter_file(adapter: PeftAdapter, exchanged: Mapping[str, Tensor]) -> bytes
 
 def _holds_adapters(layer: nn.Module) -> bool:
     """Return whether `layer` is a model of peft, or a model into which adapters were added."""
-    return _is_a(layer, "PeftModel") or (bool(vars(layer).get("peft_config")) and not _is_a(layer, "BaseTuner"))
+    configs = vars(layer).get("peft_config")  # the script's own module may keep its settings under this name
+    has_configs = isinstance(configs, dict) and any(hasattr(one, "peft_type") for one in configs.values())
+    return _is_a(layer, "PeftModel") or (has_configs and not _is_a(layer, "BaseTuner"))
 
 
 def _is_a(layer: nn.Module, class_name: str) -> bool:

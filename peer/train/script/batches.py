@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import warnings
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
+from torch.utils.data import BatchSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 from torch.utils.hooks import RemovableHandle
 
+from peer.train.failures import Attempt
 from peer.train.models.layout import inner_of
+
+MAX_PARTS = 100_000  # of the inputs or outputs of one call
+KNOWN_SAMPLERS = ("builtins", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning")  # packages
 
 
 class Counted(NamedTuple):
@@ -34,7 +39,7 @@ class SampleCounter:
 
     def __init__(self, model: nn.Module, num_processes: int = 1) -> None:
         self._model = _innermost(model)
-        self._num_processes = num_processes
+        self.num_processes = num_processes
         self._hook: RemovableHandle | None = None
         self._sizes: list[int] = []
 
@@ -49,7 +54,7 @@ class SampleCounter:
         """Return the count since `start`."""
         self._replace_hook(None)
         sizes, self._sizes = self._sizes, []
-        return Counted(sum(sizes) * self._num_processes, len(sizes))
+        return Counted(sum(sizes) * self.num_processes, len(sizes))
 
     def _replace_hook(self, hook: RemovableHandle | None) -> None:
         if self._hook is not None:
@@ -85,14 +90,28 @@ class SampleCounter:
             torch.autograd.graph.register_multi_grad_hook(trained, lambda _: sizes.append(size), mode="any")
 
 
-def running_epochs() -> set[int]:
-    """Return the number of batches of each DataLoader through which the script is iterating."""
+def running_epochs(samples: int) -> set[int]:
+    """Return the number of batches of each DataLoader through which this process, with `samples`, is iterating.
+
+    A sampler of the script is never asked for its length, which may fail, take long or draw random numbers.
+    """
     lengths = set()
     for one in gc.get_objects():
         if issubclass(type(one), _BaseDataLoaderIter):
-            with contextlib.suppress(TypeError):  # a stream has no length
-                lengths.add(len(one))
+            sampler = vars(one).get("_index_sampler")
+            if _is_known(sampler):
+                with Attempt():  # a stream has no length
+                    lengths.add(len(one))
+            elif type(sampler) is BatchSampler and sampler.drop_last:
+                lengths.add(samples // sampler.batch_size)
     return lengths
+
+
+def _is_known(sampler: object) -> bool:
+    """Return whether a sampler, and those that it wraps, are from a common library."""
+    if type(sampler).__module__.partition(".")[0] not in KNOWN_SAMPLERS:
+        return False
+    return all(_is_known(getattr(sampler, name)) for name in ("sampler", "batch_sampler") if hasattr(sampler, name))
 
 
 def _innermost(layer: nn.Module) -> nn.Module:
@@ -101,8 +120,18 @@ def _innermost(layer: nn.Module) -> nn.Module:
 
 
 def _tensors_in(value: object) -> Iterator[Tensor]:
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors_in(item)
+    """Yield the tensors in nested containers, in order. A container may contain itself."""
+    waiting = [value]
+    seen: dict[int, object] = {}  # keeps the containers, so that their ids stay unique
+    room = MAX_PARTS
+    while waiting:
+        value = waiting.pop()
+        if isinstance(value, Tensor):
+            yield value
+        elif isinstance(value, Mapping | list | tuple) and id(value) not in seen:
+            seen[id(value)] = value
+            parts = []
+            with Attempt():
+                parts = list(islice(value.values() if isinstance(value, Mapping) else value, room))
+            room -= len(parts)
+            waiting += reversed(parts)

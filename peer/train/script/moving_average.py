@@ -20,8 +20,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from peer.errors import TrainerError
+from peer.train.failures import Attempt
 from peer.train.models.layout import local_part
 from peer.train.models.watch import sample_of, trained_parameters
 
@@ -173,12 +175,14 @@ def is_named_average(name: str, value: object) -> bool:
 
 def weights_in(value: Any, model: nn.Module) -> list[Tensor]:
     """Return the weights of a module that are not those of `model`, or the list that diffusers and torch-ema keep."""
-    if inspect.getattr_static(value, "shadow_params", None) is not None:
-        return [one for one in value.shadow_params if isinstance(one, Tensor)]
-    if not issubclass(type(value), nn.Module):
-        return []
-    own = set(model.parameters())
-    return [one for one in value.parameters() if one not in own]
+    found: list[Any] = []
+    with Attempt():  # `value` may be any variable of the script
+        if inspect.getattr_static(value, "shadow_params", None) is not None:
+            found = [] if isinstance(value.shadow_params, Iterator) else list(value.shadow_params)
+        elif issubclass(type(value), nn.Module):
+            own = set(model.parameters())
+            found = [one for one in value.parameters() if one not in own]
+    return [one for one in found if isinstance(one, Tensor) and not is_lazy(one)]
 
 
 def _fitted_rates(changes_TS: Tensor, ways_TS: Tensor) -> tuple[Tensor, Tensor]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator, Sequence
 from itertools import combinations
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from peer.train.failures import Attempt
 from peer.train.models.layout import is_quantized
 from peer.train.models.master_weights import live_optimizers
 
@@ -50,7 +51,7 @@ class ScriptOptimizers:
     def have_momentum(self) -> bool:
         """Whether the updates follow a mean of gradients. An optimizer that was not found may well do that."""
         groups = [group for one in self.alive() for group in one.param_groups]
-        return not groups or any(group.get("momentum") or any(group.get("betas", ())[:1]) for group in groups)
+        return not groups or any(group.get("momentum") or any(_betas(group)[:1]) for group in groups)
 
     @property
     def adam_names(self) -> list[str]:
@@ -79,14 +80,20 @@ def _parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [one for group in getattr(optimizer, "param_groups", ()) for one in group["params"]]
 
 
+def _betas(group: dict[str, Any]) -> list[float]:
+    with Attempt():  # an optimizer may use this name for anything
+        return [float(beta or 0.0) for beta in group.get("betas", ())]
+    return []
+
+
 def _adam_states(optimizer: Optimizer) -> Iterator[AdamState]:
     if any(is_quantized(state.get(SQUARES)) for state in optimizer.state.values()):
         return  # only its small tensors have plain squares
     for group in optimizer.param_groups:
-        if "betas" not in group or group.get("amsgrad"):  # its maximum would keep the local squares
+        if len(betas := _betas(group)) < 2 or group.get("amsgrad"):  # its maximum would keep the local squares
             continue
         for parameter in group["params"]:
             state = optimizer.state.get(parameter, {})
             squares = state.get(SQUARES)
             if type(squares) is Tensor and squares.shape == parameter.shape and "step" in state:
-                yield AdamState(parameter, squares, int(state["step"]), float(group["betas"][1]))
+                yield AdamState(parameter, squares, int(state["step"]), betas[1])

@@ -17,7 +17,7 @@ from aggregation.param_space import ParamSpace
 from peer.errors import TrainerError
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import local_part, unwrapped
-from peer.train.models.modes import in_mode, rewriting
+from peer.train.models.modes import evaluating, rewriting
 from peer.train.models.watch import trained_parameters
 from peer.train.script.batches import SampleCounter
 from peer.train.script.moving_average import MovingAverage
@@ -134,7 +134,7 @@ class ScriptProcess:
         """Wrap `evaluate` so that it runs in evaluation mode and returns a float."""
 
         def evaluator(model: nn.Module) -> float:
-            with script_defaults(), in_mode(model, is_training=False):
+            with script_defaults(), evaluating(model):
                 return float(evaluate(model))
 
         return evaluator

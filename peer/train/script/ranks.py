@@ -19,7 +19,7 @@ from peer.errors import ConfigError, TrainerError
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import local_part, unfreezable_parameters, unwrapped
 from peer.train.models.master_weights import MasterWeights
-from peer.train.models.modes import in_mode, rewriting
+from peer.train.models.modes import evaluating, rewriting
 from peer.train.models.replica import replica_of
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
@@ -347,7 +347,7 @@ class _Group:
 
     @torch.no_grad()
     def evaluate_on_ranks(self, evaluate: Evaluate) -> float:
-        with script_defaults(), in_mode(self.model, is_training=False):
+        with script_defaults(), evaluating(self.model):
             return float(evaluate(self.model))
 
 

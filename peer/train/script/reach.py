@@ -14,6 +14,7 @@ from aggregation.stages.reach import SURGE
 from peer.core.messages import Manifest, PublicKey
 from peer.core.rounds.influence import MAX_MEMBERS
 from peer.train.client.requests import Slot
+from peer.train.failures import Attempt
 from peer.train.script.optimizers import ScriptOptimizers
 
 RATES = ("lr", "initial_lr", "max_lr")  # the keys of a group of parameters; schedulers add the last two
@@ -47,11 +48,13 @@ class ScriptReach:
         if not self._has_searched or self._optimizers.are_outdated:
             self._has_searched = True
             self._optimizers.search()
-        groups = [group for one in self._optimizers.alive() for group in getattr(one, "param_groups", ())]
+        groups = [group for one in self._optimizers.alive() for group in one.param_groups]
         if not all("betas" in group for group in groups):
             self._rate = math.inf
             return
-        rates = (float(group.get(key) or 0.0) for group in groups for key in RATES)
+        rates = [math.inf]
+        with Attempt():  # a rate may be a function
+            rates = [float(group.get(key) or 0.0) for group in groups for key in RATES]
         self._highest_rate = max([self._highest_rate, *rates])
         self._rate = self._highest_rate or math.inf
 

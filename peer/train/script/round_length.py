@@ -164,7 +164,8 @@ class RoundLength:
         full, rest = divmod(self._script.samples, self._step_size)
         if not (rest and full):
             return
-        if self._total == 1 and full * num_batches in running_epochs():
+        local_samples = self._script.samples // self._counter.num_processes
+        if self._total == 1 and full * num_batches in running_epochs(local_samples):
             self._epoch_steps = full
         elif self._total == full:
             self._counter.start()

@@ -9,8 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from peer.train.failures import Attempt
 from peer.train.models.master_weights import MasterWeights, live_optimizers
-from peer.train.models.watch import named, sample_of
+from peer.train.models.watch import fingerprint_of, named
 from peer.train.script.moving_average import MovingAverage, is_copy_of, is_named_average, weights_in
 
 
@@ -22,13 +23,13 @@ class UnmixedWatch:
 
     def __init__(self, known: Iterable[nn.Module]) -> None:
         own = {parameter for module in known for parameter in module.parameters()}
-        groups = (group for optimizer in live_optimizers() for group in getattr(optimizer, "param_groups", ()))
+        groups = (group for optimizer in live_optimizers() for group in optimizer.param_groups)
         others = (one for group in groups for one in group["params"] if type(one) is nn.Parameter and one not in own)
-        self._first = {parameter: sample_of(parameter) for parameter in others}
+        self._first = {parameter: fingerprint_of(parameter) for parameter in others}
 
     def check(self, masters: MasterWeights) -> str:
         """Return a sentence that names the changed parameters, or "". It returns a sentence only once."""
-        changed = [one for one, first in self._first.items() if not torch.equal(sample_of(one), first)]
+        changed = [one for one, first in self._first.items() if not torch.equal(fingerprint_of(one), first)]
         if not changed:
             return ""
         self._first = {}
@@ -50,7 +51,7 @@ class LocalAverageWatch:
         alike = [value for name, value in _variables() if is_named_average(name, value)]
         copies = [one for one in (*kept, *alike) if is_copy_of(one, model)]
         optimizers = live_optimizers() if copies else ()
-        known = {one for found in optimizers for group in getattr(found, "param_groups", ()) for one in group["params"]}
+        known = {one for found in optimizers for group in found.param_groups for one in group["params"]}
         known.update(one for average in followed for one in weights_in(average.copy, model))
         self._model = model
         self._watched = {
@@ -68,14 +69,15 @@ class LocalAverageWatch:
         return f"The script's {named(changed)} seems to be a moving average, and it follows only the local model."
 
     def _sample(self, copy: object) -> Tensor:
-        return torch.cat([sample_of(one).float().cpu() for one in weights_in(copy, self._model)])
+        return torch.cat([torch.empty(0), *map(fingerprint_of, weights_in(copy, self._model))])
 
 
 def _names_in_script() -> Iterator[tuple[Tensor, str]]:
     """Yield the parameters in the script's variables."""
     for name, value in _variables():
         if issubclass(type(value), nn.Module):
-            yield from ((parameter, path) for path, parameter in value.named_parameters(prefix=name))
+            with Attempt():  # its `__init__` may still be running
+                yield from ((parameter, path) for path, parameter in value.named_parameters(prefix=name))
         elif type(value) is nn.Parameter:
             yield value, name
 

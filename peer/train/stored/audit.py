@@ -30,6 +30,7 @@ from peer.evaluation.audits import AttackResult, AuditResult
 from peer.train.client.settings import TrainConfig
 from peer.train.data.splits import is_indexable, split_data
 from peer.train.local_task import LocalTask
+from peer.train.models.modes import in_evaluation
 from peer.train.oracles.base import Batches, ProgressHook, ignore
 from peer.train.stored.model import as_local
 from peer.train.tasks.table.model import Blend, ColumnEncoder
@@ -109,7 +110,7 @@ class DryRun:
         """Return the model in evaluation mode on the CPU, its layout and its task. Do not train after this."""
         assert self._learner.task is not None
         return (
-            self._learner.model.cpu().eval(),
+            in_evaluation(self._learner.model.cpu()),
             self._learner.space,
             as_local(self._learner.task, self._learner.config.task.name),
         )

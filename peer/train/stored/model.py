@@ -48,6 +48,7 @@ from peer.train.hardware.devices import choose_device, device_for
 from peer.train.local_task import SQUASHED, Answers, LocalConfig, LocalTask, Score, note
 from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
+from peer.train.models.modes import in_evaluation
 from peer.train.models.personal import PersonalLayers
 from peer.train.models.watch import named
 from peer.train.oracles.base import MAX_EVAL_SAMPLES
@@ -165,7 +166,9 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     personal = PersonalLayers(model, space, swarm.method.selector)
     notes = [f"It has this site's personal layers {named(personal.trained)}."] if personal.trained else []
     notes += filter(None, [personal.warning])
-    return StoredModel(task, model.eval(), space, round, version=version, notes=tuple(notes), data_path=peer.data.path)
+    return StoredModel(
+        task, in_evaluation(model), space, round, version=version, notes=tuple(notes), data_path=peer.data.path
+    )
 
 
 def load_moments(peer: PeerFile, swarm: SwarmFile) -> dict[str, Tensor]:
@@ -268,7 +271,7 @@ class _WeightLoader:
         batch = self._task.collate([samples[place] for place in range(min(len(samples), MAX_EVAL_SAMPLES))])
         losses = []
         for order in (x, x[places]):
-            self._space.unflatten_(self._model.eval(), order)
+            self._space.unflatten_(in_evaluation(self._model), order)
             losses.append(float(self._task.loss(self._model, batch)))
         return places if losses[1] < losses[0] else None
 

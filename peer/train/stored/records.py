@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from aggregation.param_space import ParamSpace
 from peer.evaluation.audits import RecordCount
 from peer.train.local_task import LocalTask, size_of
+from peer.train.models.modes import in_evaluation
 from peer.train.tasks.table.model import Blend
 from peer.train.tasks.table.network import NetworkBlend
 
@@ -45,7 +46,7 @@ class RecordSearch:
     def __init__(
         self, model: nn.Module, space: ParamSpace, task: LocalTask, used: Sequence[Any], unused: Sequence[Any]
     ) -> None:
-        self._model = copy.deepcopy(model).cpu().eval()
+        self._model = in_evaluation(copy.deepcopy(model).cpu())
         self._space = space
         self._task = task
         self._batches = [*used, *unused]

@@ -22,6 +22,7 @@ from peer.train.local_task import (
     Score,
     TaskTraits,
     as_in_training,
+    output_of,
     targets_of,
 )
 from peer.train.team.modules import Modules
@@ -151,11 +152,12 @@ class FileTask(LocalTask):
     def gives_answers(self, model: nn.Module, batch: Any) -> bool:
         """Try the default call of the model once, because a team's loss may call it in any other way."""
         if self._gives_answers is None and self.has_own("loss"):
-            suits = False
+            shape = None
             with Attempt():
-                scores, targets = self.answers(model, batch).scores, targets_of(batch)
-                suits = scores.ndim <= 2 and (targets is None or len(scores) == len(targets))
-            self._gives_answers = suits
+                shape = output_of(model, batch).shape
+            targets = targets_of(batch)
+            is_flat = shape is not None and len(shape) <= 2
+            self._gives_answers = is_flat and (targets is None or bool(shape and shape[:1] == targets.shape[:1]))
         return self._gives_answers is not False and super().gives_answers(model, batch)
 
     def metric(self, model: nn.Module, batch: Any) -> Score | Sums:

@@ -24,6 +24,7 @@ from peer.train.client.event_requests import (
 from peer.train.client.requests import OutgoingFile
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
+from tests.train import test_outputs
 from tests.train.data.test_local_data import NOISY, PAIRS, SCORER, rounds
 from tests.train.evaluation.test_measuring import TEXTS
 from tests.train.samples import digits, manifest_of, slot_of, values
@@ -192,3 +193,12 @@ def test_data_of_its_own(source: str, gpu: str, tmp_path: Path) -> None:
         evaluator = trainer.learner.oracle.evaluator(torch.Generator().manual_seed(1))
         finals.append((trainer.learner.x.cpu(), evaluator.loss(trainer.learner.x[None, None]).cpu()))
     torch.testing.assert_close(finals[1], finals[0], rtol=1e-4, atol=1e-4)
+
+
+def test_outputs_and_labels_mean_the_same_as_on_the_cpu(gpu: str, tmp_path: Path) -> None:
+    for name, (kind, *parts) in test_outputs.PAIRS.items():
+        task, model = test_outputs.built(
+            tmp_path, test_outputs.source(*parts).replace("tensor([0.01, 1, 100])", "tensor([0.01, 1, 100]).to(x)")
+        )
+        doubt = test_outputs.doubt_about(task, model.to(gpu))
+        assert (doubt, task.outputs, task.labels) == ("", kind, test_outputs.LABELS.get(name, "")), name

@@ -52,12 +52,12 @@ class AppStrategy:
         classes = dict.fromkeys([*type(strategy).__mro__, *type(driver).__mro__])
         own = [one for one in classes if not _is_of_flower(one) and one.__module__ not in sys.stdlib_module_names]
         replaced = [value for name, value in vars(strategy).items() if callable(getattr(type(strategy), name, None))]
-        self._code = "".join(inspect.getsource(one) for one in (*own, *replaced) if not isinstance(one, partial))
+        self._code = "".join(_source_of(one) for one in (*own, *replaced) if not isinstance(one, partial))
         self.weight_key: str = "num_examples" if self.is_legacy else strategy.weighted_by_key
         self.min_nodes: int = max(
             value
             for name, value in vars(strategy).items()
-            if name[:4] == "min_" and name.endswith(("nodes", "clients"))
+            if name[:4] == "min_" and name.endswith(("nodes", "clients")) and value is not None
         )
         fraction = "fraction_fit" if self.is_legacy else "fraction_train"
         self._fraction: float = getattr(strategy, fraction)
@@ -89,6 +89,15 @@ class AppStrategy:
             learning_rate=float(strategy.server_learning_rate) if self.has_optimizer else 1.0,
             momentum=float(strategy.server_momentum) if self.has_optimizer else 0.0,
         )
+
+
+def _source_of(definition: Any) -> str:
+    """Return the source of a class or function, or else its name."""
+    named = definition if hasattr(definition, "__qualname__") else type(definition)
+    try:
+        return inspect.getsource(named)
+    except (OSError, TypeError):  # it is compiled or generated
+        return str(named.__qualname__)
 
 
 def _legacy_result(like: tuple[Any, Any], node: int, reply: RecordDict) -> tuple[Any, Any]:
