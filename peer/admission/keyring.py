@@ -22,10 +22,12 @@ from peer.core.admission.discovery_keys import (
 )
 from peer.core.admission.messages import JoinAccepted
 from peer.core.messages import Digest, Grants, PeerId
-from peer.errors import ConfigError, StoreError
+from peer.errors import ConfigError, NetError, StoreError
 from peer.identity import Identity
 from peer.net.admission.joining import ask_again
 from peer.net.transport import Transport
+from peer.status.failures import DISCOVERY_KEY
+from peer.status.notices import Notices
 from peer.store.record import is_intact, with_check
 from peer.system.atomic import atomic_write, plain_reason
 from topology.text import NotTextError, text_of
@@ -169,12 +171,14 @@ class Keyring:
         now_s: Callable[[], float],
         on_key: Callable[[], None],
         rng: random.Random,
+        notices: Notices,
     ) -> None:
         """Request each new key from linked members, until cancelled. `on_key()` is called when it arrives."""
         pause_s = FIRST_PAUSE_S
         while True:
             self._news = trio.Event()
             if self._lacks is None:
+                notices.recover(DISCOVERY_KEY)
                 pause_s = FIRST_PAUSE_S
                 await self._news.wait()
             await trio.sleep(pause_s * rng.uniform(0.5, 1.0))
@@ -184,6 +188,8 @@ class Keyring:
                 welcome = await ask_again(transport, member, swarm) if self._lacks is not None else None
                 if welcome is not None and self.take(welcome.newer_keys, now_s()):
                     on_key()
+            if members and self._lacks is not None:
+                notices.fail(DISCOVERY_KEY, NetError("the linked members have not sent it"))
 
     def _write(self, card: MembershipCard) -> None:
         self._card = card

@@ -174,7 +174,7 @@ class AccessControl:
         """
         if self._keyring is not None:
             swarm, rng = self.policy.rules.swarm, random.Random(f"{self._identity.peer_id}/door")
-            await self._keyring.ask(transport, swarm, node.links.peers, service.now_s, on_key, rng)
+            await self._keyring.ask(transport, swarm, node.links.peers, service.now_s, on_key, rng, node.notices)
 
     async def follow(
         self, service: AdmissionService, node: Node, state: SharedState, on_news: Callable[[], None] = lambda: None

@@ -27,6 +27,7 @@ COMMON_START = Activity("first weights", "get the common first weights, so it ha
 PUBLISHING = Activity("publishing", "publish its state to the members", is_needed=True)
 SAVING_STATE = Activity("saving the shared state", "save the swarm's shared state", is_rare=True)
 TIDYING = Activity("tidying", "make room in its list of admissions", is_rare=True)
+DISCOVERY_KEY = Activity("discovery key", "get the new key by which members find each other")
 DOWNLOADS = Activity("downloads", "download the models of its neighbours")
 EXCHANGES = Activity("exchanges", "exchange models", is_needed=True)
 PUBLIC_MODEL = Activity("public model", "offer its newest model to new members")

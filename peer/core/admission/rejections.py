@@ -33,7 +33,10 @@ REJECTION_REASONS: Final[Mapping[str, str]] = {
     "bad_invitation": "the signature of the ticket is invalid; ask for a new ticket",
     "bad_proof": "the ticket is not valid for this swarm; ask for a new one",
     "not_here": "no member that may admit devices is reachable; try again later",
-    "no_room": "the member cannot record the admission, so its disk may be full; ask its owner, or another member",
+    "no_room": (
+        "the member cannot record the admission, so its disk may be full, or its list of bans and tickets; "
+        "ask its owner, or another member"
+    ),
     "inviter_may_not_invite": "the member that made the ticket may not invite; ask for a new one",
 }
 

@@ -26,6 +26,7 @@ from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.node.snapshot_cache import HeldSnapshot
+from peer.status.failures import EXCHANGES
 from peer.train.client.event_requests import UpdateCopy
 from peer.train.client.requests import SnapshotWritten
 
@@ -183,7 +184,9 @@ class CopyFiles(SnapshotFiles):
                 reason = await self._follow(check, whole)
         except (FetchError, StoreError) as error:
             log.warning("copy_not_followed", peer=check.peer, detail=str(error))
+            self._node.notices.fail(EXCHANGES, error)
             return None
+        self._node.notices.recover(EXCHANGES)
         return reason
 
     async def _follow(self, check: CheckModel, fetched: FetchedFiles) -> str | None:
