@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from itertools import chain, repeat
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -24,7 +25,7 @@ from peer.config.spelling import doubtful_matches
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.config.template import change_setting, peer_toml
 from peer.config.toml_text import as_tables
-from peer.core.admission.messages import JoinAccepted
+from peer.core.admission.messages import JoinAccepted, MemberAddress
 from peer.core.admission.ticket import Ticket
 from peer.errors import ConfigError
 from peer.identity import peer_id_of
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     pass
 
 
+MAX_BOOTSTRAP = 32  # addresses
 USABLE = re.compile(r"/[!-~]{1,255}")
 """An address that is safe to write into the settings. Addresses come from members, which may send anything."""
 
@@ -111,6 +113,16 @@ def save_discovery(folder: Path, discovery: DiscoverySettings) -> None:
         change_setting(folder / PEER_FILE, "discovery", "public_network", discovery.public_network)
 
 
+def _bootstrap_addresses(places: Sequence[MemberAddress]) -> tuple[str, ...]:
+    """Return all addresses of the first member, which has answered. The others share the remaining room."""
+    ranks: dict[str, int] = {}
+    for place in places:
+        for rank, address in enumerate(place.addresses):
+            ranks.setdefault(f"{address}/p2p/{peer_id_of(place.member)}", 0 if place is places[0] else rank)
+    chosen = sorted(filter(USABLE.fullmatch, ranks), key=ranks.__getitem__)[:MAX_BOOTSTRAP]
+    return tuple(address for address in ranks if address in chosen)
+
+
 def write_settings(
     folder: Path,
     ticket: Ticket,
@@ -125,15 +137,9 @@ def write_settings(
     """Write `peer.toml` and the membership card. A copied folder keeps its settings."""
     from peer.admission.keyring import card_of, write_card
 
-    named = [
-        f"{address}/p2p/{peer_id_of(place.member)}"
-        for place in (*welcome.places, *ticket.places)
-        for address in place.addresses
-    ]
-    addresses = dict.fromkeys(address for address in named if USABLE.fullmatch(address))
     settings = PeerFile(
         identity=IdentitySettings(name=name),
-        swarm=SwarmSettings(bootstrap=tuple(addresses)[:32], start_from="newest"),
+        swarm=SwarmSettings(bootstrap=_bootstrap_addresses((*welcome.places, *ticket.places)), start_from="newest"),
         net=NetSettings(listen=listen),
         train=TrainSettings(enabled=trains),
         store=store_for(swarm.limits.model_max_bytes),

@@ -253,6 +253,15 @@ def test_invalid_addresses_of_a_member_are_not_saved(tmp_path: Path) -> None:
     ]
 
 
+def test_members_in_many_networks_leave_room_for_the_addresses_of_others(tmp_path: Path) -> None:
+    swarm, members = example_swarm(), [Identity(bytes([number]) * 32) for number in range(7)]
+    addresses = tuple(f"/ip4/192.0.2.{number}/tcp/1" for number in range(8))
+    welcome = JoinAccepted(canonical(swarm), places=tuple(MemberAddress(one.public_key, addresses) for one in members))
+    write_settings(tmp_path, Ticket(swarm_id(swarm), "birds", ()), welcome, swarm, (LISTEN[1],), trains=False, name="")
+    found = " ".join(read_peer_file(tmp_path / "peer.toml").swarm.bootstrap)
+    assert [found.count(one.peer_id) for one in members] == [8, 4, 4, 4, 4, 4, 4]
+
+
 def test_members_are_not_sent_to_a_swarm_that_does_not_let_them_in(says: Says) -> None:
     says("swarm", "new", "old", "--yes", *LISTEN)
     says("swarm", "new", "new", "--yes", "--admission", "allow-list", *LISTEN)
