@@ -232,6 +232,31 @@ def test_a_personal_twin_is_no_master() -> None:
     assert torch.equal(flat(twin.parameters()), expected)
 
 
+@pytest.mark.parametrize("num_steps", [1, 2])
+@pytest.mark.parametrize(("kind", "rate"), [(torch.optim.SGD, 0.1), (torch.optim.Adam, 0.05)])
+def test_short_rounds_at_the_common_optimum_differ_from_undone_mixes(kind, rate, num_steps) -> None:
+    def train(*, undoes):
+        goals = torch.tensor([[3.0, 1.0, -2.0], [-1.0, 2.0, 2.0]])
+        models = [nn.ParameterList([torch.zeros(3)]) for _ in goals]
+        optimizers = [kind(model.parameters(), rate) for model in models]
+        watches = list(map(OverwriteMonitor, models))
+        for _ in range(150):
+            mean = (models[0][0].data + models[1][0].data) / 2
+            for (weight,), goal, optimizer, watch in zip(models, goals, optimizers, watches, strict=True):
+                master, weight.data = weight.data, mean.clone()
+                watch.note_mixed()
+                weight.data = master if undoes else weight.data
+                for _ in range(num_steps):
+                    weight.grad = weight.data - goal
+                    optimizer.step()
+                    watch.check()
+                watch.note_trained()
+
+    train(undoes=False)
+    with pytest.raises(ConfigError, match="undoes each mix"):
+        train(undoes=True)
+
+
 @pytest.mark.parametrize("undoes", [False, True])
 def test_a_copy_that_undoes_each_mix_stops_the_script(undoes: bool) -> None:
     model = nn.Linear(3, 2, bias=False)

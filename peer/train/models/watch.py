@@ -23,6 +23,7 @@ NUM_SAMPLED = 64  # entries of each tensor
 MAX_NAMED = 3
 ROUNDING = 1e-5  # of the largest entry; a layer may add its adapter to a frozen weight, and subtract it again
 UNDONE = 0.2  # a mix is undone if one step leaves less than this share of its change
+SHORT_ROUND, BEYOND_STEP = 4, 3.0  # in steps; see `OverwriteMonitor`
 NUM_UNDONE = 3  # rounds in a row, because one large step may return by chance
 
 
@@ -98,35 +99,49 @@ def _is_same(before: Tensor, now: Tensor) -> bool:
 
 
 class OverwriteMonitor:
-    """Detects a script that writes a copy of its old weights over the mixed ones in the first step of each round."""
+    """Detects a script that writes a copy of its old weights over the mixed ones in the first step of each round.
+
+    Near the optimum of all sites, each round leads from the same mean to the same weights. In a short round, one honest
+    step covers most of that way. So there, the way back must also be much longer than any step that was seen.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._trained: dict[str, Tensor] = {}
         self._mixed: dict[str, Tensor] = {}
         self._num_undone = 0
+        self._num_steps = 0  # in this round
+        self._was_short = False  # the last round
+        self._longest_step = 0.0  # a lower bound, whether the steps began at the mixed or the trained weights
 
     def note_trained(self) -> None:
         """Call this after the last local step of a round."""
         self._trained = self._sampled()
+        self._was_short = self._num_steps <= SHORT_ROUND
+        self._num_steps = 0
 
     def note_mixed(self) -> None:
         """Call this when the model has the weights for the next round."""
-        self._mixed = self._sampled() if self._trained else {}
+        self._mixed = self._sampled()
 
     def check(self) -> None:
         """Call this after each local step. Raises `ConfigError` if the mixes are undone."""
+        self._num_steps += 1
         if not self._mixed:
             return
-        mixed, trained, now = self._mixed, self._trained, self._sampled()
+        mixed, trained, now = self._mixed, self._trained or self._mixed, self._sampled()
         self._mixed = {}
         names = [name for name in now if name in mixed and name in trained]
         changes = _distances((mixed[name], trained[name]) for name in names)
         rests = _distances((now[name], trained[name]) for name in names)
+        steps = _distances((now[name], mixed[name]) for name in names)
+        self._longest_step = max(self._longest_step, min(sum(rests), sum(steps)))
         if not any(changes):
             return
         rests = [rest if change else 0.0 for rest, change in zip(rests, changes, strict=True)]  # other pieces
-        self._num_undone = self._num_undone + 1 if sum(rests) < UNDONE * sum(changes) else 0
+        may_be_step = self._was_short and sum(changes) <= BEYOND_STEP * self._longest_step
+        is_undone = sum(rests) < UNDONE * sum(changes) and not may_be_step
+        self._num_undone = self._num_undone + 1 if is_undone else 0
         if self._num_undone >= NUM_UNDONE:
             undone = [name for name, rest, change in zip(names, rests, changes, strict=True) if rest < UNDONE * change]
             raise ConfigError(
