@@ -35,6 +35,8 @@ def applied(present: Entries, changes: Changes) -> Entries:
 
 def fitted(present: Entries, changes: Changes, num_members: int) -> Changes:
     """Return the changes, with the deletions that make room for them. Raises `StateError` if they do not fit."""
+    if not changes:  # an empty write waits for the members, and is frequent
+        return changes
     after = applied(present, changes)
     if not leaves_reserve(present, changes) or not _leaves_room_for_posts(present, after, num_members):
         raise StateError(_why_full(after))
