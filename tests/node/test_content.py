@@ -213,7 +213,7 @@ async def test_nobody_has_it(tmp_path: Path, autojump_clock: MockClock) -> None:
             await content_of(lonely, Directory()).fetch(bytes(32), nothing)
 
 
-async def test_a_dead_provider_in_the_list_costs_nothing(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_a_dead_provider_in_the_list_costs_nothing(tmp_path, autojump_clock, monkeypatch):
     directory = Directory()
     async with memory_swarm(tmp_path) as swarm:
         a, asker = await start(swarm, "a"), await start(swarm, "x", is_alone=True)
@@ -223,7 +223,20 @@ async def test_a_dead_provider_in_the_list_costs_nothing(tmp_path: Path, autojum
             dead: (f"/memory/nowhere/p2p/{dead}",),
             a.transport.peer_id: (f"/memory/old/p2p/{a.transport.peer_id}", *a.transport.addresses()),
         }
-        await content_of(asker, directory).fetch(parse_root_cid(row.cid), nothing)
+        dial, unanswered = asker.transport.dial, []
+
+        async def dial_or_hang(address, **options):
+            if address.endswith(dead):
+                unanswered.append(address)
+                await trio.sleep_forever()
+            return await dial(address, **options)
+
+        monkeypatch.setattr(asker.transport, "dial", dial_or_hang)
+        began = trio.current_time()
+        fetched = await content_of(asker, directory).fetch(parse_root_cid(row.cid), nothing)
+        assert trio.current_time() - began == pytest.approx(1)  # the lookup
+        assert unanswered
+        assert fetched.sha256 == hashlib.sha256(file(tmp_path).read_bytes()).hexdigest()
 
 
 async def test_what_was_provided_is_offered_again_after_a_restart(tmp_path: Path, autojump_clock: MockClock) -> None:

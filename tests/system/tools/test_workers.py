@@ -1,10 +1,17 @@
-"""`--workers`: nothing that a test says gets lost, not even when it ends its process."""
+"""The test runner isolates files, reports their leftovers, and loses no result if a test ends its process."""
 
 from __future__ import annotations
 
+import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
+import trio
+
+from tests.waiting import GUARD_S, until
 
 TESTS = """
 import os
@@ -23,24 +30,91 @@ def test_comes_after_that():
     pass
 """
 
+POLLUTES = """
+import sys
 
-def run(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-p",
-        "tests.workers",
-        "--workers",
-        "2",
-        "-c",
-        str(folder / "pytest.ini"),
-    ]
-    return subprocess.run([*command, *options, str(folder)], capture_output=True, text=True, check=False)
+def test_is_first():
+    assert not hasattr(sys, "mark")
+    sys.mark = True
+
+def test_shares_the_process():
+    assert sys.mark
+"""
+
+LEAVES = """
+import subprocess, threading, trio
+from tests import leftovers
+
+kept = []
+
+def test_leaves():
+    leftovers.PATIENCE_S = {patience_s}
+    {statement}
+"""
+
+WAITS = """
+import pathlib, pytest, time
+
+@pytest.fixture
+def mark():
+    path = pathlib.Path(__file__).with_suffix(".mark")
+    yield path
+    path.unlink()
+
+def test_waits(mark):
+    mark.touch()
+    time.sleep(600)
+"""
+
+
+def command(folder, workers=2):
+    (folder / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
+    plugins = ["-p", "tests.workers", "-p", "tests.leftovers"]
+    return [sys.executable, "-m", "pytest", *plugins, f"--workers={workers}", "-c", folder / "pytest.ini", folder]
+
+
+def run(folder, *options, workers=2):
+    return subprocess.run([*command(folder, workers), *options], capture_output=True, text=True, check=False)
+
+
+def test_a_file_inherits_nothing_from_earlier_files(tmp_path):
+    for name in "abc":
+        (tmp_path / f"test_{name}.py").write_text(POLLUTES)
+    assert "6 passed" in run(tmp_path, workers=1).stdout
+
+
+def test_only_the_files_with_leftovers_fail(tmp_path):
+    leaks = {
+        "child": "kept.append(subprocess.Popen(['sleep', '600']))",
+        "thread": "threading.Thread(target=threading.Event().wait, name='forgotten', daemon=True).start()",
+        "garbage": "cycle = [open(__file__)]; cycle.append(cycle)",
+    }
+    harmless = {
+        "ending_thread": "threading.Timer(0.3, int).start()",
+        "idle_thread": "trio.run(trio.to_thread.run_sync, int)",
+    }
+    for name, statement in (leaks | harmless).items():
+        patience_s = GUARD_S if name == "ending_thread" else 0
+        (tmp_path / f"test_{name}.py").write_text(LEAVES.format(statement=statement, patience_s=patience_s))
+    output = run(tmp_path).stdout
+    assert set(re.findall(r"^(?:ERROR|FAILED) \S*test_(\w+)\.py", output, re.MULTILINE)) == set(leaks), output
+    assert re.search(r"process \d+: ", output)
+    assert "thread forgotten" in output
+
+
+def test_ctrl_c_ends_the_fixtures_of_all_workers(tmp_path):
+    for name in "abc":
+        (tmp_path / f"test_{name}.py").write_text(WAITS)
+    with subprocess.Popen(command(tmp_path), stdout=subprocess.DEVNULL) as runner:
+        try:
+            trio.run(until, lambda: len(list(tmp_path.glob("*.mark"))) == 2)
+        finally:
+            runner.send_signal(signal.SIGINT)
+    assert runner.returncode == pytest.ExitCode.INTERRUPTED
+    assert not list(tmp_path.glob("*.mark"))
 
 
 def test_all_that_tests_say_is_reported(tmp_path: Path) -> None:
-    (tmp_path / "pytest.ini").write_text("[pytest]\n")
     for name in "abc":
         (tmp_path / f"test_{name}.py").write_text(TESTS)
     for name in "de":
