@@ -1,0 +1,1 @@
+"""Ordinary jobs through real daemons, from `swarm new` to `predict` or `export`."""
