@@ -12,6 +12,7 @@ import numpy as np
 from benchmarks.ordinary_jobs import data
 
 METHODS = ("dfedsam-mgs", "modest", "vc-average", "monna", "dadao")
+UNSCALED = ("--param", "size=64")  # the default of 224 pixels is twelve times the work
 
 
 @dataclass(frozen=True)
@@ -25,7 +26,7 @@ class Job:
     num_fresh_rows: int = 2000
     num_sites: int = 3
     num_rounds: int = 10  # 0: until the swarm ends by itself
-    method: str = ""
+    options: tuple[str, ...] = ()
 
 
 JOBS = {
@@ -33,10 +34,10 @@ JOBS = {
     "50-classes": Job(partial(data.records, num_classes=50)),
     "amounts": Job(partial(data.records, num_classes=0)),
     "1000-columns": Job(partial(data.numbers, num_columns=1000), num_rows=10_000, num_test_rows=1000),
-    "images": Job(data.images, "images", 5000, num_test_rows=0, num_fresh_rows=200, num_sites=2, num_rounds=3),
+    "images": Job(data.images, "images", 5000, num_test_rows=0, num_fresh_rows=200, num_sites=2, options=UNSCALED),
     "texts": Job(data.texts, "text", 5000, num_test_rows=500, num_fresh_rows=500, num_sites=2),
     "python-file": Job(data.numbers, "file", 10_000),
     "script": Job(data.numbers, "script", 2000, num_test_rows=0, num_sites=2, num_rounds=0),
     "twelve-members": Job(num_sites=12),
-    **{method: Job(method=method, num_sites=4, num_rounds=20) for method in METHODS},
+    **{method: Job(options=("--method", method), num_sites=4, num_rounds=20) for method in METHODS},
 }

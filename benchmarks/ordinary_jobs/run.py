@@ -53,13 +53,11 @@ def _train(sites: Sites, job: Job, paths: list[Path], test_path: Path | None) ->
 
 
 def _founder_options(job: Job, test_path: Path | None) -> list[str]:
-    options = ["--run", "--start-members", str(job.num_sites)]
+    options = ["--run", "--start-members", str(job.num_sites), *job.options]
     if job.task not in ("table", "script"):
         options += ["--task", network.__file__ if job.task == "file" else job.task]
     if test_path:
         options += ["--test", str(test_path)]
-    if job.method:
-        options += ["--method", job.method]
     if job.num_rounds:
         options += ["--set", f"rounds.total={job.num_rounds}"]
     return options
