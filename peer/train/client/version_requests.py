@@ -39,10 +39,13 @@ class Gain(msgspec.Struct, frozen=True):
     """The result of `CompareWithAlone`. `found` is None if there are no rows to test on."""
 
     found: GainStatus | None = None
+    is_pending: bool = False  # the models are still being trained, so ask again
 
 
 class CompareWithAlone(TrainerRequest[Gain], frozen=True, tag=True):
     """Compare the mixed model of a table with scikit-learn's. The first request for a data set trains those."""
+
+    wait_s: float | None = None  # the longest wait for that training, if the table is large
 
 
 class WriteModel(TrainerRequest[OutgoingFile], frozen=True, tag=True):

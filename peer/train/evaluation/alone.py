@@ -26,7 +26,7 @@ from peer.train.tasks.table.statistics import summary_of
 Array = NDArray[Any]
 
 BOOSTING, LINEAR = "gradient boosting", "a linear model"
-MAX_CELLS = 5_000_000  # of the training rows, because the neighbours wait meanwhile
+MAX_CELLS = 5_000_000  # of the training rows, to bound time and memory
 MAX_TESTED = 10_000
 MAX_BOOSTED = 2000  # columns times classes; boosting takes minutes beyond that
 MAX_CATEGORIES = 250  # of a column; boosting allows no more

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable
+from concurrent import futures
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,15 +17,35 @@ from peer.train.local_task import Answers, LocalTask
 from peer.train.oracles.local import LocalOracle
 from peer.train.tasks.table.task import TableTask
 
+MAX_QUICK = 100_000  # cells times classes; a larger table can take minutes, in which the site would miss rounds
+
 
 class TableGain:
-    """Trains the alternatives on the rows of `oracle`. They are compared on the test set `test_name`."""
+    """Trains the alternatives on the rows of `oracle`. They are compared on the test set `test_name`.
+
+    A large table trains in a thread, on a copy of its rows.
+    """
 
     def __init__(self, oracle: LocalOracle, test_name: str, test_batches: list[Any]) -> None:
-        self.alternatives = baselines_for(oracle.task, oracle.training_batches, test_batches)
         self._oracle = oracle
         self._test_name = test_name
         self._test_batches = test_batches
+        self._alternatives: futures.Future[LocalBaselines] = futures.Future()
+        fit, size = _prepare(oracle.task, oracle.training_batches, test_batches)
+        if size <= MAX_QUICK:
+            self._alternatives.set_result(fit())
+        else:
+            threading.Thread(target=self._fit, args=(fit,), name="alone", daemon=True).start()
+
+    def _fit(self, fit: Callable[[], LocalBaselines]) -> None:
+        try:
+            self._alternatives.set_result(fit())
+        except Exception as error:  # `gain` raises it
+            self._alternatives.set_exception(error)
+
+    def wait(self, limit_s: float | None) -> bool:
+        """Wait for the end of their training, and return whether it has come."""
+        return bool(futures.wait([self._alternatives], limit_s).done)
 
     @classmethod
     def of(cls, oracle: LocalOracle) -> TableGain | None:
@@ -34,18 +57,27 @@ class TableGain:
         """Compare the model `x` [D] with the best alternative."""
         task = self._oracle.task
         answers = self._oracle.at(x, task.answers, self._test_batches)
-        return self.alternatives.gain(as_array(task, answers), self._test_name)
+        return self._alternatives.result().gain(as_array(task, answers), self._test_name)
 
 
 def baselines_for(
     task: LocalTask, training_batches: Callable[[int], Iterable[Any]], test_batches: list[Any]
 ) -> LocalBaselines:
     """Train the alternatives of a table. `training_batches` gives up to a number of the site's rows."""
+    fit, _ = _prepare(task, training_batches, test_batches)
+    return fit()
+
+
+def _prepare(
+    task: LocalTask, training_batches: Callable[[int], Iterable[Any]], test_batches: list[Any]
+) -> tuple[Callable[[], LocalBaselines], int]:
+    """Copy the rows. Return a function that trains on them, and their cells times classes."""
     assert isinstance(task, TableTask)
     config = task.config
     num_numbers = len(config.numbers) + len(config.dates)
-    train = training_batches(MAX_CELLS // (num_numbers + len(config.categories)))
-    return LocalBaselines(_table(train), _table(test_batches), num_numbers, len(config.classes))
+    train = _table(training_batches(MAX_CELLS // (num_numbers + len(config.categories))))
+    fit = partial(LocalBaselines, train, _table(test_batches), num_numbers, len(config.classes))
+    return fit, train.inputs.size * max(1, len(config.classes))
 
 
 def as_array(task: LocalTask, batches: Iterable[Answers]) -> Array:

@@ -1,6 +1,7 @@
 """The default model of tables, with the settings of a new swarm: ranks, dates, wrong cells and the best model."""
 
 import datetime
+import threading
 from pathlib import Path
 
 import msgspec
@@ -14,6 +15,7 @@ from peer.planning.fitting import draft_settings
 from peer.planning.recipe_fits import needed_of_task
 from peer.train.client.data_requests import Reload
 from peer.train.client.version_requests import CompareWithAlone
+from peer.train.evaluation.alone import LocalBaselines
 from peer.train.readers.changes import stamps_of, version_of
 from peer.train.stored.audit import _NetworkParts
 from peer.train.tasks.table.model import ColumnEncoder
@@ -24,6 +26,7 @@ from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
 from tests.train.sites import site
+from tests.waiting import GUARD_S
 from topology.registry import ComponentSpec
 
 GLUCOSE = {"target": "ill", "classes": ["no", "yes"], "numbers": ["glucose", "age"], "with_linear": True}
@@ -175,6 +178,32 @@ def test_the_gain_is_measured_on_the_mixed_model_also_between_two_mixes(tmp_path
     gain = trainer.do(CompareWithAlone()).found
     assert (gain.together, gain.rows) == (pytest.approx(mixed.accuracy, rel=1e-4), mixed.own_accuracy.samples)
     assert gain.alone > 0.9
+
+
+def test_rounds_continue_while_a_large_table_trains_alone(tmp_path, monkeypatch):
+    may_end, sizes = threading.Event(), []
+
+    def slow_baselines(train, *others):
+        assert may_end.wait(GUARD_S)
+        sizes.append(len(train.targets))
+        return LocalBaselines(train, *others)
+
+    def table(num_rows):
+        return written(tmp_path / "d.csv", "glucose,cost", [(one, one / 50) for one, *_ in patients(num_rows)])
+
+    monkeypatch.setattr("peer.train.oracles.gain.MAX_QUICK", 0)
+    monkeypatch.setattr("peer.train.oracles.gain.LocalBaselines", slow_baselines)
+    data = table(300)
+    trainer = opened(founded({"target": "cost", "numbers": ["glucose"], "with_linear": True}, data), data)
+    for num_rows in (400, 600):
+        run([trainer], 1)
+        assert trainer.do(CompareWithAlone(wait_s=0)).is_pending
+        trainer.do(Reload(version_of(stamps_of([table(num_rows)]))))
+    may_end.set()
+    assert trainer.do(CompareWithAlone()).found.alone > 0.9
+    first, last = sizes
+    assert first <= 300
+    assert last > 400
 
 
 @pytest.mark.parametrize(

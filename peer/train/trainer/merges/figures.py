@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from peer.core.sources import Source
-from peer.status.device import GainStatus
 from peer.train.client.requests import Handlers
 from peer.train.client.version_requests import (
     CompareWithAlone,
@@ -32,23 +31,29 @@ from peer.train.trainer.snapshots import check_file, merged_model
 if TYPE_CHECKING:
     from peer.train.oracles.gain import TableGain
 
+VERSION_WAIT_S = 10.0  # a third of the least time that the leader of a version waits for a site's figures
+
 
 class SiteAlone:
     """The best model that this site could fit to its table alone. It is trained when it is first needed."""
 
-    def __init__(self, oracle: GradientOracle, heartbeat: ProgressHook) -> None:
-        self._oracle = oracle
+    def __init__(self, heartbeat: ProgressHook) -> None:
+        self.is_stale = True  # it has not seen the present data
         self._heartbeat = heartbeat
         self._fitted: TableGain | None = None
 
-    def gain_of(self, x: Tensor) -> GainStatus | None:
+    def gain_of(self, oracle: GradientOracle, x: Tensor, wait_s: float | None) -> Gain:
+        """Wait up to `wait_s` for that training. Only one runs at a time, so one on earlier data must end first."""
         from peer.train.oracles.gain import TableGain
 
-        assert isinstance(self._oracle, LocalOracle), "the task is a table"
-        if self._fitted is None:
-            with heartbeats(self._heartbeat, "training the model alone"):
-                self._fitted = TableGain.of(self._oracle)
-        return None if self._fitted is None else self._fitted.gain(x)
+        assert isinstance(oracle, LocalOracle), "the task is a table"
+        with heartbeats(self._heartbeat, "training the model alone"):
+            while self._fitted is None or self._fitted.wait(wait_s):
+                if not self.is_stale:
+                    return Gain(None if self._fitted is None else self._fitted.gain(x))
+                self._fitted = TableGain.of(oracle)
+                self.is_stale = False
+        return Gain(is_pending=True)
 
 
 class VersionFigures(Part):
@@ -57,17 +62,20 @@ class VersionFigures(Part):
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
         self._learner = trainer.learner
-        self._site_alone = SiteAlone(self._learner.oracle, self._learner.heartbeat)
+        self._site_alone = SiteAlone(self._learner.heartbeat)
 
     def handlers(self) -> Handlers:
         return {
             EvaluateModel: self.evaluate,
             Measure: self._measure,
-            CompareWithAlone: lambda: Gain(self._site_alone.gain_of(self._learner.state.last_mix)),
+            CompareWithAlone: self._compare,
         }
 
     def data_changed(self) -> None:
-        self._site_alone = SiteAlone(self._learner.oracle, self._learner.heartbeat)
+        self._site_alone.is_stale = True
+
+    def _compare(self, wait_s: float | None) -> Gain:
+        return self._site_alone.gain_of(self._learner.oracle, self._learner.state.last_mix, wait_s)
 
     def _measure(self, path: Path) -> SnapshotScore:
         """Check the snapshot in `path`, and evaluate it on the held-out data."""
@@ -89,7 +97,7 @@ class VersionFigures(Part):
         figures = site_figures(learner.oracle, x, disclosure, is_brief=is_brief)
         gain = None
         if task_traits(learner.config.task.name).has_gain and not is_brief and disclosure.allows(Source.HELD_OUT):
-            gain = self._site_alone.gain_of(x)
+            gain = self._site_alone.gain_of(learner.oracle, x, VERSION_WAIT_S).found
         elif alone is not None:
             gain = gain_over_alone(figures.held_out, self._measure(alone).sums)
         figures = replace(
