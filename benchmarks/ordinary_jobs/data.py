@@ -96,5 +96,5 @@ def images(num_rows: int, rng: np.random.Generator) -> Samples:
         circle = (rng.uniform(28, 36), rng.uniform(28, 36), rng.uniform(20, 28))
         ImageDraw.Draw(image).regular_polygon(circle, SHAPES[shape], fill=tuple(rng.integers(150, 256, 3)))
         rows.append((image, shape))
-    pixels = np.stack([np.ravel(image.convert("L").reduce(4)) / 255 for image, _ in rows])
+    pixels = np.stack([np.asarray(image.convert("L").reduce(4)).ravel() / 255 for image, _ in rows])
     return Samples(pd.DataFrame(rows, columns=["image", "target"]), pixels)

@@ -31,7 +31,7 @@ class Job:
 
 JOBS = {
     "two-classes": Job(num_rounds=0),
-    "50-classes": Job(partial(data.records, num_classes=50)),
+    "50-classes": Job(partial(data.records, num_classes=50), num_rounds=30),
     "amounts": Job(partial(data.records, num_classes=0)),
     "1000-columns": Job(partial(data.numbers, num_columns=1000), num_rows=10_000, num_test_rows=500),  # under 4 MB
     "images": Job(data.images, "images", 5000, num_test_rows=0, num_fresh_rows=200, num_sites=2, options=UNSCALED),

@@ -28,7 +28,7 @@ def repeated_failures(log: bytes) -> list[str]:
     for event in map(event_in, log.splitlines()):
         name = event.get("event", "")
         if event.get("level") in ("warning", "error", "critical") or FAILURE.search(name):
-            counts[f"{name} {event.get('topic', '')}".strip()] += 1
+            counts[event["says"] if name == "notice" else name] += 1
     return [name for name, count in counts.items() if count >= REPEATED]
 
 
