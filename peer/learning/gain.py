@@ -68,8 +68,10 @@ class SiteGain:
             if model == compared or not (is_due and self._has_peers(learning)):
                 continue
             try:
-                self.newest = (await learning.supervisor.call(CompareWithAlone())).found
-                compared, due_at = model, trio.current_time() + COMPARE_S
+                gain = await learning.supervisor.call(CompareWithAlone(wait_s=0.0))
+                due_at = trio.current_time() + COMPARE_S
+                if not gain.is_pending:
+                    self.newest, compared = gain.found, model
                 self._notices.recover(GAIN)
             except (StoreError, TrainerError) as error:
                 log.info("gain_not_measured", error=str(error))
