@@ -13,7 +13,6 @@ class Background:
     """Runs one request at a time. Only the script's thread calls its methods."""
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="murmuration")
         self._request: AnyRequest | None = None
         self._answer: Future[Any] | None = None
 
@@ -26,8 +25,11 @@ class Background:
         return request is self._request
 
     def start(self, request: AnyRequest, answer: Callable[[AnyRequest], Any]) -> None:
-        """Call `answer(request)` in the thread."""
-        self._request, self._answer = request, self._thread.submit(answer, request)
+        """Call `answer(request)` in a thread that ends with it."""
+        self.wait()
+        thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="murmuration")
+        self._request, self._answer = request, thread.submit(answer, request)
+        thread.shutdown(wait=False)
 
     def wait(self) -> None:
         """Call this before any other use of the trainer."""
