@@ -428,12 +428,15 @@ class SharedState:
         """Write all changes of `put`. If they are rejected, write the valid figures and statements separately."""
         try:
             await self._write_batch(dict(self._puts))
-        except StateError:
-            valid = {key: text for key, text in self._puts.items() if not _violation(key, text)}
-            for roots in (TYPES.keys() - STATEMENTS, STATEMENTS):
-                with contextlib.suppress(StateError):
-                    await self._write_batch({key: text for key, text in valid.items() if key[0] in roots})
-            raise
+        except StateError as error:
+            rejection = error
+        else:
+            return
+        valid = {key: text for key, text in self._puts.items() if not _violation(key, text)}
+        for roots in (TYPES.keys() - STATEMENTS, STATEMENTS):
+            with contextlib.suppress(StateError):
+                await self._write_batch({key: text for key, text in valid.items() if key[0] in roots})
+        raise rejection
 
     async def _write_batch(self, puts: Changes) -> None:
         await self._write(partial(self._still_due, puts))

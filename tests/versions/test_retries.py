@@ -1,6 +1,7 @@
 """A failure that lasts a minute gets a notice with its cause."""
 
 import random
+from functools import partial
 
 import pytest
 import trio
@@ -24,7 +25,7 @@ async def test_a_failing_step_is_shown_after_a_minute_until_it_succeeds(kind, is
             raise kind("the cause")
 
     nursery.start_soon(retries.until_done, step)
-    nursery.start_soon(retries.repeat, trio.lowlevel.checkpoint, lambda: trio.sleep(1))
+    nursery.start_soon(retries.repeat, trio.lowlevel.checkpoint, partial(trio.sleep, 1))
     await trio.sleep_until(59)
     assert notices.all() == ()
     await trio.sleep_until(60)
