@@ -19,6 +19,7 @@ from peer.learning.protocols import pairs
 from peer.learning.protocols.events import TrainerChanges
 from peer.learning.protocols.pairs import GraphFit
 from peer.node.node import Node
+from peer.status.notices import Notices
 from topology.families import registry as families
 from topology.graph import Graph
 from topology.registry import ComponentSpec
@@ -37,6 +38,7 @@ class Place:
 
     def __init__(self) -> None:
         self.graph: Graph[PeerId] = Graph({})
+        self.notices = Notices()
         self.view_changed = trio.Event()
 
     def see(self, graph: Graph[PeerId]) -> None:

@@ -25,6 +25,7 @@ from peer.core.merge.messages import (
 from peer.core.messages import Message, PeerId
 from peer.errors import StoreError
 from peer.learning.protocols.merge import MAX_FETCHES, GroupMergeShell
+from peer.status.notices import Notices
 from peer.store.record import read_record
 
 HOLDER, OWN = PeerId("a"), PeerId("b")
@@ -42,6 +43,7 @@ class Stage:
         self.disk_is_full = False
         membership = SimpleNamespace(own_id=OWN, learners=lambda: self.members, addresses_of=lambda peer: ())
         node: Any = SimpleNamespace(
+            notices=Notices(),
             membership=membership,
             links=SimpleNamespace(reach=self.reach),
             nursery=nursery,

@@ -16,6 +16,7 @@ from peer.errors import StoreError
 from peer.learning.protocols.events import PairRecord
 from peer.learning.protocols.transfers import KEPT_RELEASED, ModelTransfers
 from peer.learning.protocols.write_ahead import WriteAheadSender
+from peer.status.notices import Notices
 from peer.store.content import ContentStore
 from peer.store.content_objects import StoredObject
 from peer.store.record import read_record
@@ -34,6 +35,7 @@ class Street:
         self.blamed: list[PeerId] = []
         self._verdicts = list(verdicts)
         node: Any = SimpleNamespace(
+            notices=Notices(),
             layouts=None,
             store=self.store,
             offload=self._offload,
@@ -144,7 +146,7 @@ async def test_messages_wait_until_the_disk_accepts_their_record(tmp_path, autoj
         write()
 
     sender = WriteAheadSender(
-        SimpleNamespace(offload=offload),
+        SimpleNamespace(offload=offload, notices=Notices()),
         path,
         PairRecord(),
         record=lambda: PairRecord(num_changes=1),

@@ -32,7 +32,7 @@ def published_health(folder, unit):
     method = MethodSettings(step=ComponentSpec("adam"), squares_every=4)
     health = trained(make_device(folder, task, data=folder / "unit", method=method), rounds=0).train(0).gradients
     report = MemberReport(round=1, gradient_scale=health.scale, has_nan_steps=health.has_nan)
-    entries = {key: text for key, text in _current_report(SimpleNamespace(own_entries={}), report).items() if text}
+    entries = {key: text for key, text in _current_report(SimpleNamespace(planned_entries={}), report).items() if text}
     return GradientHealth(gradient_scale_in(entries), NAN_STEPS in entries)
 
 

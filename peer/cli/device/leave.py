@@ -32,6 +32,7 @@ from peer.system.atomic import DAMAGED, is_temporary
 STATE_FILES = frozenset(
     [
         "addresses.json",
+        "allow-list",
         "backup.json",
         "banned-founders",
         "content",
