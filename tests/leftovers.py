@@ -18,7 +18,7 @@ import pytest
 PATIENCE_S = 30.0  # for a thread or process that is about to end
 
 # Libraries keep these for their next use. A thread of trio has this name only while it is idle.
-KEPT_THREADS = re.compile(r"Trio thread \d+|Dummy-\d+|tqdm_monitor")
+KEPT_THREADS = re.compile(r"Trio thread \d+|Dummy-\d+|tqdm_monitor|Dask-Offload_\d+")
 KEPT_PROCESSES = re.compile(r"multiprocessing\.(resource_tracker|forkserver)")
 
 
