@@ -9,6 +9,7 @@ from peer.errors import FetchError, InvalidModelError, NetError, StateError, Sto
 
 LASTING_S = 60.0  # since the first failure, without a success
 BURST_S = 20.0  # failures within this time may have one passing cause, such as a lost connection
+FULL_STORE_S = 5.0  # replaces both for a version, whose store may be full only until a transfer ends
 FORGOTTEN_S = 1800.0  # since the last failure; the activity is probably no longer needed
 
 
@@ -45,6 +46,7 @@ class Failure(NamedTuple):
     do: str
     is_blocking: bool  # as in `Notice`
     expires_at: float
+    is_of_store: bool
 
     @classmethod
     def of(cls, activity: Activity, error: Exception, now: float, before: Failure | None) -> Failure:
@@ -56,9 +58,12 @@ class Failure(NamedTuple):
             do=_remedy(error),
             is_blocking=activity.is_needed and isinstance(error, StateError | TrainerError | InvalidModelError),
             expires_at=math.inf if activity.is_rare else now + FORGOTTEN_S,
+            is_of_store=isinstance(error, StoreError),
         )
 
     def is_lasting(self, activity: Activity, now: float) -> bool:
+        if self.is_of_store and activity is VERSION_STEP:
+            return self.last_at >= self.first_at + FULL_STORE_S
         is_repeated = self.last_at >= self.first_at + BURST_S
         return (is_repeated or activity.is_rare) and self.first_at + LASTING_S <= now < self.expires_at
 

@@ -26,7 +26,7 @@ async def test_a_failing_step_is_shown_after_a_minute_until_it_succeeds(kind, is
 
     nursery.start_soon(retries.until_done, step)
     nursery.start_soon(retries.repeat, trio.lowlevel.checkpoint, partial(trio.sleep, 1))
-    await trio.sleep_until(59)
+    await trio.sleep_until(4 if kind is StoreError else 59)
     assert notices.all() == ()
     await trio.sleep_until(60)
     (notice,) = notices.all()
