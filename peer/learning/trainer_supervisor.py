@@ -28,6 +28,7 @@ from peer.learning.absences import Absences
 from peer.status.device import State
 from peer.status.waiting import Wait, Waiting
 from peer.train.client import requests
+from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest
 from peer.train.out_of_memory import reports_shortage
 from peer.train.readers.changes import stamps_of
@@ -251,6 +252,11 @@ class TrainerSupervisor:
     def has_script_ended(self) -> bool:
         """Whether the trainer is a script whose loop has ended, so that rounds have no local steps."""
         return bool(getattr(self.executor, "has_loop_ended", False))  # only `ProcessExecutor` runs scripts
+
+    @property
+    def script_outcome(self) -> ScriptOutcome:
+        """How the last lines of a script have ended."""
+        return getattr(self.executor, "outcome", ScriptOutcome())
 
     async def end_script(self) -> None:
         """Let a training script run its last lines, and log its output. Other calls may overlap."""
