@@ -18,6 +18,7 @@ from msgspec import inspect
 
 from peer.config.components import with_copies
 from peer.config.declarations import Section, Setting, declared_settings
+from peer.config.editions import with_edition
 from peer.config.net_settings import check_addresses
 from peer.config.peer_file import PeerFile
 from peer.config.recipes import Places, with_recipe
@@ -77,7 +78,7 @@ def settings_of(given: Mapping[str, Any], whole: type[S], name: str, *, places: 
     """Convert parsed TOML to `whole`. Raises `ConfigError` that begins with `name`. For `places`, see `with_recipe`."""
     try:
         if "recipe" in declared_settings(whole):
-            given = with_copies(with_recipe(given, places=places))
+            given = with_copies(with_edition(with_recipe(given, places=places)))
         return msgspec.convert(_checked_table(given, whole, "", whole), whole, dec_hook=_path_of)
     except ConfigError as error:
         raise type(error)(f"{name}: {error}") from None

@@ -40,7 +40,7 @@ def with_recipe(given: Mapping[str, Any], *, places: Places | None = None) -> di
         return dict(given)
     try:
         chosen = recipe(name)
-        whole = {**method, **{part: _changed(spec, method.get(part)) for part, spec in _parts(name).items()}}
+        whole = {**method, **{part: _changed(spec, method.get(part)) for part, spec in recipe_parts(name).items()}}
         missing = [path for path in chosen.to_give if not _has(whole, path)]
         if missing:
             raise ConfigError(f"recipe = {name!r} depends on the problem: set method.{', method.'.join(missing)}")
@@ -62,7 +62,7 @@ def without_recipe(table: Mapping[str, Any], *, places: Places | None = None) ->
     if places is not None:
         for path in {path for one in RECIPES.values() for path in one.further}:
             _unset(whole, places.get(path, path).split("."), recipe(name).further.get(path, _default(path)))
-    method, parts = table["method"], _parts(name)
+    method, parts = table["method"], recipe_parts(name)
     own = {key: value for key, value in method.items() if key not in parts or value != parts[key]}
     left = {**table, "method": own}
     if table["protocol"] == _protocol(recipe(name).protocol, method.get("algorithm")):
@@ -85,7 +85,7 @@ def implied_by_recipe(swarm: SwarmFile) -> frozenset[str]:
     return frozenset(implied | (set(table) - set(own)))
 
 
-def _parts(name: str) -> dict[str, Any]:
+def recipe_parts(name: str) -> dict[str, Any]:
     """Return the recipe's entries for the table `method`."""
     parts = msgspec.structs.asdict(recipe(name).composition)
     return {key: _plain(part) for key, part in parts.items() if part is not None}

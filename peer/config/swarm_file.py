@@ -39,6 +39,14 @@ SiteWeights = Literal["off", "rows", "equal"]
 class MethodSettings(Section, frozen=True, kw_only=True):
     """How models are trained and mixed."""
 
+    edition: Annotated[
+        Literal[0, 1],
+        setting(
+            "A fixed set of behaviours, and of values for the settings that this table leaves out. Written settings "
+            "override it. `swarm new` writes the newest edition for a script. 0: none.",
+            since="0.9.0",
+        ),
+    ] = 0
     step: Annotated[
         ComponentSpec, setting("The local step: the optimizer and its learning rate.", change="between rounds")
     ] = ComponentSpec("sgd", {"lr": 0.1})

@@ -2,7 +2,8 @@
 
 The comments in a new file come from the declarations of its settings. In `peer.toml`, defaults are commented out, so
 that a later version can improve them. In `swarm.toml` they are spelled out, because all versions must agree on them.
-A recipe's settings are commented out, so that editing the line `recipe` changes the method.
+A recipe's settings are commented out, so that editing the line `recipe` changes the method. With an edition,
+`[method]` spells out only the differences from it, and the settings that users often edit.
 
 Version 0.1.0 rejects a file with settings that it does not know (`since`). At their defaults these are comments in
 both files, so that a device can go back to that version.
@@ -17,11 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from peer.config.declarations import Section, Setting, declared_settings, settings_by_path
+from peer.config.editions import edition_values
 from peer.config.peer_file import PeerFile
 from peer.config.reading import expected_values
-from peer.config.recipes import implied_by_recipe
+from peer.config.recipes import implied_by_recipe, recipe_parts
 from peer.config.swarm_file import SwarmFile
-from peer.config.toml_text import toml_value
+from peer.config.toml_text import as_tables, toml_value
 from peer.core.routing.proxy import without_password
 from peer.system.atomic import atomic_write
 from topology.text import text_of
@@ -36,6 +38,8 @@ IsUnderstood = Callable[[str, Setting, object], bool]
 FOR_TESTS = frozenset({"attack"})
 """Tables that only experiments need. A new file has them only if they differ from their defaults."""
 
+OFTEN_EDITED = ("local_epochs", "local_steps", "batch_size")
+"""The settings of `[method]` that a file with an edition spells out, even at their defaults."""
 
 PEER_HEAD = "Settings of this device. A setting that is commented out with `#` shows its default."
 SWARM_HEAD = (
@@ -50,10 +54,14 @@ def peer_toml(peer: PeerFile) -> str:
 
 
 def swarm_toml(swarm: SwarmFile) -> str:
-    """Return `swarm.toml` for `swarm`. Only the settings that its recipe implies are commented out."""
+    """Return `swarm.toml` for `swarm`. The settings that its recipe or its edition implies are commented out."""
     implied = implied_by_recipe(swarm)
+    of_recipe = recipe_parts(swarm.recipe) if swarm.recipe else {}
+    of_edition = edition_values(as_tables(swarm))
 
     def is_understood(path: str, setting: Setting, value: object) -> bool:
+        if swarm.method.edition and path.startswith("method.") and setting.name not in {*of_recipe, *OFTEN_EDITED}:
+            return bool(as_tables(value) == of_edition.get(setting.name, as_tables(setting.default)))
         return path in implied or (value == setting.default and settings_by_path(SwarmFile)[path].is_newer)
 
     return _file(SWARM_HEAD, swarm, is_understood)

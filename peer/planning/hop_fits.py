@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from peer.config.changes import changed
 from peer.config.components import allows_codec
+from peer.config.editions import edition_values
 from peer.config.features import HALF, features_of
 from peer.config.recipes import DEFAULT, PLAIN
 from peer.config.swarm_file import SwarmFile
+from peer.config.toml_text import as_tables
 from peer.train.client.trial import Trial
 from peer.train.profiles import LARGE_MODEL, PROFILES, Kind, ModelFacts, codec_for, kind_of
 from peer.train.script_settings import PAIRS
@@ -15,9 +18,6 @@ from topology.families.hops import MAX_GROUP
 from topology.registry import ComponentSpec
 
 CHANGE_SHARE = 4.5 / 32  # of the bytes of float32: four bits, and a scale for each block
-SCRIPT_LOCAL_EVERY = 4  # rounds; a version is compared with the site's own model, also after a short run
-PAIRS_FROM = 2_250_000  # parameters, whose change takes `HOP_S` on the usual line
-HELD_SQUARES_EVERY = 16  # rounds
 USUAL_LINE_BYTES_PER_S = 2.5e6
 HOP_S = 0.5  # that a further hop may take besides its transfer: round trips, and writing, checking and mixing a file
 
@@ -36,9 +36,10 @@ def with_profile(swarm: SwarmFile, kind: Kind) -> SwarmFile:
     )
     if kind is Kind.SCRIPT:  # its optimizer and its size decide when it joins
         method = replace(method, round_momentum=0.0, script_momentum=profile.momentum, changes=True)
-        method = replace(method, script_squares="all", mean_of_two=True, limits_momentum=True, limits_growth=True)
-        method = replace(method, evaluate_local_every=SCRIPT_LOCAL_EVERY)
-        method = replace(method, pairs_from=PAIRS_FROM, held_squares_every=HELD_SQUARES_EVERY, half_start=True)
+        swarm = replace(swarm, method=method)
+        method = changed(
+            swarm, {f"method.{key}": value for key, value in edition_values(as_tables(swarm)).items()}
+        ).method
     return replace(swarm, method=method, rounds=replace(swarm.rounds, leaves=profile.leaves))
 
 

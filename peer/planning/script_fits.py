@@ -1,6 +1,6 @@
 """Fits a recipe to a training script, which brings its own optimizer, batches and model.
 
-`swarm new` does not run the script, because it may have side effects. So it writes `script_fit = "automatic"`, and
+`swarm new` does not run the script, because it may have side effects. So it chooses `script_fit = "automatic"`, and
 `peer.train.script_settings` resolves the rest when the script joins.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from peer.config.components import SCRIPT_TASK, has_flower_app
+from peer.config.editions import NEWEST
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import MethodSettings, SwarmFile
 from peer.planning.method_fits import METHOD_FITS, steps_of_fit
@@ -20,7 +21,9 @@ def for_script(swarm: SwarmFile, recipe: str) -> SwarmFile:
     if swarm.task.name != SCRIPT_TASK or has_flower_app(swarm):
         return swarm
     plain = MethodSettings()
-    method = replace(swarm.method, script_fit="automatic", script_rounds="counted", max_growth=plain.max_growth)
+    method = replace(
+        swarm.method, edition=NEWEST, script_fit="automatic", script_rounds="counted", max_growth=plain.max_growth
+    )
     if method.step == plain.step:  # a recipe without a step of its own keeps its rounds
         return replace(swarm, method=method)
     method = replace(method, step=_step_for_script(method.step), batch_size=plain.batch_size)

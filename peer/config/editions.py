@@ -1,0 +1,82 @@
+"""`method.edition`: one key for the behaviours that a release gives to new swarms.
+
+An edition fills in the settings that a file leaves out, after the recipe has. So it only shortens files: structs,
+messages and the swarm's id have the resolved values. A released edition must never change. A new behaviour gets a field
+in `Edition`, and no setting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from peer.config.components import SCRIPT_TASK
+from peer.config.swarm_file import MethodSettings
+
+Table = Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Edition:
+    """The behaviours of an edition, and its values for `[method]`. The defaults are those of a file without the key."""
+
+    ends_process: bool = False  # a script's process ends once it has judged the version
+    loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
+    of_scripts: Table = field(default_factory=dict)
+    of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
+
+
+NEWEST: Final = 1
+
+EDITIONS: Mapping[int, Edition] = {
+    0: Edition(),
+    1: Edition(
+        ends_process=True,
+        loader_gives_epochs=True,
+        of_scripts={
+            "selector": {"name": "trained"},
+            "layout": "canonical",
+            "site_weights": "rows",
+            "exact_tensors": True,
+            "script_fit": "automatic",
+            "script_rounds": "counted",
+            "evaluate_local_every": 4,  # a version is compared with the site's own model, also after a short run
+        },
+        of_features={
+            "squares_every": {"squares_packed": True, "script_squares": "all", "mean_of_two": True},
+            "script_momentum": {"limits_momentum": True},
+            "max_growth": {"limits_growth": True},
+            "changes": {
+                "pairs_from": 2_250_000,  # on the usual line, this change takes as long as a further hop
+                "held_squares_every": 16,
+                "half_start": True,
+            },
+        },
+    ),
+}
+
+
+def edition_of(method: MethodSettings) -> Edition:
+    """Return the edition of a swarm with these settings."""
+    return EDITIONS[method.edition]
+
+
+def edition_values(given: Table) -> dict[str, Any]:
+    """Return the values for `[method]` that the edition of a parsed file implies. The reader reports invalid files."""
+    method, task = given.get("method"), given.get("task")
+    if not isinstance(method, Mapping) or not isinstance(number := method.get("edition"), int):
+        return {}
+    edition = EDITIONS.get(number, Edition())
+    is_script = isinstance(task, Mapping) and task.get("name") == SCRIPT_TASK and not task.get("flower")
+    values = dict(edition.of_scripts) if is_script else {}
+    for feature, implied in edition.of_features.items():
+        if method.get(feature):
+            values |= implied
+    return values
+
+
+def with_edition(given: Table) -> Table:
+    """Return parsed TOML with its edition expanded. Written settings override the edition."""
+    values = edition_values(given)
+    return {**given, "method": {**values, **given["method"]}} if values else given
