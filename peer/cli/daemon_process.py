@@ -31,10 +31,20 @@ START_S = 60.0  # from the lock to the first answer
 STOP_S = 900.0  # the time to save a large model, as in the service's file
 POLL_S = 0.1
 
+UNTIL_DONE = "--until-done"
+until_done_option = click.option(
+    UNTIL_DONE, is_flag=True, help="End when the members have the version. The exit code is 0 only after a success."
+)
+
 
 def with_script(command: str, script: Sequence[str]) -> str:
     """Return `command` with a script's command line at its end, quoted for a shell."""
     return escape_unprintable(f"{command} -- {shlex.join(script)}") if script else command
+
+
+def restart_command(folder: Path, script: Sequence[str], until_done: bool) -> str:
+    """Return the command line that runs the device in `folder` in the same way again."""
+    return with_script(command_for("run", folder) + f" {UNTIL_DONE}" * until_done, script)
 
 
 def run_here(
@@ -44,9 +54,11 @@ def run_here(
     *,
     script: Sequence[str] = (),
     options: Sequence[str] = (),
+    until_done: bool = False,
 ) -> NoReturn:
     """Replace this process by `murmuration run`. This also removes a ticket from the public process list."""
-    click.echo(f"running {folder}; Ctrl-C stops, `{with_script(command_for('run', folder), script)}` starts again")
+    click.echo(f"running {folder}; Ctrl-C stops, `{restart_command(folder, script, until_done)}` starts again")
+    options = (*options, UNTIL_DONE) if until_done else options
     sys.stdout.flush()
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # the daemon must not prompt again
     environment = dict(os.environ) if passphrase is None else {**os.environ, VARIABLE: passphrase}

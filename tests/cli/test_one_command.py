@@ -26,7 +26,7 @@ def test_the_founder_starts_with_its_script_and_invites_the_others(says: Says, m
     started: list[object] = []
     monkeypatch.setattr("peer.cli.swarm.new.run_here", lambda *given, **named: started.extend([given, named]))
     says("swarm", "new", "lab", "-y", "--start-members", "4", "--run", *LISTEN, *SCRIPT)
-    assert started == [(Path("lab"), None), {"script": SCRIPT[1:], "options": ("--invites", "3")}]
+    assert started == [(Path("lab"), None), {"script": SCRIPT[1:], "options": ("--invites", "3"), "until_done": False}]
 
 
 def test_without_run_the_next_command_has_the_script(says: Says) -> None:

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from peer.cli.consent import with_consent
-from peer.cli.daemon_process import run_here
+from peer.cli.daemon_process import run_here, until_done_option
 from peer.cli.init import (
     DATA_HELP,
     SWARM_FILE,
@@ -115,6 +115,7 @@ if TYPE_CHECKING:
 @device_option
 @click.option("--no-train", is_flag=True, help="Only connect and relay: needs no torch.")
 @click.option("--no-run", is_flag=True, help="Only set up; `murmuration run` starts it later.")
+@until_done_option
 @click.option("-y", "--yes", is_flag=True, help="Accept the proposed name of this device, and ask about no values.")
 def join(
     ticket_word: str,
@@ -135,6 +136,7 @@ def join(
     torch_device: str | None,
     no_train: bool,
     no_run: bool,
+    until_done: bool,
     yes: bool,
     script: tuple[str, ...],
 ) -> None:
@@ -157,6 +159,8 @@ def join(
     from peer.monitoring.logs import configure_logs
     from peer.store.ownership import release
 
+    if until_done and no_run:
+        raise click.UsageError("--until-done runs the device; leave out --no-run")
     configure_logs(LogSettings(level="warning"))
     ticket = ticket_in(ticket_word)
     check_data(data)
@@ -236,12 +240,12 @@ def join(
         save_data_settings(folder, own)
     peer, swarm = peer_file_in(folder), read_swarm_file(folder / SWARM_FILE)
     peer = with_consent(peer, swarm, folder, trust)
-    if no_run or (needs_script(peer, swarm) and not script):
+    if no_run or (needs_script(peer, swarm) and not script and not until_done):
         click.echo(f"\nNext:\n  {run_command(folder, peer, swarm, script)}")
         if advice := consent_needed(peer, swarm):
             click.echo(f"\nThis device only connects and relays. It waits for {advice}")
     else:
-        run_here(folder, secret, _try_data(peer, swarm, folder, prewarmed), script=script)
+        run_here(folder, secret, _try_data(peer, swarm, folder, prewarmed), script=script, until_done=until_done)
 
 
 def _choose_discovery(

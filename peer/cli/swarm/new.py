@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import click
 
 from peer.cli.brief import answered, is_brief, one_line_for_files
-from peer.cli.daemon_process import run_here, with_script
+from peer.cli.daemon_process import restart_command, run_here, until_done_option
 from peer.cli.init import (
     DATA_HELP,
     SWARM_FILE,
@@ -38,7 +38,7 @@ from peer.cli.swarm.guarantee import checked_epsilon, declare_public, show_guara
 from peer.cli.swarm.successor import settings_now, successor_task
 from peer.cli.swarm.trial import after_trial, device_option, prepare_trial
 from peer.cli.swarm.values import settings_in
-from peer.cli.terminal import command_for, folder_argument, is_terminal, peer_file_in
+from peer.cli.terminal import folder_argument, is_terminal, peer_file_in
 from peer.cli.tickets import public_network_option
 from peer.config.column_map import command_to_add
 from peer.config.components import SCRIPT_TASK, run_command
@@ -86,6 +86,7 @@ class Invocation(NamedTuple):
     keep_optimizer: bool
     public_schema: bool
     runs: bool
+    until_done: bool
     yes: bool
     script: tuple[str, ...]
     flower: FlowerSettings | None
@@ -174,6 +175,7 @@ class Invocation(NamedTuple):
 @device_option
 @click.option("--no-train", is_flag=True, help="This device only connects and relays: needs no torch.")
 @click.option("--run", "runs", is_flag=True, help="Also start the device, and print a ticket for the other members.")
+@until_done_option
 @click.option("-y", "--yes", is_flag=True, help="Accept all defaults.")
 def new(**options: Any) -> None:
     """Create a swarm, with the device in DIR (default: here) as its founder.
@@ -203,7 +205,7 @@ def new(**options: Any) -> None:
         return
     if (folder / SWARM_FILE).exists():
         start_it = (
-            f", or start this device: {with_script(command_for('run', folder), call.script)}" if call.runs else ""
+            f", or start this device: {restart_command(folder, call.script, call.until_done)}" if call.runs else ""
         )
         raise ConfigError(f"{folder / SWARM_FILE}: exists already; name another folder for a new swarm{start_it}")
 
@@ -223,7 +225,7 @@ def new(**options: Any) -> None:
     if call.runs:
         others = max(1, plan.swarm.rounds.start_members - peer.train.enabled)
         click.get_current_context().close()  # ends the trial's process, and removes temporary files
-        run_here(folder, secret, script=call.script, options=("--invites", str(others)))
+        run_here(folder, secret, script=call.script, options=("--invites", str(others)), until_done=call.until_done)
 
 
 def _check_options(call: Invocation, request: SwarmRequest, *, trains: bool) -> None:
@@ -245,6 +247,7 @@ def _check_options(call: Invocation, request: SwarmRequest, *, trains: bool) -> 
             call.flower and (request.start or call.keep_optimizer or len(call.origins) > 1)
         ),
         f"{no_script} --no-train": has_code and not trains,
+        "--until-done needs --run": call.until_done and not call.runs,
         "--template only writes a file; leave out --run": call.runs and call.template,
         "--run needs the script's command at the end, such as: -- python train.py": (
             call.runs and request.task == SCRIPT_TASK and not has_code and trains
