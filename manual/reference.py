@@ -198,7 +198,7 @@ def _default(setting: Setting) -> str:
 def _takes(setting: Setting) -> str:
     """Return the choices or limits of a setting, or its type if it has no default value."""
     if values := expected_values(setting):
-        return _choices(values, setting.meaning)
+        return _choices(list(map(str, values)), setting.meaning)
     signs = {"≥": "ge", ">": "gt", "≤": "le", "<": "lt"}
     limits = {sign: limit for sign, name in signs.items() if (limit := getattr(setting.kind, name, None)) is not None}
     if limits:

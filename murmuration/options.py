@@ -35,6 +35,7 @@ class CreateOptions(DeviceOptions, total=False):
     add_class: str | Sequence[str]
     from_: Folder | Sequence[Folder]
     keep_optimizer: bool
+    newest_edition: bool
     start: Folder
     method: str
     attackers: int

@@ -23,6 +23,7 @@ from netsim.scenario.scenario_file import BASELINES, MAX_PEERS, Scenario, Site
 from netsim.scenario.user_code import code_digest, plug_ins_in
 from netsim.scenario.variants import as_baseline, merged, variant_tables
 from peer.config.declarations import Section, settings_by_path, value_at
+from peer.config.editions import changes_for_edition
 from peer.config.reading import read_swarm_file, read_toml, settings_of
 from peer.config.recipes import DEFAULT, steps_without_hops, without_recipe
 from peer.config.swarm_file import SwarmFile
@@ -501,6 +502,8 @@ def _overridden(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
         table = without_recipe(table, places=IN_SCENARIOS)
         if scenario.recipe == DEFAULT and scenario.topology.method_graph.name == HOPS.name:
             table["topology"].pop("overlay", None)
+    if "method.edition" in settings:
+        settings = {**changes_for_edition(as_tables(scenario), settings["method.edition"]), **settings}
     for path, value in settings.items():
         _set(table, path, copy.deepcopy(value))  # a later path may lead into it
     changed = _with_files(scenario_of(table, "--set"), lambda file: file.expanduser().absolute())

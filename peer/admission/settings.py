@@ -27,6 +27,7 @@ from peer.core.admission.revisions import DatedRevision, Revision, in_force, sup
 from peer.core.messages import PeerId, PublicKey
 from peer.errors import ConfigError, UnknownSettingError
 from peer.planning.checks import check_components
+from peer.planning.choices import with_replaced
 from peer.state.schema import Entries, read
 from peer.system.atomic import atomic_write
 
@@ -100,6 +101,8 @@ class LiveSettings:
                 f"ticket: `murmuration swarm new NEW_DIR --from DIR --run-config {option} --run`"
             )
         changes = self._completed(changes)
+        if self.genesis.method.edition:  # in other swarms, a command changes only what it names
+            changes = {**changes, **with_replaced(self.coming(), changes)}
         if self._checked(changes) == self.coming():
             raise ConfigError("the settings already have these values")
         return await self._publish(Revision(dict(changes), self._begins(pace, changes)))

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import MethodSettings
+from peer.config.toml_text import as_tables
 
 Table = Mapping[str, Any]
 
@@ -23,6 +24,7 @@ class Edition:
 
     ends_process: bool = False  # a script's process ends once it has judged the version
     loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
+    lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
 
@@ -34,6 +36,7 @@ EDITIONS: Mapping[int, Edition] = {
     1: Edition(
         ends_process=True,
         loader_gives_epochs=True,
+        lean_checkpoints=True,
         of_scripts={
             "selector": {"name": "trained"},
             "layout": "canonical",
@@ -80,3 +83,16 @@ def with_edition(given: Table) -> Table:
     """Return parsed TOML with its edition expanded. Written settings override the edition."""
     values = edition_values(given)
     return {**given, "method": {**values, **given["method"]}} if values else given
+
+
+def changes_for_edition(table: Table, number: object) -> dict[str, Any]:
+    """Return the values, by path, that move resolved settings to an edition.
+
+    They replace only the values that a file of the present edition could leave out.
+    """
+    method = table["method"]
+    defaults = as_tables(MethodSettings())
+    before = defaults | edition_values(table)
+    after = defaults | edition_values({**table, "method": {**method, "edition": number}})
+    moved = {key: value for key, value in after.items() if method[key] == before[key] != value}
+    return {f"method.{key}": value for key, value in {**moved, "edition": number}.items()}

@@ -43,7 +43,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         Literal[0, 1],
         setting(
             "A fixed set of behaviours, and of values for the settings that this table leaves out. Written settings "
-            "override it. `swarm new` writes the newest edition for a script. 0: none.",
+            "override it. 1: that of release 0.9.0, which `swarm new` writes for a script. 0: none.",
             since="0.9.0",
         ),
     ] = 0
@@ -401,6 +401,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             "Whether the rounds of a script grow only up to local_epochs, so that it mixes as often as FedAvg.",
             used_if="mixes_in_rounds",
             since="0.8.0",
+            change="between rounds",
         ),
     ] = False
     pairs_from: Annotated[
@@ -422,7 +423,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         int,
         setting(
             "Replaces squares_every for scripts that send changes. They share the squares first in the second round, "
-            "and Adam gets them again in every round. Their checkpoints are smaller too. 0: off.",
+            "and Adam gets them again in every round. Without an edition, it also makes their checkpoints smaller. "
+            "0: off.",
             unit="rounds",
             ge=0,
             le=1_000_000,

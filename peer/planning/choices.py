@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from aggregation.mixers import registry as mixers
 from peer.config.changes import changed
+from peer.config.declarations import value_at
 from peer.config.recipes import steps_without_hops
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import with_recorded_traits
@@ -24,10 +25,7 @@ def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFil
     for path in settings:
         if path.partition(".")[0] not in SECTIONS or path in ("rounds.versions", "method.traits"):
             raise ConfigError(f"--set cannot choose {path}; it takes most settings of {', '.join(SECTIONS)}")
-    if any(path.startswith(STEPS) for path in settings):
-        settings = {"method.max_growth": 0.0, **settings}
-    if swarm.method.script_fit != "off":
-        settings = {**_replaced_for_script(settings), **settings}
+    settings = with_replaced(swarm, settings)
     if settings:
         had_hops = swarm.topology.name == "hops"
         swarm = replace(changed(swarm, settings), recipe=swarm.recipe)
@@ -35,6 +33,17 @@ def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFil
             steps = steps_without_hops(swarm.recipe, swarm.method)
             swarm = replace(swarm, method=replace(swarm.method, gossip_steps=steps))
     return replace(swarm, method=with_recorded_traits(swarm.method))
+
+
+def with_replaced(swarm: SwarmFile, written: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `written` values, and the changes that turn off the automatic choices which they replace.
+
+    A value counts because it is written, even if it equals the default. `swarm new` and `swarm set` both use this.
+    """
+    replaced = {"method.max_growth": 0.0} if any(path.startswith(STEPS) for path in written) else {}
+    if swarm.method.script_fit != "off":
+        replaced |= _replaced_for_script({**replaced, **written})
+    return {path: value for path, value in replaced.items() if value != value_at(swarm, path)} | dict(written)
 
 
 def _replaced_for_script(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from peer.config.components import SCRIPT_TASK
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.swarm_file import PrivacySettings, SwarmFile
 from peer.planning.chosen_task import ChosenTask
@@ -18,6 +19,8 @@ from topology.registry import ComponentSpec
 
 def wants_trial(chosen: ChosenTask) -> bool:
     """Return whether a task must be tried, because it reads local data or the size of its model is unknown."""
+    if chosen.piece.name == SCRIPT_TASK:
+        return False
     return chosen.data is not None or not tasks.is_builtin(chosen.piece.name) or bool(chosen.piece.params)
 
 

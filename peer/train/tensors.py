@@ -375,6 +375,16 @@ def take_values(model: nn.Module, content: bytes, name: str) -> None:
     """Copy the tensors in `content`, the file `name`, into `model`. Raises `TrainerError` if they do not fit."""
     trees = (unwrapped(model), model)  # the file has canonical or written names
     tensors = {key: one for tree in trees for key, one in (*tree.named_parameters(), *tree.named_buffers())}
+    _copy_by_name(tensors, content, name)
+
+
+def take_flat_values(x_D: Tensor, space: ParamSpace, content: bytes, name: str) -> None:
+    """Do the same for a flat model with the layout `space`."""
+    views = {key: x_D[one.span].view(one.shape) for one in space.segments for key in (one.shared_name, one.name)}
+    _copy_by_name(views, content, name)
+
+
+def _copy_by_name(tensors: dict[str, Tensor], content: bytes, name: str) -> None:
     try:
         found = safetensors.torch.load(content)
     except safetensors.SafetensorError as error:

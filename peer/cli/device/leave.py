@@ -13,12 +13,13 @@ import msgspec
 
 from peer.cli.daemon_process import run_here, stop_process
 from peer.cli.device.service import warn_of_service
-from peer.cli.init import folder_named, make_file, relative_path
+from peer.cli.init import SWARM_FILE, folder_named, make_file, relative_path
 from peer.cli.passphrases import VARIABLE, passphrase_for
 from peer.cli.status_view import status_of
 from peer.cli.swarm.join import join
 from peer.cli.terminal import PEER_FILE, folder_argument, peer_file_in, trust_option
 from peer.cli.tickets import display_name, names_of, ticket_in
+from peer.config.components import needs_script
 from peer.config.peer_file import IdentitySettings, PeerFile, SwarmSettings
 from peer.config.reading import INIT, read_settings, read_swarm_file
 from peer.config.template import peer_toml
@@ -167,7 +168,8 @@ def move(ctx: click.Context, folder: Path, new: Path | None, trust: str, no_run:
     if not no_run:
         stop_process(peer, pid)
         warn_of_service(folder)
-        run_here(new, secret)
+        if not needs_script(peer_file_in(new), read_swarm_file(new / SWARM_FILE)):  # `join` has shown that command
+            run_here(new, secret)
 
 
 def _passphrase_of(key: Path) -> str | None:

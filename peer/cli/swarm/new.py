@@ -35,13 +35,13 @@ from peer.cli.swarm.founder import (
     write_device,
 )
 from peer.cli.swarm.guarantee import checked_epsilon, declare_public, show_guarantee
-from peer.cli.swarm.successor import settings_now, successor_task
+from peer.cli.swarm.successor import in_newest_edition, settings_now, successor_task
 from peer.cli.swarm.trial import after_trial, device_option, prepare_trial
 from peer.cli.swarm.values import settings_in
 from peer.cli.terminal import folder_argument, is_terminal, peer_file_in
 from peer.cli.tickets import public_network_option
 from peer.config.column_map import command_to_add
-from peer.config.components import SCRIPT_TASK, run_command
+from peer.config.components import SCRIPT_TASK, has_flower_app, run_command
 from peer.config.peer_file import FlowerSettings
 from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile
@@ -84,6 +84,7 @@ class Invocation(NamedTuple):
     template: str | None
     origins: tuple[Path, ...]
     keep_optimizer: bool
+    newest_edition: bool
     public_schema: bool
     runs: bool
     until_done: bool
@@ -122,6 +123,9 @@ class Invocation(NamedTuple):
 )
 @click.option(
     "--keep-optimizer", is_flag=True, help="With --from, keep the optimizer's state. Members get its mean gradients."
+)
+@click.option(
+    "--newest-edition", is_flag=True, help="With --from, give a script's swarm the newest edition (method.edition)."
 )
 @click.option(
     "--start", type=click.Path(path_type=Path), metavar="FILE", help="Start from a model that a simulation has saved."
@@ -212,7 +216,7 @@ def new(**options: Any) -> None:
     request, plan = _ask_and_draft(call, request, trains=not device.no_train)
     _ask_for_consent(call, plan)
     peer = choose_device(folder, next(iter(call.origins), None), device, takes_default=call.yes)
-    tries = peer.train.enabled and not call.flower and wants_trial(plan.task)
+    tries = peer.train.enabled and wants_trial(plan.task)
     plan = after_trial(plan, peer.train.device) if tries else plan.fitted(None)
     with one_line_for_files(relative_path(folder)):
         key = key_in(folder)
@@ -239,10 +243,11 @@ def _check_options(call: Invocation, request: SwarmRequest, *, trains: bool) -> 
             call.flower and (call.script or call.param or request.test or request.added or request.epsilon)
         ),
         "--keep-optimizer needs --from": call.keep_optimizer and not call.origins,
+        "--newest-edition needs --from": call.newest_edition and not call.origins,
         "--start and --from name two models; leave one out": request.start and call.origins,
         f"{no_script} --task {request.task}": has_code and request.task not in (None, SCRIPT_TASK),
         f"{no_script} --data": has_code and call.data,
-        f"{no_script} --from and --start": call.script and has_model,
+        f"{no_script} --start": call.script and request.start,
         "a Flower app continues from one device; leave out --start, --keep-optimizer and a second --from": (
             call.flower and (request.start or call.keep_optimizer or len(call.origins) > 1)
         ),
@@ -270,7 +275,7 @@ def _ask_and_draft(call: Invocation, request: SwarmRequest, *, trains: bool) -> 
     if call.data and trains:
         prepare_trial()
     if call.origins:
-        return _draft_successor(call, request)
+        return _draft_successor(call, request, trains=trains)
     if call.flower:
         request, task = choose_app(call.flower, call.run_config, request)
     else:
@@ -304,13 +309,24 @@ def _ask_for_task(call: Invocation, request: SwarmRequest, *, trains: bool) -> S
     return replace(request, task=task, data=data)
 
 
-def _draft_successor(call: Invocation, request: SwarmRequest) -> tuple[SwarmRequest, SwarmPlan]:
-    devices = [device_in(origin, only_weights=bool(call.flower)) for origin in call.origins]
+def _draft_successor(call: Invocation, request: SwarmRequest, *, trains: bool) -> tuple[SwarmRequest, SwarmPlan]:
+    devices = [device_in(origin, only_weights=True) for origin in call.origins]
+    if devices[0].swarm.task.name == SCRIPT_TASK and not has_flower_app(devices[0].swarm):
+        if request.task not in (None, SCRIPT_TASK) or call.keep_optimizer:
+            raise ConfigError("--from: that swarm trains with a script; leave out --task and --keep-optimizer")
+        request = replace(request, task=SCRIPT_TASK)
+        _check_options(call, request, trains=trains)
+    elif call.script:
+        raise ConfigError("--from: that swarm trains without a script; leave out --from or the script")
+    elif call.newest_edition:
+        raise ConfigError("--newest-edition: only the swarms of scripts get editions; --method fits the method again")
     if call.data:
         request = replace(request, data=data_given(call.data, example=""))
     temporary = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))
     ask = partial(_ask_about_data, takes_default=call.yes)
     old = settings_now(devices[0].peer) or devices[0].swarm
+    if call.newest_edition:
+        old = in_newest_edition(old)
     if call.flower:
         request = replace(request, start_members=request.start_members or old.rounds.start_members)
         request, task = choose_app(call.flower, call.run_config, request, devices[0])

@@ -7,12 +7,16 @@ from itertools import chain
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
 from peer.cli.model.source import ModelSource, running_user_code
+from peer.config.changes import changed
 from peer.config.disclosure import Disclosure
+from peer.config.editions import NEWEST, changes_for_edition
 from peer.config.peer_file import PeerFile
 from peer.config.reading import settings_of
 from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.config.toml_text import as_tables, toml_value
 from peer.control.calls import SETTINGS
 from peer.control.client import NoDaemonError
 from peer.errors import ConfigError
@@ -101,6 +105,15 @@ def _write_mean_model(
         model_of += " and the optimizer's state" if moments else " (the optimizer has no state to keep)"
     click.echo(f"begins  with the {model_of} of {old.swarm.name!r}, round {stored.round}", err=True)
     return source
+
+
+def in_newest_edition(old: SwarmFile) -> SwarmFile:
+    """Return the settings of a script's swarm in the newest edition, and print those that change."""
+    changes = changes_for_edition(as_tables(old), NEWEST)
+    changes.pop("method.site_weights", None)  # rows need further settings, which --site-weights adds
+    for path, value in changes.items():
+        click.echo(f"sets    {path} = {toml_value(value)}", err=True)
+    return replace(changed(old, changes), recipe=old.recipe)
 
 
 def settings_now(peer: PeerFile) -> SwarmFile | None:

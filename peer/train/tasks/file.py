@@ -209,7 +209,7 @@ class ScriptTask:
     """
 
     class Config(Parameters, frozen=True):
-        """`swarm new --flower` writes these parameters. A script has none."""
+        """`swarm new --flower` writes these parameters. A script has only a start, and only after `--from`."""
 
         flower: str = ""
         """The strategy of the Flower app that all members run."""
@@ -218,11 +218,11 @@ class ScriptTask:
         shares_metrics: bool = False
         """Whether the ServerApp of each site gets the metrics of all sites."""
         start: str = ""
-        """File beside swarm.toml with the app's initial arrays."""
+        """File beside swarm.toml with the app's initial arrays, or with the script's first weights."""
         start_sha256: FileHash = ""
 
         def __post_init__(self) -> None:
-            if bool(self.flower) != bool(self.start) or ((self.run_config or self.shares_metrics) and not self.flower):
+            if (self.flower and not self.start) or ((self.run_config or self.shares_metrics) and not self.flower):
                 raise ValueError("a script brings its own model and settings; only `swarm new --flower` sets these")
 
     def __init__(self, config: Config) -> None:  # noqa: ARG002  the interface of tasks

@@ -26,7 +26,7 @@ def new_swarm(recipe="hops", **settings):
 def swarm_of_0_7(**settings):
     """Return the settings that release 0.7.0 has written for a script."""
     released = {"mean_rounds": 8, "script_squares": "small", "limits_momentum": False, "limits_growth": False}
-    released |= {"pairs_from": 0, "held_squares_every": 0, "half_start": False}
+    released |= {"edition": 0, "pairs_from": 0, "held_squares_every": 0, "half_start": False}
     return new_swarm(**released | settings)
 
 

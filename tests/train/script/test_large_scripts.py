@@ -2,6 +2,7 @@
 
 import shutil
 import threading
+from functools import partial
 
 import pytest
 import torch
@@ -13,7 +14,7 @@ from peer.config.changes import changed
 from peer.config.features import hops_of
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.requests import Train
-from peer.train.client.settings import SMALL_DISK
+from peer.train.client.settings import SMALL_DISK, TrainConfig
 from peer.train.client.version_requests import TakeHalfStart, WriteHalfStart
 from peer.train.script.script import Script
 from peer.train.script_settings import with_hops_for
@@ -57,7 +58,7 @@ def site(folder, swarm, model=None, *, scale=1.0, on_step=lambda: None, **option
 
 
 def test_the_steps_run_while_a_checkpoint_is_written_and_do_not_change_it(tmp_path, monkeypatch):
-    swarm = new_swarm(local_steps=2, held_squares_every=0)  # so that checkpoints are whole
+    swarm = new_swarm(local_steps=2, edition=0, held_squares_every=0)  # so that checkpoints are whole
     has_stepped, commit, order = threading.Event(), SnapshotStore.commit, []
 
     def slow_commit(store, kind, *arguments, **named):
@@ -118,8 +119,18 @@ def checkpoints_in(folder):
     return sorted(folder.glob("checkpoint-*.safetensors"))
 
 
-@pytest.mark.parametrize(("held", "models", "count"), [(16, 2.5, 2), (0, 8.0, 3)])
-def test_checkpoints_of_a_new_swarm_are_lean(tmp_path, monkeypatch, held, models, count):
+@pytest.mark.parametrize(
+    ("settings", "keep", "models", "count"),
+    [
+        ({}, 3, 2.5, 2),
+        ({}, 2, 2.5, 2),
+        ({"squares_every": 4}, 3, 2.5, 2),
+        ({"edition": 0}, 3, 2.5, 2),
+        ({"edition": 0, "held_squares_every": 0}, 3, 8.0, 3),
+    ],
+)
+def test_checkpoints_of_a_new_swarm_are_lean(tmp_path, monkeypatch, settings, keep, models, count):
+    monkeypatch.setattr("tests.train.script.sites.TrainConfig", partial(TrainConfig, keep=keep))
     commit, counts = SnapshotStore.commit, []
 
     def counted_commit(store, kind, *arguments, **named):
@@ -127,16 +138,18 @@ def test_checkpoints_of_a_new_swarm_are_lean(tmp_path, monkeypatch, held, models
         return commit(store, kind, *arguments, **named)
 
     monkeypatch.setattr(SnapshotStore, "commit", counted_commit)
-    one, _ = trained_pair(tmp_path, new_swarm(local_steps=2, held_squares_every=held), 5, checkpoint_every_s=0.0)
+    one, _ = trained_pair(tmp_path, new_swarm(local_steps=2, **settings), 5, checkpoint_every_s=0.0)
     one.trainer.close()
     sizes = [path.stat().st_size / (4 * one.opened.width) for path in checkpoints_in(tmp_path / "a")]
     assert len(sizes) == count
     assert sizes[-1] == pytest.approx(models, abs=0.1)
-    assert max(counts) == (2 if held else 4)
+    assert max(counts) == (2 if count == 2 else 4)
 
 
 @pytest.mark.parametrize("restarted", ["a", "ab"])
-@pytest.mark.parametrize("settings", [{}, {"mean_rounds": 8}], ids=["mean of two", "running mean"])
+@pytest.mark.parametrize(
+    "settings", [{}, {"mean_rounds": 8}, {"squares_every": 4}], ids=["mean of two", "running mean", "own period"]
+)
 def test_a_swarm_continues_from_lean_checkpoints_with_one_model_and_its_squares(tmp_path, restarted, settings):
     swarm = new_swarm(local_steps=2, **settings)
     sites = trained_pair(tmp_path, swarm, 12)
@@ -192,7 +205,7 @@ def test_steps_that_diverge_leave_no_squares(tmp_path):
 def test_a_small_disk_is_named_before_the_first_step(tmp_path, monkeypatch, held, free_models, warns):
     usage = shutil.disk_usage(tmp_path)._replace(free=free_models * 4 * 6760)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    assert (SMALL_DISK in dict(site(tmp_path / "a", new_swarm(held_squares_every=held)).notices)) == warns
+    assert (SMALL_DISK in dict(site(tmp_path / "a", new_swarm(edition=0, held_squares_every=held)).notices)) == warns
 
 
 # First weights --------------------------------------------------------------------------------------------------------
