@@ -123,6 +123,7 @@ from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor
 from peer.train.team.task_files import consent_needed
+from peer.versions.completion import RunEnd
 from peer.versions.service import VersionService
 from topology.families import registry as families
 
@@ -137,9 +138,11 @@ async def run_daemon(
     identity: Identity,
     script: Sequence[str] = (),
     prewarmed: PrewarmedTrainer | None = None,
+    on_done: Callable[[RunEnd], None] | None = None,
 ) -> None:
     """Run until cancelled. `script` is a command that trains in place of our trainer. `prewarmed` is the first trainer.
 
+    With `on_done`, the daemon also stops at the end of the run, after it has called that function.
     A device only connects and relays until its owner agrees to run the swarm's code.
 
     Raises `ConfigError` for an unusable setting, or for a state folder of another device or swarm. Raises `StoreError`
@@ -168,7 +171,10 @@ async def run_daemon(
                     prewarmed=prewarmed,
                 )
                 daemon = Daemon(peer, swarm, identity, transport, executor if trains else None, reach, memory)
-                await daemon.run()  # returns only if another device uses our key
+                if on_done is None:
+                    await daemon.run()  # returns only if another device uses our key
+                elif await daemon.run_until_done(on_done):
+                    return
             await daemon.wait_for_key(partial(new_transport, []))
 
 
@@ -284,6 +290,21 @@ class Daemon:
             await self._run(task_status)
         finally:
             self.store.close()
+
+    async def run_until_done(self, on_done: Callable[[RunEnd], None]) -> bool:
+        """Like `run`, but call `on_done` and stop at the end of the run. Returns whether that has happened."""
+
+        async def stop_when_done() -> None:
+            on_done(await self.versions.until_done(self.reporting.status))
+            running.cancel()
+
+        running = trio.CancelScope()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stop_when_done)
+            with running:
+                await self.run()
+            nursery.cancel_scope.cancel()
+        return running.cancel_called
 
     async def _run(self, task_status: trio.TaskStatus[ControlAddress]) -> None:
         async with trio.open_nursery() as nursery:

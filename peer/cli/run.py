@@ -19,7 +19,15 @@ import click
 import msgspec
 
 from peer.cli.consent import with_consent
-from peer.cli.daemon_process import running_process, script_of, status_of_process, stop_process, with_script
+from peer.cli.daemon_process import (
+    restart_command,
+    running_process,
+    script_of,
+    status_of_process,
+    stop_process,
+    until_done_option,
+    with_script,
+)
 from peer.cli.passphrases import passphrase_for
 from peer.cli.scripts import WithScript, plain_line
 from peer.cli.status_view import SwarmView, short_view, swarm_view_of
@@ -34,6 +42,7 @@ from peer.cli.terminal import (
     single_keys,
     trust_option,
     until_interrupted,
+    with_commands,
 )
 from peer.cli.tickets import invitation_lines, may_make_tickets, warning_about
 from peer.control.calls import PAUSE, TICKET, PauseRequest, TicketMade
@@ -59,6 +68,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
     from peer.config.peer_file import LogSettings, PeerFile
+    from peer.versions.completion import RunEnd
 
 LOG_FILE = "log"  # in the state folder, while a terminal shows the view
 REFRESH_S = 1.0
@@ -74,18 +84,24 @@ _MAX_PAUSE_S = 365 * 86_400
 @folder_argument
 @trust_option
 @click.option("--log", "shows_log", is_flag=True, help="Print the log instead of the view.")
+@until_done_option
 @click.option("--invites", type=click.IntRange(min=0), default=0, hidden=True)  # for `swarm new --run`
 @click.option("--background", is_flag=True, hidden=True)  # for `murmuration.Device`: the log goes to the state folder
-def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool) -> None:
+def run(
+    script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool, until_done: bool
+) -> None:
     """Run the daemon of the device in DIR (default: here) until Ctrl-C. A second Ctrl-C ends it without saving.
 
     A terminal shows the device's progress and problems, and the log goes to DIR/state/log. Without a terminal, the log
     goes to standard error as JSON lines.
 
     `murmuration run DIR -- python train.py` trains with a script that calls `murmuration.join`.
+
+    With --until-done, the command ends when the version exists and the online members have it. It waits up to 10
+    minutes for sites that have gone offline. Three failures without progress end it too.
     """
     try:
-        _run_device(script, folder, trust, shows_log, invites, background)
+        _run_device(script, folder, trust, shows_log, invites, background, until_done)
     except* UnavailableError as group:  # exit code 1, because a service manager does not restart after code 2
         error = first_error(group)
         if isinstance(error, LockedError) and error.path.name == "daemon.lock":
@@ -104,7 +120,7 @@ def _advising_update() -> Iterator[None]:
 
 
 def _run_device(
-    script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool
+    script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool, until_done: bool
 ) -> None:
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
     from peer.config.components import check_script, check_site_privacy, has_flower_app
@@ -125,7 +141,7 @@ def _run_device(
     peer = with_consent(peer, swarm, folder, trust)
     check_local_data(peer, swarm, folder / PEER_FILE)
     check_script(script, peer, swarm, folder)
-    again = with_script(command_for("run", folder), script)
+    again = restart_command(folder, script, until_done)
     if peer.train.enabled and has_flower_app(swarm):
         script = trainer_command(peer.flower, folder / PEER_FILE)
     identity = Identity.load(peer.identity.key, passphrase_for(peer.identity.key))
@@ -133,6 +149,8 @@ def _run_device(
         _prewarm_trainer(peer) if peer.train.enabled and not script and not consent_needed(peer, swarm) else None
     )
     from peer.monitoring.logs import configure_logs
+
+    ends: list[RunEnd] = []
 
     def serve(show: Callable[[str], None], on_stop: Callable[[], None] = lambda: None) -> None:
         with long_lived_objects():  # after the checks, because trio and libp2p are slow to import
@@ -142,20 +160,34 @@ def _run_device(
 
         if invites:
             _invite_when_started(peer, folder, invites, show)
-        trio.run(until_interrupted, partial(run_daemon, peer, swarm, identity, script, prewarmed), on_stop)
+        on_done = ends.append if until_done else None
+        trio.run(until_interrupted, partial(run_daemon, peer, swarm, identity, script, prewarmed, on_done), on_stop)
 
     log_file = peer.log.file or peer.store.folder / LOG_FILE
     if shows_log or background or not _has_view(peer.log):
         file = log_file if background else peer.log.file
         configure_logs(msgspec.structs.replace(peer.log, file=None if shows_log else file))
         serve(click.echo)
-        return
-    view = RunView(peer, folder, log_file, may_invite=may_make_tickets(peer, swarm, identity))
-    configure_logs(msgspec.structs.replace(peer.log, file=log_file), on_output=view.output.append if script else None)
-    with view.shown() as end_view:
-        serve(view.output.append, end_view)
-    with contextlib.suppress(OSError):  # the terminal may be closed
-        click.echo(f"Stopped. Start again: {again}", err=True)
+    else:
+        view = RunView(peer, folder, log_file, may_invite=may_make_tickets(peer, swarm, identity))
+        on_output = view.output.append if script else None
+        configure_logs(msgspec.structs.replace(peer.log, file=log_file), on_output=on_output)
+        with view.shown() as end_view:
+            serve(view.output.append, end_view)
+        if not until_done:
+            with contextlib.suppress(OSError):  # the terminal may be closed
+                click.echo(f"Stopped. Start again: {again}", err=True)
+    if ends:
+        _report_end(ends[0], folder, peer)
+    elif until_done:
+        raise MurmurationError(f"Stopped before the end. Continue: {again}")
+
+
+def _report_end(end: RunEnd, folder: Path, peer: PeerFile) -> None:
+    """Print the last line of a successful run, or raise the error that has the exit code of its failure."""
+    if end.result != "success":
+        raise (ConfigError if end.result == "unfit" else MurmurationError)(end.says)
+    click.echo(with_commands(f"{escape_unprintable(end.says)} Next: `murmuration export -o model`", folder, peer))
 
 
 def _invite_when_started(peer: PeerFile, folder: Path, uses: int, show: Callable[[str], None]) -> None:

@@ -52,6 +52,8 @@ ADVICE = (
     "method",
     "personal layers",
     "histograms",
+    "failed scripts",
+    "until done",
     *(activity.topic for activity in (OLDER_VERSIONS, COMMON_START, GAIN, OTHERS_GAIN)),
 )  # topics of notices that leave a device working
 ANYWHERE = 'net.listen = ["/ip4/0.0.0.0/tcp/4001", "/ip4/0.0.0.0/udp/4001/quic-v1"]'

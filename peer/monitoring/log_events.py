@@ -15,6 +15,7 @@ _STRANGER = "Another device sent a request or an answer that was invalid or late
 _DAEMON = {
     "daemon_started": "This device has started.",
     "stopping": "This device was asked to stop.",
+    "run_done": "This device stops, because its run with --until-done has ended.",
     "no_consent_to_code": "This device does not train until you allow the swarm's Python file to run.",
     "key_is_free": "The other device with this device's key has stopped, so this one continues.",
     "settings_changed": "A founder has changed the swarm's settings, and this device now uses the new values.",

@@ -245,12 +245,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 
 def resting_version(status: Status) -> VersionRow | None:
     """Return the current version if it is on this device and the swarm has nothing new to learn."""
-    version = status.version
-    if version is None:
-        return None
-    if version.state == "waiting" and version.is_resting:
-        return version.provisional
-    return version.current if version.state == "ready" else None
+    return status.version.resting if status.version else None
 
 
 def round_time_line(status: Status, names: Mapping[str, str]) -> str:

@@ -129,6 +129,11 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
         """The metric of `headline` in words, or ""."""
         return self.headline._in_words() + ", perhaps too high" * self.headline.may_be_too_high
 
+    @property
+    def facts(self) -> str:
+        """Its members, metric and hash in words."""
+        return "; ".join(filter(None, [self.attendance, self.figure, f"hash {self.hash[:HASH_DIGITS]}"]))
+
     def _in_words(self) -> str:
         if self.value is None:
             return ""
@@ -163,6 +168,13 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
     awaited: tuple[str, ...] = ()  # the names of some members whose next step the agreement waits for
     is_stuck: bool = False  # a step keeps failing on this device, and a notice has the cause
 
+    @property
+    def resting(self) -> VersionRow | None:
+        """The newest version, if it is on this device and the swarm has nothing new to learn."""
+        if self.state == "waiting" and self.is_resting:
+            return self.provisional
+        return self.current if self.state == "ready" else None
+
     def in_words(self) -> str:
         """Return a few sentences, and the command that comes next."""
         newest = self.provisional or self.current
@@ -170,9 +182,8 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
             return self._of_next()
         if self.state == "fetching":
             return f"{newest.title} is agreed. This device is downloading and checking its model."
-        facts = "; ".join(filter(None, [newest.attendance, newest.figure, f"hash {newest.hash[:HASH_DIGITS]}"]))
         notes = newest.unlearned_note + self.default_note
-        ready = f"{newest.outcome}{', after a rollback' * newest.is_rollback}: {facts}.{notes}{newest.advice}"
+        ready = f"{newest.outcome}{', after a rollback' * newest.is_rollback}: {newest.facts}.{notes}{newest.advice}"
         if self.state == "ready" and newest.flaw:
             return ready
         if self.state == "ready":

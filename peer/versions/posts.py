@@ -32,6 +32,7 @@ from peer.core.versions.posts import (
     FounderOrder,
     MemberPosts,
     ModelOffer,
+    RunState,
     SetAside,
     SiteState,
     VoterOrder,
@@ -47,7 +48,7 @@ from peer.state.shared_state import SharedState
 
 VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "order"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
-ROLLBACK, SET_ASIDE, START = "rollback", "set-aside", "start"
+ROLLBACK, SET_ASIDE, START, RUN = "rollback", "set-aside", "start", "run"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1")  # of the two candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
@@ -181,6 +182,7 @@ class PostBoard:
             rollback=_post(entries, ROLLBACK, FounderOrder),
             set_aside=_post(entries, SET_ASIDE, SetAside),
             start=_post(entries, START, FirstWeights),
+            run=_post(entries, RUN, RunState),
             curve=_post(entries, CURVE, LossCurve),
             approval=_post(entries, APPROVAL, Approval),
             provisional=_post(entries, PROVISIONAL, ProvisionalId),

@@ -3,14 +3,17 @@
     shared state ─▶ PostBoard ─▶ LogVoter ─────────────▶ the log ─▶ ledger, models in the store, status
                         └──────▶ VersionedTraining ─▶ the learning loop and the trainer
 
-It does nothing until `rounds.versions` is on.
+Until `rounds.versions` is on, it only reports failed scripts.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 
 from peer.admission.service import AdmissionService
+from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
@@ -23,8 +26,10 @@ from peer.learning.shell import LearningLoop
 from peer.node.device_parts import DeviceParts
 from peer.quoting import listed, short_id
 from peer.state.shared_state import SharedState
-from peer.status.failures import COMMON_START, OLDER_VERSIONS, VERSION_STEP
+from peer.status.device import Status
+from peer.status.failures import COMMON_START, OLDER_VERSIONS, PUBLISHING, VERSION_STEP
 from peer.status.versions import VersionRow, VersionState, VersionStatus
+from peer.versions.completion import RunEnd
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
 from peer.versions.left_out import note_left_out
@@ -35,7 +40,9 @@ from peer.versions.provisional import ProvisionalVersions
 from peer.versions.retries import Retries
 from peer.versions.reunion import note_reunions
 from peer.versions.review import VersionReview
+from peer.versions.run_state import RunReporter
 from peer.versions.training import VersionedTraining
+from peer.versions.until_done import UntilDone
 from peer.versions.voting import LogVoter
 
 MAX_MISSING = 8  # names in the status
@@ -74,6 +81,8 @@ class VersionService:
         self._kept_others: object = None
         self._rows: tuple[object, dict[Version, VersionRow]] = (None, {})
         self._member_log = MemberLog(self._files, self._board.own_id)
+        self._shared_state = state
+        self._run = RunReporter(self._board, device.notices, self.status)
 
     @property
     def is_on(self) -> bool:
@@ -86,9 +95,12 @@ class VersionService:
 
     async def run(self) -> None:
         """Follow the log and keep its models, until cancelled."""
-        while not (self.is_on or len(self._log)):
-            await self._board.changed()
+        if self._settings.genesis.task.name != SCRIPT_TASK:
+            await self._until_on()
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run.watch_failures)
+            nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
+            await self._until_on()
             for step in (
                 self._vote,
                 self._provisionals.step,
@@ -99,9 +111,18 @@ class VersionService:
                 nursery.start_soon(self._retries.repeat, step, self._board.changed)
             nursery.start_soon(self._retries.repeat, self._keep_others, self._board.changed, OLDER_VERSIONS)
 
+    async def _until_on(self) -> None:
+        while not (self.is_on or len(self._log)):
+            await self._board.changed()
+
+    async def until_done(self, status: Callable[[], Status]) -> RunEnd:
+        """Return when a run with `--until-done` ends. `status()` is that of the daemon."""
+        return await UntilDone(self._board, self._run, self._shared_state, self._notices, status).wait()
+
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
         self._learning = learning
+        self._run.follow(learning.supervisor)
         if not swarm.rounds.versions:
             await learning.run()
             return

@@ -31,6 +31,7 @@ from peer.errors import ConfigError, UnavailableError
 from peer.monitoring.logs import configure_logs
 from peer.store.ownership import only_one_daemon
 from peer.store.pause import Pause, PauseFile
+from peer.versions.completion import RunEnd
 from tests.control.a_status import a_status
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions
@@ -143,9 +144,26 @@ def test_a_device_that_is_already_running(
     assert capsys.readouterr().err == f"murmuration: {said}\n"
 
 
+@pytest.mark.usefixtures("started")
+@pytest.mark.parametrize(("result", "code"), [("success", 0), ("failure", 1), ("unfit", 2), (None, 1)])
+def test_until_done_ends_with_the_cause_and_its_exit_code(
+    device: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, result: Any, code: int
+) -> None:
+    async def run_daemon(*args: Any) -> None:
+        if result:
+            args[-1](RunEnd(result, "The cause."))
+        signal.raise_signal(signal.SIGTERM)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
+    assert exit_code_of(["run", str(device), "--until-done"]) == code
+    last = "".join(capsys.readouterr()).splitlines()[-1]
+    assert mentions(last, "The cause." if result else f"before the end … murmuration run {device} --until-done")
+
+
 def test_the_daemon_gets_what_the_files_say(device: Path, started: Started) -> None:
     assert exit_code_of(["run", str(device)]) == 0
-    ((peer, swarm, identity, script, _),) = started
+    ((peer, swarm, identity, script, _, _),) = started
     assert peer.store.folder == device / "state"
     assert (swarm.name, script) == ("digits", ())
     assert identity.peer_id.startswith("12D3KooW")

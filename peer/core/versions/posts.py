@@ -119,6 +119,15 @@ class FirstWeights(msgspec.Struct, frozen=True, array_like=True):
     rounded: Annotated[bytes, Source.MODEL] = b""  # the tensors that it has taken from a file in half precision
 
 
+class RunState(msgspec.Struct, frozen=True, array_like=True):
+    """The failures of a member's run, and the newest version for which it needs no other member any more."""
+
+    epoch: Annotated[Count, Source.PUBLIC] = 0
+    model: Annotated[Digest | None, Source.MODEL] = None
+    keeps_failing: Annotated[bool, Source.PUBLIC] = False  # its trainer fails repeatedly, without progress
+    has_script_failed: Annotated[bool, Source.PUBLIC] = False  # in the lines after its loop
+
+
 class MemberPosts(NamedTuple):
     """The parts of one member's document that concern versions."""
 
@@ -136,3 +145,4 @@ class MemberPosts(NamedTuple):
     rollback: FounderOrder | None = None  # the newest order of that kind, because `order` may have replaced it
     set_aside: SetAside | None = None
     start: FirstWeights | None = None
+    run: RunState | None = None  # None: version 0.8.0 or older

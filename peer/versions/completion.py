@@ -1,0 +1,149 @@
+"""Decides when a run with `--until-done` ends, and whether it is a success. It does no I/O.
+
+    the device cannot go on                  ─▶ a failure, at once
+    it is idle, and too few members train    ─▶ wait for them ─▶ a failure
+    it has the version, and its script ended ─▶ wait for the members that lack the version ─▶ the version decides
+
+A member's `RunState` outlasts its daemon. So the last site does not wait for those that have left with the version.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
+
+from peer.core.messages import PeerId
+from peer.core.versions.posts import MemberPosts
+from peer.core.versions.survey import Survey
+from peer.quoting import listed, short_id
+
+MAX_FAILURES = 3  # without progress
+OFFLINE_WAIT_S = 600.0  # enough for a restart; the job keeps its GPUs meanwhile
+ONLINE_WAIT_S = 3600.0  # for a download or a member's last rounds, which may never end
+MEETING_S = 10.0  # a device that has just started has the news of the online members after this time
+SETTLING_S = 2.0  # posts that are under way may still call for another version
+
+
+class FailureCount:
+    """Counts a trainer's failures since it last reached a new step. Repeating lost steps is no progress."""
+
+    def __init__(self) -> None:
+        self.number = 0
+        self._most_steps = 0
+
+    def note(self, steps: int, num_new_failures: int) -> None:
+        if steps > self._most_steps:
+            self._most_steps = steps
+            self.number = 0
+        self.number += num_new_failures
+
+
+class RunEnd(NamedTuple):
+    """The result of a run, and its cause in whole sentences. "unfit": a setting or a file must be changed."""
+
+    result: Literal["success", "failure", "unfit"]
+    says: str
+
+
+class LocalRun(NamedTuple):
+    """The facts about this device that a survey lacks."""
+
+    obstacle: RunEnd | None = None  # waiting does not remove it
+    has_versions: bool = True
+    awaits_start: bool = False  # too few members have been online for the first round
+    is_idle: bool = False  # it has no local steps to do
+    version: RunEnd | None = None  # the judgement of the version with which its training has ended
+    runs_last_lines: bool = False  # of its script
+    script_failure: str = ""  # a sentence
+
+
+class Outlook(NamedTuple):
+    """The `end` that follows if nothing changes for `wait_s`. `awaited` describes the members that could change it."""
+
+    end: RunEnd
+    wait_s: float
+    awaited: str = ""
+
+
+class Completion:
+    """Adds time to the outlooks of the member `own_id`."""
+
+    def __init__(self, own_id: PeerId, now: float) -> None:
+        self.outlook: Outlook | None = None
+        self._own_id = own_id
+        self._started_at = now
+        self._due_at = math.inf
+
+    def end(self, survey: Survey, local: LocalRun, now: float) -> RunEnd | None:
+        """Return the end of the run once it is due. Call it regularly."""
+        if local.obstacle is not None:
+            return local.obstacle
+        before = self.outlook
+        self.outlook = outlook = _outlook(survey, local, self._own_id)
+        if outlook is None:
+            return None
+        if before is None or before.wait_s != outlook.wait_s:
+            self._due_at = max(now + outlook.wait_s, self._started_at + MEETING_S)
+        if now < self._due_at or local.runs_last_lines:
+            return None
+        if local.script_failure:
+            return RunEnd("failure", f"{local.script_failure} {outlook.end.says}")
+        return outlook.end
+
+
+def names_of(survey: Survey, peers: Iterable[PeerId]) -> str:
+    """Return the members' names for a sentence."""
+    return listed(sorted(survey.name_of(peer) or short_id(peer) for peer in peers))
+
+
+def failing_members(survey: Survey) -> set[PeerId]:
+    """Return the members whose trainers fail again and again, or did so when they went offline."""
+    return {peer for peer, posts in survey.posts.items() if posts.run and posts.run.keeps_failing} - survey.gone
+
+
+def _outlook(survey: Survey, local: LocalRun, own_id: PeerId) -> Outlook | None:
+    if not local.has_versions:
+        turn_on = "A founder turns them on: `murmuration swarm set rounds.versions true`"
+        remedy = turn_on if survey.founders else "`murmuration swarm new` makes a swarm with versions."
+        return Outlook(RunEnd("unfit", f"This swarm makes no versions, which --until-done needs. {remedy}"), 0.0)
+    if local.version is not None:
+        return _handing_over(survey, local.version, own_id)
+    if needed := _needed_members(survey, local) - {own_id}:
+        awaited = f"{names_of(survey, needed)} (offline, paused or failing)"
+        return Outlook(RunEnd("failure", f"No version can be agreed without {awaited}."), OFFLINE_WAIT_S, awaited)
+    return None
+
+
+def _handing_over(survey: Survey, end: RunEnd, own_id: PeerId) -> Outlook:
+    others = survey.online.union(survey.sites) - survey.gone - {own_id}
+    lacking = {peer for peer in others if _lacks_version(survey, peer)}
+    if not lacking:
+        return Outlook(end, SETTLING_S)
+    end = end._replace(says=f"{end.says} It may be missing at {names_of(survey, lacking)}.")
+    if online := lacking & survey.online:
+        return Outlook(end, ONLINE_WAIT_S, f"{names_of(survey, online)} (still training or downloading)")
+    return Outlook(end, OFFLINE_WAIT_S, f"{names_of(survey, lacking)} (offline)")
+
+
+def _lacks_version(survey: Survey, peer: PeerId) -> bool:
+    """Return whether a member still needs others. Up to version 0.8.0, only its vote and its evaluation show that."""
+    posts, version = survey.posts.get(peer, MemberPosts()), survey.current
+    assert version is not None
+    if posts.run is not None:
+        return (posts.run.epoch, posts.run.model) != (survey.log.epoch, version.model)
+    if posts.site is None:
+        return posts.vote is not None and posts.vote.length < len(survey.log)
+    must_sign = any(one.peer == peer for one in version.contributors)
+    has_signed = peer in survey.evaluations(version.model) or peer in survey.log.evaluations(version)
+    return posts.site.epoch != survey.log.epoch or (must_sign and not has_signed)
+
+
+def _needed_members(survey: Survey, local: LocalRun) -> set[PeerId]:
+    """Return the absent members that keep this device waiting. A member that has not begun may still be in a queue."""
+    failing = failing_members(survey)
+    if local.awaits_start:
+        return failing
+    absent = {peer for peer in survey.voters if peer in failing or peer not in survey.learners}
+    has_begun = any(site.trained for site in survey.sites.values())
+    return absent if local.is_idle and has_begun and 2 * len(absent) >= len(survey.voters) else set()

@@ -1,0 +1,135 @@
+"""Publishes how this device's run has ended, and shows the failed scripts and trainers of all members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+import trio
+from msgspec.structs import replace
+
+from peer.core.messages import PeerId
+from peer.core.versions.posts import RunState
+from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.status.notices import Notices
+from peer.status.versions import VersionRow, VersionStatus
+from peer.status.waiting import Wait
+from peer.versions.completion import FailureCount, failing_members, names_of
+from peer.versions.posts import LOOK_S, RUN, PostBoard
+
+REPEATED = 2  # failures without progress; a restart often mends a single one
+OWN_FAILURE, FAILING_SITES, FAILED_SCRIPTS = "failure", "failing sites", "failed scripts"  # topics of notices
+
+
+class RunReporter:
+    """Reports on one device, over all its learning loops. `status()` is None while versions are off."""
+
+    def __init__(self, board: PostBoard, notices: Notices, status: Callable[[], VersionStatus | None]) -> None:
+        self.supervisor: TrainerSupervisor | None = None
+        self.failures = FailureCount()
+        self._board = board
+        self._notices = notices
+        self._status = status
+        self._num_counted = 0  # of the crashes under `supervisor`
+        self._last_error = ""
+        self._outdated = trio.Event()
+
+    def follow(self, supervisor: TrainerSupervisor) -> None:
+        """Switch to the trainer of a new learning loop."""
+        self.supervisor = supervisor
+        self._num_counted = 0
+
+    @property
+    def has_stopped_training(self) -> bool:
+        """Whether this device trains again only after news, or has no running trainer."""
+        survey = self._board.survey()
+        if self._board.own_id not in survey.learners:
+            return True
+        if self.supervisor is None:
+            return False
+        progress = self.supervisor.progress
+        has_recovered = survey.is_resting and self.supervisor.is_open and progress.num_failures > 0
+        return progress.state == "done" or progress.wait.reason is Wait.NEWS or has_recovered
+
+    @property
+    def _keeps_failing(self) -> bool:
+        return self.failures.number >= REPEATED and not (self.has_stopped_training and self._final_version)
+
+    @property
+    def _final_version(self) -> VersionRow | None:
+        """The version at which the swarm rests, once this device has it and needs no further rounds."""
+        status = self._status() if self.has_stopped_training or self.failures.number >= REPEATED else None
+        return status.resting if status else None
+
+    @property
+    def script_failure(self) -> str:
+        """A sentence if the script's last lines have failed, or else ""."""
+        failure = self.supervisor.script_outcome.failure if self.supervisor else ""
+        return failure and f"The script has failed after its training: {failure.removesuffix('.')}."
+
+    @property
+    def repeated_failure(self) -> str:
+        """A sentence about `failures`."""
+        return f"Training has failed {self.failures.number} times without progress: {self._last_error}."
+
+    async def publish(self) -> None:
+        """Update this device's post. It has no error's text, because that may contain data."""
+        if self._post() != self._board.own.run:
+            await self._board.confirmed()
+            await self._board.publish({RUN: self._post()})
+
+    def _post(self) -> RunState | None:
+        survey = self._board.survey()
+        post = replace(
+            self._board.own.run or RunState(),
+            keeps_failing=self._keeps_failing,
+            has_script_failed=bool(self.script_failure),
+        )
+        if (current := survey.current) is not None:
+            final = replace(post, epoch=survey.log.epoch, model=current.model)
+            return final if final != post and self._final_version else post
+        return post if self._board.settings.present.rounds.versions or post != RunState() else None
+
+    async def outdated(self) -> None:
+        """Return when `publish` has work."""
+        self._outdated = trio.Event()
+        await self._outdated.wait()
+
+    async def watch_failures(self) -> None:
+        """Count failures and update the notices, until cancelled. This continues while `publish` waits for members."""
+        while True:
+            self._show_failures()
+            if self._post() != self._board.own.run:
+                self._outdated.set()
+            await trio.sleep(LOOK_S)
+
+    def _show_failures(self) -> None:
+        if self.supervisor is not None:
+            self._count(self.supervisor)
+            self._show_own(self.supervisor)
+        survey = self._board.survey()
+        failed = {peer for peer, posts in survey.posts.items() if posts.run and posts.run.has_script_failed}
+        self._show_others(FAILED_SCRIPTS, failed - survey.gone, "The script at {} has failed after its training.")
+        self._show_others(FAILING_SITES, failing_members(survey), "Training has failed repeatedly at {}.")
+
+    def _count(self, supervisor: TrainerSupervisor) -> None:
+        progress = supervisor.progress
+        steps = max((one.steps for one in (progress.opened, progress.trained) if one is not None), default=0)
+        self.failures.note(steps, progress.num_crashes - self._num_counted)
+        self._num_counted = progress.num_crashes
+        self._last_error = progress.last_error.removesuffix(".") or self._last_error
+
+    def _show_own(self, supervisor: TrainerSupervisor) -> None:
+        if self.script_failure:
+            self._notices.say(OWN_FAILURE, self.script_failure, "Remove the cause, and start this device again.")
+        elif self._keeps_failing and supervisor.progress.num_failures < REPEATED:  # `doctor` names failures in a row
+            self._notices.say(OWN_FAILURE, self.repeated_failure, "The daemon's log has the trainer's output.")
+        else:
+            self._notices.end(OWN_FAILURE)
+
+    def _show_others(self, topic: str, peers: Collection[PeerId], says: str) -> None:
+        if others := [peer for peer in peers if peer != self._board.own_id]:
+            self._notices.say(
+                topic, says.format(names_of(self._board.survey(), others)), "The log there has the error."
+            )
+        else:
+            self._notices.end(topic)
