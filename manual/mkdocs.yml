@@ -85,6 +85,7 @@ nav:
           - training/slow.md
           - training/network.md
           - training/containers.md
+          - training/slurm.md
           - training/security.md
           - training/data-protection.md
           - training/upgrades.md
