@@ -14,6 +14,7 @@ class DeviceOptions(TypedDict, total=False):
 
     epsilon: float
     listen: str | Sequence[str]
+    announce: str | Sequence[str]
     public_network: bool
     passphrase: bool
     device: str
@@ -66,6 +67,7 @@ class InviteOptions(TypedDict, total=False):
     expires: str
     may_invite: bool
     for_: str
+    announce: str | Sequence[str]
 
 
 class ExportOptions(TypedDict, total=False):

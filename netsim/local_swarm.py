@@ -40,6 +40,7 @@ from peer.core.messages import Grant
 from peer.errors import MurmurationError
 from peer.identity import Identity
 from peer.status.device import Status
+from peer.system.platforms import stop_signals
 from topology.registry import ComponentSpec
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
@@ -62,15 +63,17 @@ class Killable(Protocol):
 
 @contextlib.contextmanager
 def ends_all_on_second_interrupt() -> Iterator[list[Killable]]:
-    """Raise `KeyboardInterrupt` at the first SIGINT or SIGTERM, so that daemons can save.
+    """Raise `KeyboardInterrupt` at the first of the `stop_signals`, so that daemons can save.
 
-    The next signal kills everything in the yielded list.
+    The next one, unless it is SIGHUP, kills everything in the yielded list.
     """
     running: list[Killable] = []
     interrupts = 0
 
-    def interrupted(*_: object) -> None:
+    def interrupted(number: int, _frame: object) -> None:
         nonlocal interrupts
+        if interrupts and number == signal.SIGHUP:
+            return
         interrupts += 1
         if interrupts > 1:
             for one in running:
@@ -78,7 +81,7 @@ def ends_all_on_second_interrupt() -> Iterator[list[Killable]]:
         else:
             raise KeyboardInterrupt
 
-    before = {number: signal.signal(number, interrupted) for number in (signal.SIGINT, signal.SIGTERM)}
+    before = {number: signal.signal(number, interrupted) for number in stop_signals()}
     try:
         yield running
     finally:

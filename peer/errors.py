@@ -61,9 +61,10 @@ class UnavailableError(ConfigError):
 class LockedError(UnavailableError):
     """Another daemon, with the process id `pid`, holds the lock file `path`."""
 
-    def __init__(self, setting: str, path: Path, pid: str) -> None:
-        super().__init__(f"{setting}: another daemon runs here (pid {pid}, {path} is locked)")
-        self.path, self.pid = path, pid
+    def __init__(self, setting: str, path: Path, pid: str, other_host: str = "") -> None:
+        where = f"on {other_host}" if other_host else "here"
+        super().__init__(f"{setting}: another daemon runs {where} (pid {pid}, {path} is locked)")
+        self.path, self.pid, self.other_host = path, pid, other_host
 
 
 class StoreError(MurmurationError):

@@ -41,7 +41,7 @@ from peer.core.messages import Manifest, PeerId, PeerRecord
 from peer.core.routing.kademlia_records import SwarmPointer
 from peer.errors import IdentityError, StoreError
 from peer.system.atomic import Disk, atomic_write, plain_reason
-from peer.system.platforms import is_on_windows_drive
+from peer.system.platforms import ignores_chmod, is_on_windows_drive
 
 MAX_FILE_BYTES = 4096
 # scrypt [Percival 2009]. OWASP's Password Storage Cheat Sheet lists equally strong pairs of n and p. This pair needs
@@ -106,7 +106,10 @@ def unseal(path: Path, key_file: KeyFile, passphrase: str | None) -> bytes:
 
 
 def read_key_file(path: Path) -> KeyFile:
-    """Read and parse a key file. Raises `IdentityError` when it is missing, readable by others, or damaged."""
+    """Read and parse a key file. Raises `IdentityError` when it is missing, readable by others, or damaged.
+
+    On a disk that cannot hide files, a passphrase protects the key instead.
+    """
     try:
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
@@ -123,9 +126,15 @@ def read_key_file(path: Path) -> KeyFile:
             f"{path}: others may read this key, and WSL cannot change that on a drive of Windows; "
             "move the device's folder into your Linux home, then run chmod 600 on the key"
         )
-    if mode & 0o077:
+    if mode & 0o077 and not ignores_chmod(path.resolve().parent):
         raise IdentityError(f"{path}: others may read this key (mode {mode:04o}); run: chmod 600 {path}")
-    return parse_key_file(path, content)
+    key_file = parse_key_file(path, content)
+    if mode & 0o077 and not key_file.is_encrypted:
+        raise IdentityError(
+            f"{path}: others may read this key, and its disk ignores chmod; move the key to another disk, give it "
+            "mode 600 there, and name it as identity.key in peer.toml"
+        )
+    return key_file
 
 
 def parse_key_file(path: Path, content: bytes) -> KeyFile:

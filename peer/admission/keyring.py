@@ -30,6 +30,7 @@ from peer.status.failures import DISCOVERY_KEY
 from peer.status.notices import Notices
 from peer.store.record import is_intact, with_check
 from peer.system.atomic import atomic_write, plain_reason
+from peer.system.platforms import ignores_chmod
 from topology.text import NotTextError, text_of
 
 MAX_CARD_BYTES = 64 * 1024
@@ -75,7 +76,7 @@ def read_card(path: Path) -> MembershipCard | None:
         return None
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {plain_reason(error)}") from error
-    if mode & 0o077:
+    if mode & 0o077 and not ignores_chmod(path.resolve().parent):  # without its key, a card admits no device
         raise ConfigError(f"{path}: others may read this secret (mode {mode:04o}); run: chmod 600 {path}")
     try:
         card = msgspec.json.decode(text_of(content), type=MembershipCard)

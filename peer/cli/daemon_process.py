@@ -18,8 +18,15 @@ from peer.cli.passphrases import VARIABLE
 from peer.cli.status_view import status_of
 from peer.cli.terminal import command_for
 from peer.config.peer_file import PeerFile
-from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError, process_at
-from peer.errors import LockedError, MurmurationError
+from peer.control.client import (
+    NoAnswerError,
+    NoDaemonError,
+    NotListeningError,
+    OtherMachineError,
+    RequestRefusedError,
+    process_at,
+)
+from peer.errors import MurmurationError
 from peer.quoting import escape_unprintable
 from peer.status.device import Status
 from peer.train.client.prewarming import PrewarmedTrainer
@@ -84,17 +91,17 @@ def status_of_process(peer: PeerFile, pid: int) -> Status | None:
 def running_process(peer: PeerFile) -> int | None:
     """Return the process id of the device's daemon, or None if none runs. It waits for a daemon that is starting.
 
-    Raises `NoAnswerError` if the daemon hangs, or runs in a container.
+    Raises `NoAnswerError` if the daemon hangs, or runs in a container or on another machine.
     """
     deadline = time.monotonic() + START_S
     while True:
         try:
             return process_at(peer.control.socket, status_of(peer).pid)
+        except NotListeningError as error:
+            if isinstance(error, OtherMachineError) or time.monotonic() > deadline:
+                raise
         except NoDaemonError:
-            if (pid := _lock_holder(peer)) is None:
-                return None
-            if time.monotonic() > deadline:
-                raise NoAnswerError(f"the daemon (process {pid}) still starts or saves; try again later") from None
+            return None
         time.sleep(POLL_S)
 
 
@@ -110,10 +117,12 @@ def script_of(pid: int) -> list[str]:
 
 def stop_process(peer: PeerFile, pid: int) -> None:
     """Stop the daemon as Ctrl-C does, and wait until it has saved. `pid` must come from `process_at`."""
+    from peer.store.ownership import lock_holder
+
     if not _is_stopping(peer):  # a second signal would end it without saving
         os.kill(pid, signal.SIGTERM)
     deadline = time.monotonic() + STOP_S
-    while _lock_holder(peer) is not None:
+    while lock_holder(peer.store.folder / "daemon.lock") is not None:
         if time.monotonic() > deadline:
             raise MurmurationError(f"the daemon (process {pid}) does not end; it notifies the swarm when it does")
         time.sleep(POLL_S)
@@ -124,17 +133,3 @@ def _is_stopping(peer: PeerFile) -> bool:
         return status_of(peer).state == "stopping"
     except NoAnswerError as error:
         return isinstance(error, NoDaemonError)  # it has closed its socket
-
-
-def _lock_holder(peer: PeerFile) -> str | None:
-    """Return the id of the process that has locked the device's state, or None."""
-    from peer.store.ownership import only_one_daemon
-
-    lock = peer.store.folder / "daemon.lock"
-    if not lock.exists():
-        return None
-    try:
-        with only_one_daemon(lock, "store.folder"):
-            return None
-    except LockedError as error:
-        return error.pid

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import shlex
@@ -17,9 +18,10 @@ from peer.config.peer_file import MAX_NAME, IdentitySettings, PeerFile, SwarmSet
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import example_swarm, swarm_id
 from peer.config.template import peer_toml, swarm_toml
-from peer.errors import ConfigError, StoreError
+from peer.errors import ConfigError, IdentityError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_in, write_new
 from peer.quoting import escape_unprintable
+from peer.system.platforms import ignores_chmod, is_on_windows_drive
 from peer.train.team.task_files import path_exists, task_files
 
 SWARM_FILE = "swarm.toml"
@@ -43,6 +45,12 @@ def make_key(key: Path, *, passphrase: bool) -> str | None:
     if key.exists():
         click.echo(f"kept    {relative_path(key)}")
         return None
+    folder = next(filter(os.path.isdir, key.absolute().parents))
+    if not passphrase and not is_on_windows_drive(key) and ignores_chmod(folder):
+        raise IdentityError(
+            f"{key}: others could read this key, because its disk ignores chmod; add --passphrase, or name a folder "
+            "on another disk"
+        )
     given = new_passphrase() if passphrase else None
     Identity.create(key, given)
     note_made(relative_path(key))

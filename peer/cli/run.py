@@ -46,7 +46,7 @@ from peer.cli.terminal import (
 )
 from peer.cli.tickets import invitation_lines, may_make_tickets, warning_about
 from peer.control.calls import PAUSE, TICKET, PauseRequest, TicketMade
-from peer.control.client import NoDaemonError
+from peer.control.client import NoDaemonError, NotListeningError
 from peer.core.admission.ticket import read_ticket
 from peer.errors import (
     MAY_NEED_UPDATE,
@@ -105,7 +105,8 @@ def run(
     except* UnavailableError as group:  # exit code 1, because a service manager does not restart after code 2
         error = first_error(group)
         if isinstance(error, LockedError) and error.path.name == "daemon.lock":
-            running = f"{name_of(folder)} is already running (pid {error.pid})."
+            where = f" on {error.other_host}" if error.other_host else ""
+            running = f"{name_of(folder)} is already running{where} (pid {error.pid})."
             raise MurmurationError(f"{running} Watch it: {command_for('top', folder)}") from None
         raise MurmurationError(str(error)) from None
 
@@ -365,6 +366,8 @@ def _set_pause(folder: Path, request: PauseRequest, message: str) -> None:
     peer = peer_file_in(folder)
     try:
         waiting_for = PAUSE.send(peer, request).waiting_for
+    except NotListeningError:
+        raise  # that daemon may have read the file already
     except NoDaemonError:
         from peer.store.pause import Pause, PauseFile
 

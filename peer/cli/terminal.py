@@ -24,6 +24,7 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.control.client import NoDaemonError
 from peer.errors import ConfigError, MurmurationError
 from peer.quoting import escape_unprintable
+from peer.system.platforms import stop_signals
 
 if TYPE_CHECKING:
     import trio
@@ -127,7 +128,7 @@ def message_for(error: MurmurationError, folder: Path, peer: PeerFile) -> str:
 
 
 def _is_not_running(error: MurmurationError, peer: PeerFile) -> bool:
-    return isinstance(error, NoDaemonError) and str(peer.control.socket) in str(error)
+    return type(error) is NoDaemonError and str(peer.control.socket) in str(error)
 
 
 def echo_json(value: object) -> None:
@@ -169,12 +170,15 @@ def single_keys(descriptor: int) -> Iterator[None]:
 async def until_interrupted(serve: Callable[[], Awaitable[None]], on_stop: Callable[[], None] = lambda: None) -> None:
     """Run `serve`. The first SIGINT or SIGTERM calls `on_stop` and cancels it. A second one exits with code 130.
 
+    SIGHUP acts as a first signal, except under nohup. It never counts as a second one, because a closed terminal sends
+    several.
+
     The signal receiver is outside the cancelled scope, so that it sees the second signal while `serve` still saves.
     """
     import trio
 
     serving = trio.CancelScope()
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+    with trio.open_signal_receiver(*stop_signals()) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_watch, signals, serving, on_stop)
             with serving:
@@ -185,9 +189,13 @@ async def until_interrupted(serve: Callable[[], Awaitable[None]], on_stop: Calla
 async def _watch(signals: AsyncIterable[int], serving: trio.CancelScope, on_stop: Callable[[], None]) -> None:
     import structlog
 
+    interrupts = 0
     async for number in signals:
-        if serving.cancel_called:
+        interrupts += number != signal.SIGHUP
+        if interrupts > 1:
             os._exit(EXIT_INTERRUPTED)  # without any clean-up
+        if serving.cancel_called:
+            continue
         structlog.get_logger().info("stopping", signal=signal.Signals(number).name, hint=SAVING)
         on_stop()
         serving.cancel()

@@ -6,12 +6,13 @@ import os
 import re
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from peer.cli.announce import with_announced
 from peer.cli.init import folder_named
 from peer.cli.passphrases import passphrase_for
 from peer.cli.terminal import is_terminal
@@ -20,7 +21,7 @@ from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
 from peer.control.calls import PEERS, REGISTER, TICKET
-from peer.control.client import NoDaemonError
+from peer.control.client import NoDaemonError, OtherMachineError
 from peer.core.admission.grants import chain_rejection, may_invite
 from peer.core.admission.messages import MemberAddress
 from peer.core.admission.ticket import Ticket, TicketError, read_ticket, ticket_text
@@ -198,12 +199,18 @@ def seconds_in(text: str) -> int:
     return int(number) * units[unit]
 
 
-def new_ticket(peer: PeerFile, terms: InvitationTerms) -> str:
-    """Make a ticket, with or without a daemon. Raises `MurmurationError` if this device cannot make one."""
+def new_ticket(peer: PeerFile, terms: InvitationTerms, announced: Sequence[str] = ()) -> str:
+    """Make a ticket, with or without a daemon. Raises `MurmurationError` if this device cannot make one.
+
+    The addresses `announced` come first in it.
+    """
     try:
-        return TICKET.send(peer, terms).ticket
-    except NoDaemonError:
-        return _ticket_without_daemon(peer, terms)
+        text = TICKET.send(peer, terms).ticket
+    except NoDaemonError as error:
+        if isinstance(error, OtherMachineError) and not (announced or peer.announced):
+            raise  # the ticket would lead to this machine
+        text = _ticket_without_daemon(peer, terms)
+    return with_announced(text, public_key_in(peer.identity.key), announced) if announced else text
 
 
 def display_name(peer: str, names: Mapping[str, str]) -> str:

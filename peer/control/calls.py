@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import pkgutil
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 
 import msgspec
@@ -65,13 +65,15 @@ class Call(Generic[RequestT, AnswerT]):
 
     def send_raw(self, peer: PeerFile, request: RequestT | None = None) -> bytes:
         """Return the JSON of the answer. It includes fields that only a newer daemon knows."""
-        if self.method == "GET":
-            return client.http_get(peer.control.socket, self.path)
-        return client.http_post(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
+        with _checking_lock(peer):
+            if self.method == "GET":
+                return client.http_get(peer.control.socket, self.path)
+            return client.http_post(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
 
     def lines(self, peer: PeerFile, request: RequestT | None) -> Generator[bytes, None, None]:
         """Yield the JSON lines of a streamed answer. Closing the generator cancels the daemon's work."""
-        return client.http_stream(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
+        with _checking_lock(peer):
+            yield from client.http_stream(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
 
     def decode(self, document: bytes) -> AnswerT:
         answer: AnswerT = _decode(document, _resolve(self._answer))
@@ -92,6 +94,27 @@ class LongCall(Call[RequestT, AnswerT]):
                     case CallFailed() as failed:
                         raise client.RequestRefusedError(failed.reason)
         raise client.NoAnswerError(f"the daemon at {peer.control.socket} ended before it had answered; see its log")
+
+
+@contextlib.contextmanager
+def _checking_lock(peer: PeerFile) -> Iterator[None]:
+    """Replace a `NoDaemonError` by a `NotListeningError` if the device's state is locked."""
+    try:
+        yield
+    except client.NoDaemonError:
+        from peer.store.ownership import lock_holder
+
+        holder = lock_holder(peer.store.folder / "daemon.lock")
+        if holder is None:
+            raise
+        if holder.other_host:
+            raise client.OtherMachineError(
+                f"the daemon runs on {holder.other_host} (pid {holder.pid}); type this command on that machine"
+            ) from None
+        raise client.NotListeningError(
+            f"the daemon (pid {holder.pid}) does not answer here. It may be starting or saving, so try again later. "
+            "If it runs on another machine, type this command there"
+        ) from None
 
 
 def _resolve(struct: type | str) -> Any:

@@ -27,6 +27,14 @@ class NoDaemonError(NoAnswerError):
     """No daemon listens there."""
 
 
+class NotListeningError(NoDaemonError):
+    """No daemon listens there, but the device is not stopped, because a process holds its lock."""
+
+
+class OtherMachineError(NotListeningError):
+    """That process runs on another machine with the same disk. A unix socket works only within one machine."""
+
+
 class RequestRefusedError(MurmurationError):
     """The daemon rejected a request. The message is the daemon's."""
 

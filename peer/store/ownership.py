@@ -5,8 +5,11 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -17,11 +20,19 @@ from peer.system.atomic import atomic_write, plain_reason
 
 FILE = "owner.json"
 MAX_OWNER_BYTES = 4096
+LOOK_S = 5.0  # the longest wait for commands that only look at a lock
+
+
+class LockHolder(NamedTuple):
+    """The process that holds a lock."""
+
+    pid: str
+    other_host: str  # "": this machine, or an unknown one
 
 
 @contextlib.contextmanager
 def only_one_daemon(path: Path, setting: str) -> Iterator[None]:
-    """Hold an exclusive lock on `path`, and write this pid into it. The kernel releases the lock if the process dies.
+    """Hold an exclusive lock on `path`, and write pid and host into it. The kernel releases it if the process dies.
 
     Raises `LockedError`, naming `setting`, if another daemon holds it. The file is never removed, because two
     processes could then lock two different files of the same name.
@@ -38,14 +49,39 @@ def only_one_daemon(path: Path, setting: str) -> Iterator[None]:
         os.close(descriptor)
 
 
+def lock_holder(path: Path) -> LockHolder | None:
+    """Return the process that holds the lock `path`, or None. This writes nothing, and prevents no daemon's start."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        if not _takes(file.fileno(), fcntl.LOCK_SH):
+            return _holder_in(file.fileno())
+    return None
+
+
+def _takes(descriptor: int, kind: int) -> bool:
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _holder_in(descriptor: int) -> LockHolder:
+    pid, _, host = os.pread(descriptor, 512, 0).decode(errors="replace").strip().partition("\n")
+    return LockHolder(pid.strip() or "unknown", "" if host == socket.gethostname() else host)
+
+
 def _lock(descriptor: int, path: Path, setting: str) -> None:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        deadline = time.monotonic() + LOOK_S
+        while not _takes(descriptor, fcntl.LOCK_EX):
+            if not _takes(descriptor, fcntl.LOCK_SH) or time.monotonic() > deadline:
+                raise LockedError(setting, path, *_holder_in(descriptor))
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # only `lock_holder` shares the lock
+            time.sleep(0.01)
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
-    except BlockingIOError:
-        pid = os.pread(descriptor, 16, 0).decode(errors="replace").strip() or "unknown"
-        raise LockedError(setting, path, pid) from None
+        os.pwrite(descriptor, f"{os.getpid():<15}\n{socket.gethostname()}\n".encode(), 0)  # 0.8.0 reads 16 bytes
+        with contextlib.suppress(OSError):
+            os.fsync(descriptor)  # so that other machines can read it
     except OSError as error:
         raise UnavailableError(f"{setting}: {path} cannot be locked: {plain_reason(error)}") from error
 

@@ -1,10 +1,13 @@
-"""What differs on macOS and in WSL."""
+"""What differs on macOS, in WSL, on network volumes and under nohup."""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import platform
 import re
 import resource
+import signal
 import sys
 from pathlib import Path
 
@@ -22,3 +25,22 @@ def is_wsl() -> bool:
 def is_on_windows_drive(path: Path) -> bool:
     """Return whether WSL has `path` on a drive of Windows, such as /mnt/c. By default, `chmod` has no effect there."""
     return is_wsl() and re.match(r"/mnt/[a-z](/|$)", str(path.resolve())) is not None
+
+
+def ignores_chmod(folder: Path) -> bool:
+    """Return whether a new file in `folder` stays open to other users after `chmod 600`, as on some network volumes."""
+    import tempfile
+
+    try:
+        with tempfile.NamedTemporaryFile(dir=folder) as file:
+            with contextlib.suppress(OSError):
+                os.fchmod(file.fileno(), 0o600)
+            return bool(os.fstat(file.fileno()).st_mode & 0o077)
+    except OSError:
+        return False
+
+
+def stop_signals() -> tuple[signal.Signals, ...]:
+    """Return the signals at which a command saves and stops. nohup ignores SIGHUP, and that stays so."""
+    hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
+    return signal.SIGINT, signal.SIGTERM, *hangup

@@ -22,15 +22,19 @@ import msgspec
 import pytest
 import structlog
 import trio
+import trio.testing
 from rich.console import Console
 
+from peer.cli.device import service
 from peer.cli.device.service import _service_for, warn_of_service
 from peer.cli.main import exit_code_of
+from peer.cli.terminal import until_interrupted
 from peer.config.reading import read_peer_file
 from peer.errors import ConfigError, UnavailableError
 from peer.monitoring.logs import configure_logs
 from peer.store.ownership import only_one_daemon
 from peer.store.pause import Pause, PauseFile
+from peer.system.platforms import stop_signals
 from peer.versions.completion import RunEnd
 from tests.control.a_status import a_status
 from tests.waiting import OTHERS_GUARD_S
@@ -295,6 +299,43 @@ def test_the_second_signal_ends_it_at_once(number: signal.Signals) -> None:
         process.send_signal(number)
         assert next_line(process) == ""
         assert process.wait(OTHERS_GUARD_S) == 130
+
+
+@pytest.mark.parametrize("names", ["HUP HUP", "HUP TERM", "TERM HUP"])
+async def test_a_closed_terminal_stops_it_and_never_cuts_the_saving(
+    names: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events: list[object] = []
+    monkeypatch.setattr(os, "_exit", events.append)
+
+    async def serve() -> None:
+        with trio.CancelScope(shield=True):
+            for name in names.split():
+                signal.raise_signal(signal.Signals[f"SIG{name}"])
+                await trio.testing.wait_all_tasks_blocked()
+                assert events == ["stop"]
+
+    with hangup_handler(lambda *_: None):
+        await until_interrupted(serve, lambda: events.append("stop"))
+
+
+def test_under_nohup_a_closed_terminal_stops_nothing() -> None:
+    with hangup_handler(signal.SIG_IGN):
+        assert signal.SIGHUP not in stop_signals()
+
+
+@contextlib.contextmanager
+def hangup_handler(handler: Any) -> Iterator[None]:
+    before = signal.signal(signal.SIGHUP, handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+def test_both_units_leave_the_trainer_to_the_daemon() -> None:
+    for unit in (service.UNIT, UNIT.read_text()):
+        assert {"KillMode=mixed", "OOMPolicy=continue"} <= set(unit.splitlines())
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from peer.config.components import check_site_privacy, needs_script
 from peer.config.peer_file import LogSettings, PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import swarm_id
-from peer.control.client import NoAnswerError, NoDaemonError
+from peer.control.client import NoAnswerError, NoDaemonError, NotListeningError, OtherMachineError
 from peer.core.routing.addresses import Endpoint, endpoint_of, is_websocket, websocket_of
 from peer.core.routing.proxy import DialObstacle
 from peer.errors import ConfigError, MurmurationError, StoreError, need_to_train
@@ -222,6 +222,10 @@ def _findings_in(folder: Path) -> list[Finding]:
     status, does_not_answer = None, ""
     try:
         status = status_of(peer)
+    except OtherMachineError:
+        raise  # the checks would describe the wrong machine
+    except NotListeningError as error:
+        does_not_answer = str(error)
     except NoDaemonError:
         pass
     except NoAnswerError as error:

@@ -38,6 +38,8 @@ WorkingDirectory={working}
 # SIGTERM asks the daemon alone, which saves and ends its trainer, however long a large model takes.
 KillMode=mixed
 TimeoutStopSec=15min
+# The daemon outlives a trainer that runs out of memory, and starts it again after a pause.
+OOMPolicy=continue
 Restart=on-failure
 RestartSec=5
 # Exit code 2: a person must change a setting or file.

@@ -22,7 +22,7 @@ from peer.config.protocols import is_secret, traits_of
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
 from peer.control.calls import CHECKPOINT, FETCH
-from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
+from peer.control.client import NoAnswerError, NoDaemonError, NotListeningError, RequestRefusedError
 from peer.errors import ConfigError, StoreError
 from peer.evaluation.exports import PROVENANCE_FILE
 from peer.planning.checks import check_components
@@ -83,10 +83,9 @@ class ModelSource(NamedTuple):
             round = status_of(self.peer).round
             if round != saved_round(self.peer, self.swarm):
                 CHECKPOINT.send(self.peer)  # waits for the current local steps
-        except NoDaemonError:  # it saved when it stopped
-            pass
         except (NoAnswerError, RequestRefusedError) as error:
-            click.echo(f"the newest saved model is used, which may be older: {error}", err=True)
+            if type(error) is not NoDaemonError:  # a stopped daemon has saved
+                click.echo(f"the newest saved model is used, which may be older: {error}", err=True)
 
     def usual_sets(self, stored: StoredModel) -> Iterator[tuple[str, Any]]:
         """Yield the common test set and the samples that the trainer holds out, with their names."""
@@ -204,6 +203,8 @@ def version_file(peer: PeerFile, number: int | None = None) -> tuple[Version, Pa
         try:
             with progress_bar("fetching", is_shown=sys.stderr.isatty()) as show:
                 FETCH.send(peer, CidRequest(cid=root_cid(version.model)), show)
+        except NotListeningError:
+            raise
         except NoDaemonError:
             raise StoreError(
                 f"{version.title} is missing or damaged on this device; start the daemon, which downloads it"

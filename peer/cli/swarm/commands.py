@@ -12,6 +12,7 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
+from peer.cli.announce import announce_option
 from peer.cli.formatting import UNKNOWN, plain_table, print_wide, seconds
 from peer.cli.swarm.new import new
 from peer.cli.swarm.values import value_in
@@ -321,7 +322,10 @@ def _as_toml(found: SettingsView) -> Iterator[str]:
 @click.option("--may-invite", is_flag=True, help="Devices that join with it may make tickets, too.")
 @click.option("--for", "label", default="", metavar="TEXT", help="A label; `murmuration swarm tickets` shows it.")
 @click.option("--qr/--no-qr", default=None, help="Also show it as a QR code.")
-def ticket(folder: Path, uses: int, expires: str, may_invite: bool, label: str, qr: bool | None) -> None:
+@announce_option
+def ticket(
+    folder: Path, uses: int, expires: str, may_invite: bool, label: str, qr: bool | None, announce: tuple[str, ...]
+) -> None:
     """Make a ticket that lets other devices join the swarm of the device in DIR (default: here).
 
     A terminal shows the whole command for the other device. A pipe or a file gets only the ticket.
@@ -334,7 +338,7 @@ def ticket(folder: Path, uses: int, expires: str, may_invite: bool, label: str, 
     if valid_s > MAX_VALID_S:
         raise click.BadParameter("a ticket can be valid for 30d at most")
     peer = peer_file_in(folder)
-    text = new_ticket(peer, InvitationTerms(uses=uses, valid_s=valid_s, may_invite=may_invite, label=label))
+    text = new_ticket(peer, InvitationTerms(uses=uses, valid_s=valid_s, may_invite=may_invite, label=label), announce)
     if qr:
         show_code(text)
     click.echo("\n".join(invitation_lines(peer, text, label)) if sys.stdout.isatty() else text)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from peer.cli.announce import save_announced
 from peer.cli.brief import note_made
 from peer.cli.init import (
     SWARM_FILE,
@@ -21,7 +22,7 @@ from peer.cli.swarm.flower import save_app
 from peer.cli.swarm.guarantee import settle_budget
 from peer.cli.terminal import PEER_FILE, peer_file_in
 from peer.cli.tickets import agrees_to_public_network
-from peer.config.net_settings import DiscoverySettings, NetSettings
+from peer.config.net_settings import DiscoverySettings, NetSettings, ReachSettings
 from peer.config.peer_file import FlowerSettings, IdentitySettings, PeerFile, TrainSettings, store_for
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting, peer_toml, swarm_toml
@@ -35,6 +36,7 @@ class DeviceOptions(NamedTuple):
     """The options of `swarm new` that concern only this device."""
 
     listen: tuple[str, ...]
+    announce: tuple[str, ...]
     public_network: bool | None
     passphrase: bool
     torch_device: str | None
@@ -47,6 +49,7 @@ def choose_device(folder: Path, origin: Path | None, options: DeviceOptions, *, 
     return PeerFile(
         identity=_choose_name(folder, origin, takes_default=takes_default),
         net=NetSettings(listen=options.listen or listen_addresses()),
+        reach=ReachSettings(announce=options.announce),
         discovery=_choose_discovery(folder, origin, options.public_network, takes_default=takes_default),
         train=TrainSettings(enabled=not options.no_train, device=options.torch_device or present.train.device),
     )
@@ -61,6 +64,7 @@ def write_device(folder: Path, device: PeerFile, plan: SwarmPlan, app: FlowerSet
         change_setting(folder / PEER_FILE, "discovery", "public_network", device.discovery.public_network)
     if written.train.device != device.train.device:
         change_setting(folder / PEER_FILE, "train", "device", device.train.device)
+    save_announced(folder, device.reach.announce)
     _write_task(folder, plan.task)
     if app is not None:
         save_app(folder, app)

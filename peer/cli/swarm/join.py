@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from peer.cli.announce import announce_option, save_announced
 from peer.cli.consent import with_consent
 from peer.cli.daemon_process import run_here, until_done_option
 from peer.cli.init import (
@@ -109,6 +110,7 @@ if TYPE_CHECKING:
 @flower_options
 @trust_option
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
+@announce_option
 @public_network_option
 @click.option("--passphrase", is_flag=True, help="Encrypt the key with a passphrase.")
 @click.option("--new-key", is_flag=True, help="Give a copied folder a new key. Keeps data and settings.")
@@ -130,6 +132,7 @@ def join(
     node_config: tuple[str, ...],
     trust: str,
     listen: tuple[str, ...],
+    announce: tuple[str, ...],
     public_network: bool | None,
     passphrase: bool,
     new_key: bool,
@@ -230,6 +233,7 @@ def join(
         click.echo(f"joined  {escape_unprintable(swarm.name)}, as {identity.peer_id}")
     save_epsilon(folder, epsilon)
     save_discovery(folder, discovery)
+    save_announced(folder, announce)
     if torch_device is not None:
         change_setting(folder / PEER_FILE, "train", "device", torch_device)
     if model is not None:

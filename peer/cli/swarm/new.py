@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from peer.cli.announce import announce_option
 from peer.cli.brief import answered, is_brief, one_line_for_files
 from peer.cli.daemon_process import restart_command, run_here, until_done_option
 from peer.cli.init import (
@@ -174,6 +175,7 @@ class Invocation(NamedTuple):
 @click.option("--admission", type=click.Choice(list(ADMISSIONS)), help="Who may join; default: invite.")
 @click.option("--members-invite", is_flag=True, help="Every member may invite others, not only you.")
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
+@announce_option
 @public_network_option
 @click.option("--passphrase", is_flag=True, help="Encrypt the key with a passphrase.")
 @device_option

@@ -122,7 +122,8 @@ def settings_now(peer: PeerFile) -> SwarmFile | None:
         return settings_of(SETTINGS.send(peer).settings, SwarmFile, "the old swarm")
     except NoDaemonError:
         click.echo(
-            "note    settings that were changed with `murmuration swarm set` are copied only while the old daemon runs",
+            "note    settings that were changed with `murmuration swarm set` are copied only while the old daemon runs"
+            " on this machine",
             err=True,
         )
         return None
