@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from netsim.experiments.running import Runs
     from peer.errors import ConfigError, MurmurationError
     from peer.release import VERSION as __version__  # noqa: N811
-    from peer.train.script.flower import Arrays, ClientConfig
+    from peer.train.script.flower.client import Arrays, ClientConfig
     from peer.train.script.process import Stateful
     from peer.train.script.session import ScriptSession
 
@@ -147,7 +147,7 @@ def join(
     Without a daemon (`python train.py`) the script trains alone and prints a warning.
     """
     check_packages(FOR_TRAINING)
-    from peer.train.script.session import join_swarm
+    from peer.train.script.joining import join_swarm
 
     return join_swarm(
         model,
@@ -240,7 +240,7 @@ def flower(
     A site that joins late or restarts calls `fit` once more, only to learn its number of examples.
     """
     check_packages(FOR_TRAINING)
-    from peer.train.script.flower import run_client
+    from peer.train.script.flower.client import run_client
 
     return run_client(client, rounds, config or {}, initial_parameters)
 

@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from peer.errors import TrainerError
 from peer.train.failures import Attempt
 from peer.train.oracles.base import ignore
+from peer.train.script.joining import join_swarm
 from peer.train.script.moving_average import averages_of, is_copy_of, is_named_average
+from peer.train.script.observer.batches import TrainerLosses
 from peer.train.script.process import Stateful, swapped
 from peer.train.script.script import Evaluate
-from peer.train.script.session import RoundsOver, ScriptSession, join_swarm
+from peer.train.script.session import RoundsOver, ScriptSession
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -170,10 +172,7 @@ class TransformersSwarm(SwarmCallback):
 
     def on_train_begin(self, args: Any, state: Any, _control: Any, *, model: nn.Module, **more: Any) -> None:
         if self._swarm is None:
-            self._losses: list[Tensor] = []
-            self._are_losses_scaled = False
-            # A lambda, because a deep copy of the model would also copy the object of a bound method.
-            self._hook = model.register_forward_hook(lambda *call: self._note_loss(*call), with_kwargs=True)
+            self._losses = TrainerLosses(model)
         loader, is_resumed = more["train_dataloader"], state.global_step > 0
         accumulated, schedule = args.gradient_accumulation_steps, more["lr_scheduler"]
         loop = Loop(
@@ -193,7 +192,7 @@ class TransformersSwarm(SwarmCallback):
         self._show_local()
 
     def on_step_end(self, args: Any, _state: Any, control: Any, **_: Any) -> None:
-        if not self._step(self._take_loss(args)):
+        if not self._step(self._losses.take(args)):
             control.should_training_stop = True
         if control.should_training_stop:
             self._finish()  # now, so that the Trainer's last evaluation and checkpoint get the final model
@@ -223,25 +222,7 @@ class TransformersSwarm(SwarmCallback):
         with swapped(model, ignore) if has_loaded_best else nullcontext():
             self._finish()
         self._loads_best = False
-        self._hook.remove()
-
-    def _note_loss(self, model: nn.Module, _inputs: Any, named: Mapping[str, Any], outputs: Any) -> None:
-        """Note the loss of a batch. Under `DataParallel`, each GPU calls this with its part of the batch."""
-        loss = outputs.get("loss") if isinstance(outputs, Mapping) else None
-        if model.training and loss is not None:
-            self._are_losses_scaled = named.get("num_items_in_batch") is not None
-            self._losses.append(loss.detach().sum() if self._are_losses_scaled else loss.detach().mean())
-
-    def _take_loss(self, args: Any) -> Tensor | float:
-        """Return the loss of the last step, as the Trainer logs it."""
-        losses, self._losses = self._losses, []
-        if not losses:
-            return math.nan
-        total = sum(one.to(losses[0].device) for one in losses)
-        if not self._are_losses_scaled:
-            return total / len(losses)
-        scale: float = args.world_size if args.average_tokens_across_devices else 1 / max(1, args.n_gpu)
-        return total * scale
+        self._losses.hook.remove()
 
 
 class LightningSwarm(SwarmCallback):

@@ -122,6 +122,7 @@ from peer.system.atomic import free_files
 from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor
+from peer.train.client.script_executor import ScriptExecutor
 from peer.train.team.task_files import consent_needed
 from peer.versions.completion import RunEnd
 from peer.versions.service import VersionService
@@ -158,16 +159,16 @@ async def run_daemon(
         new_transport = partial(
             Libp2pTransport, identity.seed, limits=transport_limits(peer), websockets=websocket_config(peer)
         )
+        new_executor = partial(ScriptExecutor, script=script) if script else ProcessExecutor
         while True:
             with memory_folder(peer.store.folder) as memory:
                 transport = new_transport(peer.net.listen)
                 reach = Reachability(transport, reach_config(peer), random.Random(f"{identity.peer_id}/reach"))
                 transport.hop.set_limits(relay_limits(peer))
-                executor = ProcessExecutor(
+                executor = new_executor(
                     msgspec.structs.replace(train_config(peer, swarm, identity), memory=memory),
                     hang_timeout_s=peer.train.hang_timeout_s,
                     start_timeout_s=peer.train.start_timeout_s,
-                    script=script,
                     prewarmed=prewarmed,
                 )
                 daemon = Daemon(peer, swarm, identity, transport, executor if trains else None, reach, memory)

@@ -9,8 +9,8 @@ import struct
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
-from peer.control.socket_paths import short_path
 from peer.errors import MurmurationError
+from peer.system.socket_paths import short_path
 
 TIMEOUT_S = 5.0  # for a GET
 LONG_TIMEOUT_S = 60.0  # for a POST, which may need the disk, and between two lines of a streamed answer

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from peer.config.addresses import parse_loopback
-from peer.control.socket_paths import short_path
 from peer.errors import ConfigError, UnavailableError
 from peer.store.ownership import only_one_daemon
 from peer.system.atomic import plain_reason
+from peer.system.socket_paths import short_path
 
 BACKLOG = 16
 

@@ -30,6 +30,7 @@ from peer.status.waiting import Wait, Waiting
 from peer.train.client import requests
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest
+from peer.train.client.script_executor import ScriptExecutor
 from peer.train.out_of_memory import reports_shortage
 from peer.train.readers.changes import stamps_of
 
@@ -251,18 +252,25 @@ class TrainerSupervisor:
     @property
     def has_script_ended(self) -> bool:
         """Whether the trainer is a script whose loop has ended, so that rounds have no local steps."""
-        return bool(getattr(self.executor, "has_loop_ended", False))  # only `ProcessExecutor` runs scripts
+        return bool(getattr(self.executor, "has_loop_ended", False))  # only `ScriptExecutor` runs scripts
 
     @property
     def script_outcome(self) -> ScriptOutcome:
         """How the last lines of a script have ended."""
         return getattr(self.executor, "outcome", ScriptOutcome())
 
-    async def end_script(self) -> None:
-        """Let a training script run its last lines, and log its output. Other calls may overlap."""
-        if not self.script_awaits_version:
-            self.script_released.set()
-            await self.executor.over()
+    async def end_script(self, *, has_judged: bool = False) -> None:
+        """Let a training script run its last lines, and log its output. Other calls may overlap.
+
+        With `has_judged`, no version needs the script's figures, so its process may end.
+        """
+        if self.script_awaits_version:
+            return
+        self.script_released.set()
+        if isinstance(self.executor, ScriptExecutor) and self.executor.is_release_due(has_judged=has_judged):
+            await self.retry_until_done(self.executor.release)
+            self.reset_backoff()
+        await self.executor.over()
 
     def has_worked(self) -> bool:
         """Return whether a sound trainer is busy, and has shown progress since the previous call."""

@@ -12,7 +12,6 @@ import structlog
 
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import SwarmFile
-from peer.config.toml_text import toml_key
 from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.membership.duplicate_key import OtherDevice
 from peer.core.messages import PeerId
@@ -22,38 +21,11 @@ from peer.quoting import escape_unprintable, listed
 from peer.release import VERSION
 from peer.status.device import Notice
 from peer.status.notices import Notices
-from peer.status.script_flaws import SCRIPT_FLAWS
-from peer.status.site_figures import MISSING_IDEAS
 from peer.status.waiting import Wait
 from peer.store.content_objects import INDEX
+from peer.train.client.notices import CONVERT, LEAVE_OUT, RECODE, SCRIPT_FITTED, Topic
 from peer.train.client.requests import LabelSuspects
-from peer.train.client.settings import (
-    ASSUMED_BATCHES,
-    CUT_VALUES,
-    DOUBTED_OUTPUTS,
-    DOUBTED_SCORE,
-    FAR_WORSE,
-    FROZEN,
-    GPU_NOT_USED,
-    LATER_JOIN,
-    LOCAL_AVERAGE,
-    MISSED,
-    MISSING_IDEA,
-    RISKY_GROWTH,
-    RISKY_MOMENTUM,
-    SCRIPT_FITTED,
-    SMALL_DISK,
-    SWINGS,
-    UNFITTED_SCRIPT,
-    UNLIKE,
-    UNLIKE_STATISTICS,
-    UNMIXED,
-)
 from topology.errors import ComponentError
-
-LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
-RECODE = "The model may misread this column"
-CONVERT = "Ignore this if all sites use one unit. If this site has another, convert it in peer.toml, under [data]"
 
 log = structlog.get_logger()
 
@@ -190,96 +162,16 @@ def notices_of_data(progress: LearningProgress) -> tuple[Notice, ...]:
     return () if progress.opened is None or progress.opened.data is None else progress.opened.data.notices
 
 
-SCRIPT_NOTICES = {
-    ASSUMED_BATCHES: (
-        "batches",
-        "Pass batch_size=N to murmuration.join. With rounds.total or in an older swarm, use `murmuration swarm set "
-        "method.batch_size N`.",
-    ),
-    DOUBTED_SCORE: (
-        "score",
-        "Pass higher_is_better=False or True to murmuration.join. Until then, versions have the newest model.",
-    ),
-    UNMIXED: (
-        "unmixed parameters",
-        "Pass all modules, as in join([encoder, head], ...), in a new swarm. List a personal one in `keep`.",
-    ),
-    LATER_JOIN: (
-        "second join",
-        "Pass all modules to one call, and train all phases inside its block. Each fold needs a swarm of its own.",
-    ),
-    LOCAL_AVERAGE: ("moving average", "Pass it to murmuration.join as `average=...`, so that it follows the swarm."),
-    UNLIKE_STATISTICS: (
-        "statistics",
-        'If the sites have other cameras or sensors, pass statistics="local" to murmuration.join.',
-    ),
-    RISKY_MOMENTUM: (
-        "momentum",
-        "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",
-    ),
-    RISKY_GROWTH: ("long rounds", "To mix after each epoch, use `murmuration swarm set method.max_growth 0`."),
-    SMALL_DISK: ("small disk", "Make room on it, or lower store.keep in peer.toml."),
-    SWINGS: ("swing", SCRIPT_FLAWS["swings"].remedy),
-    FAR_WORSE: ("worse than own", SCRIPT_FLAWS["far worse"].remedy),
-    UNFITTED_SCRIPT: (
-        "script settings",
-        "A swarm from `murmuration swarm new` learns better on unlike sites; see docs/training/scripts.md.",
-    ),
-}
-"""The topic and the remedy for each event about a training script."""
-
-
-def note_report(notices: Notices, event: str, detail: str) -> None:
-    """Log a trainer's report. Show a notice if the operator must know it."""
-    if event == MISSED:
-        do = "The swarm has continued without it. This notice ends at the next start."
-        notices.say("Flower client", f"This site has missed {detail}.", do)
-        return
-    if event == FROZEN:
-        do = "To train them, continue in a new swarm: `murmuration swarm new NEW_DIR --from DIR`."
-        notices.say("personal layers", detail, do)
-        return
-    if event == CUT_VALUES:
-        do = (
-            "Start again with `murmuration swarm new`, which sends small tensors exactly. For values that grow "
-            "during training, add `--set method.codec=identity`."
-        )
-        notices.say("half precision", detail, do)
-        return
-    if event == DOUBTED_OUTPUTS:
-        says, _, do = detail.rpartition(". ")
-        notices.say("outputs", f"{says}.", do)
-        return
-    if event == GPU_NOT_USED:
-        do = 'Restart the device after a repair, or set train.device = "cpu". `murmuration doctor` checks the GPU.'
-        notices.say("GPU", f"Training skips a GPU, because {detail.removesuffix('.')}.", do)
-        log.warning("gpu_not_used", detail=detail)
-        return
-    if event == MISSING_IDEA and detail in MISSING_IDEAS:
-        lacks, do = MISSING_IDEAS[detail]
-        notices.say("method", f"The script {lacks}.", do)
-        return
-    if event in SCRIPT_NOTICES:
-        topic, do = SCRIPT_NOTICES[event]
-        if detail:
-            notices.say(topic, detail, do)
-        else:
-            notices.end(topic)
-        return
-    if event == SCRIPT_FITTED:
+def note_report(notices: Notices, event: Topic | str, detail: str) -> None:
+    """Show or end a trainer's notice, or log its event."""
+    if isinstance(event, Topic) and detail:
+        notices.say(event.name, detail, event.do)
+    elif isinstance(event, Topic):
+        notices.end(event.name)
+    elif event == SCRIPT_FITTED:
         log.info("script_fitted", detail=detail)
-        return
-    if event != UNLIKE:
+    else:
         log.warning(event, detail=detail)
-        return
-    column, _, says = detail.partition(": ")
-    do = f'{CONVERT}: columns = {{ {toml_key(column)} = "NAME * FACTOR" }}.'
-    if says.startswith("always "):
-        do = f'{LEAVE_OUT}: columns = {{ {toml_key(column)} = "" }}.'
-    elif "`--value " in says:
-        says, _, advice = says.partition("; ")
-        do = f"{RECODE}: {advice}."
-    notices.say(column, says, do)
 
 
 def end_column_notices(notices: Notices) -> None:

@@ -49,6 +49,9 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "the export is far worse than the script's final model, because it has the averaged statistics of BatchNorm",
         "Use the model that the script has saved there.",
     ),
+    "unjudged": ScriptFlaw(
+        "", "the script had ended, so it could not judge this version", "Test the export on the rows there."
+    ),
 }
 
 

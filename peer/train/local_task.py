@@ -32,6 +32,7 @@ from peer.config.column_map import SAME, ColumnMap, SwarmColumn
 from peer.errors import TrainerError
 from peer.evaluation.metrics import ACCURACY, Sums
 from peer.quoting import without_controls
+from peer.train.client.notices import Topic
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
@@ -284,8 +285,8 @@ class LocalTask(ABC):
         """Return the samples of `unlabelled` as batches in order, if that is faster and needs no growing memory."""
         return None
 
-    def unlike(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[str]:  # noqa: ARG002  the interface
-        """Return a line "name: detail" for each way that the local data differs from the data that trained `model`."""
+    def unlike(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[tuple[Topic, str] | str]:  # noqa: ARG002  the interface
+        """Return a notice, or a line "name: detail", for each difference from the data that trained `model`."""
         return ()
 
     def has_own(self, name: str) -> bool:

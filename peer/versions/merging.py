@@ -271,13 +271,17 @@ class VersionMerge:
         losses = {model: one.main.loss for model, one in figures.items() if one.main}
         return [model for model in figures if deserves_approval(losses.get(model), honest_loss)]
 
-    async def _evaluate_late(self, survey: Survey) -> None:
-        """Evaluate the newest version, if this member has missed that."""
+    def unevaluated(self, survey: Survey) -> Version | None:
+        """Return the newest version, if this member has missed its evaluation."""
         version = survey.log.newest
         own_id = self._board.own_id
         if version is None or all(one.peer != own_id for one in version.contributors):
-            return
-        if own_id not in survey.log.evaluations(version) and own_id not in survey.evaluations(version.model):
+            return None
+        has_evaluated = own_id in survey.log.evaluations(version) or own_id in survey.evaluations(version.model)
+        return None if has_evaluated else version
+
+    async def _evaluate_late(self, survey: Survey) -> None:
+        if (version := self.unevaluated(survey)) is not None:
             stored = await self._files.keep_version(version, survey.online)
             if (figures := await self._evaluator.details(stored)) is None:
                 raise InvalidModelError(f"{stored.cid} does not fit this device's model, so it is not evaluated")

@@ -149,11 +149,18 @@ class VersionedTraining:
                 self._show_waiting(version)
                 if ends_script and version is None:
                     ends_script = False
-                    resting.start_soon(self._learning.supervisor.end_script)
+                    resting.start_soon(self._end_script_at_rest)
                 await self._board.changed()
                 await self._catch_up()  # news may arrive before a missed rollback, and the old model must not spread
             resting.cancel_scope.cancel()
         self._learning.progress.enter("starting")
+
+    async def _end_script_at_rest(self) -> None:
+        """End the script as soon as it has judged the newest version, which it may have missed."""
+        with trio.move_on_after(CATCH_UP_S):
+            while self.merge.unevaluated(survey := self._board.survey()) or self._review.is_due(survey):  # noqa: ASYNC110  # a review raises no event
+                await trio.sleep(ROUND_LOOK_S)
+        await self._learning.supervisor.end_script(has_judged=True)
 
     async def _catch_up(self) -> None:
         with trio.move_on_after(CATCH_UP_S):

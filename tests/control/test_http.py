@@ -17,12 +17,12 @@ from peer.config.addresses import parse_loopback
 from peer.config.peer_file import ControlSettings
 from peer.control.client import NoAnswerError, http_get, process_at
 from peer.control.server import ControlAddress, serve_control
-from peer.control.socket_paths import short_path
 from peer.control.sockets import listening_loopback_socket, listening_unix_socket
 from peer.errors import ConfigError
 from peer.status.device import SavedStatus, SharedStatus, Status, TrainerStatus
 from peer.status.prometheus import DaemonMetrics
 from peer.status.waiting import Wait
+from peer.system.socket_paths import short_path
 from tests.control.a_status import a_status
 
 GUARD_S = 10

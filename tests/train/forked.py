@@ -7,6 +7,7 @@ ways. Only the start of a new Python is left out: that takes two seconds, and `t
 
 from __future__ import annotations
 
+import importlib
 import os
 import runpy
 import sys
@@ -19,7 +20,6 @@ import pytest
 import trio
 
 import peer.train.trainer.rounds  # noqa: F401  imports torch, for all processes
-from peer.train.trainer import worker
 from tests.forked_program import become
 
 # Otherwise the first CSV file that a test reads makes pyarrow keep a pipe, which it closes and reopens at each fork.
@@ -32,9 +32,11 @@ def fork_trainers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def _open_process(start: Any, command: Sequence[str], **options: Any) -> trio.Process:
-    if command[1:-1] == ["-P", "-u", "-m", "peer.train.trainer.worker"]:
+    if command[1:-2] == ["-P", "-u", "-m"]:
         connection = int(command[-1])
-        work = partial(become, partial(worker.main, [str(connection)]), keeps=[connection])
+        work = partial(
+            become, partial(importlib.import_module(command[-2]).main, [str(connection)]), keeps=[connection]
+        )
     else:
         _, script = command
         work = partial(become, partial(_run_script, script, options["env"]))

@@ -9,7 +9,7 @@ import torch
 from peer.errors import TrainerError
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
-from peer.train.client.settings import DOUBTED_OUTPUTS
+from peer.train.client.notices import Topic
 from peer.train.conventions.recognition import recognise
 from peer.train.stored.model import evaluate_set
 from peer.train.task import tasks
@@ -73,7 +73,7 @@ def built(folder, text, seed=1, **recorded):
 
 
 def doubt_about(task, model):
-    return recognise(task, model, task.data(""), task.collate)
+    return str(recognise(task, model, task.data(""), task.collate) or "")
 
 
 UNLABELLED = "y.masked_fill(torch.arange(64) % 3 == 0, {})"
@@ -285,7 +285,7 @@ def test_a_recorded_kind_stays_and_gets_a_notice_if_it_is_wrong(tmp_path, capsys
     config, notices = with_record(team(tmp_path, text), recorded), Notices()
 
     def on_notice(event, detail):
-        if event == DOUBTED_OUTPUTS:
+        if isinstance(event, Topic) and event.name == "outputs":
             note_report(notices, event, detail)
 
     assert new_trainer(config, on_notice=on_notice).learner.task.outputs == recorded

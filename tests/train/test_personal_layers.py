@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from peer.planning.plan import SwarmRequest, plan_swarm
-from peer.train.client.settings import FROZEN
+from peer.train.client.notices import FROZEN
 from peer.train.trainer.rounds import Trainer
 from tests.train.sites import accuracies
 from tests.train.team import opened, team

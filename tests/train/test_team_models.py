@@ -18,8 +18,9 @@ from peer.errors import ConfigError
 from peer.train.client.requests import Mix, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import described, space_of, unfreezable_parameters
-from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
+from peer.train.script.master_weights import MasterWeights
+from peer.train.script.observer.optimizers import ScriptOptimizers
 from peer.train.script.script import Script
 from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM
@@ -212,6 +213,7 @@ def test_master_weights_get_the_mix_and_keep_their_low_bits(kind: str) -> None:
     if kind == "state":
         for parameter, master in zip(model.parameters(), masters, strict=True):
             optimizer.state[parameter] = {"master": master, "momentum": torch.zeros_like(master)}
+    ScriptOptimizers(model)  # as `join` does
     found = MasterWeights(model)
     for parameter in model.parameters():
         parameter.data.uniform_(1, 2)
@@ -222,6 +224,7 @@ def test_master_weights_get_the_mix_and_keep_their_low_bits(kind: str) -> None:
 def test_a_personal_twin_is_no_master() -> None:
     model, twin = net(), net()
     optimizer = torch.optim.SGD(twin.parameters(), 0.1)
+    ScriptOptimizers(model)  # as `join` does
     found = MasterWeights(model)
     found.follow()
     for parameter in optimizer.param_groups[0]["params"]:

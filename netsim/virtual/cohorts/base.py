@@ -140,7 +140,7 @@ class UserDataset:
         """Tell the task the conventions of `model`, as a device does. Yield warnings about them and about the split."""
         training = Subset(self._samples, self.free.tolist())
         if doubt := recognise(self._task, model, training, self._collate):
-            yield doubt
+            yield str(doubt)
         if not self._task.is_conventional and (leak := leak_in(LocalSets(training, self.test), reads_samples=True)):
             yield f"Figures may be too high, because {leak}. Set data.test, or define groups(path) in the task's file."
 

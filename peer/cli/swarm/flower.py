@@ -112,7 +112,7 @@ def _trained_start(old: ModelSource, initial: bytes) -> bytes:
     """Return the model of `old` in the form of the app's `initial` arrays."""
     with running_user_code():
         from peer.train.flower.trial import read_start, start_file
-        from peer.train.script.flower import ClientModel
+        from peer.train.script.flower.client import ClientModel
 
         stored = old.load()
     arrays = read_start(initial)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import psutil
@@ -29,10 +30,10 @@ class ResourceUsage(NamedTuple):
         )
 
 
-def usage_of(pid: int) -> ResourceUsage:
-    """Return the work of a process and its children. It is zero if the process has ended."""
+def usage_of(pid: int, others: Iterable[psutil.Process] = ()) -> ResourceUsage:
+    """Return the work of a process, its children and `others`. It is zero if all have ended."""
     cpu_s, moved, waits_for_disk = 0.0, 0, False
-    for process in process_tree(pid):
+    for process in {*process_tree(pid), *others}:
         try:
             cpu_s += sum(process.cpu_times()[:4])  # includes children that have ended
             waits_for_disk |= process.status() == psutil.STATUS_DISK_SLEEP

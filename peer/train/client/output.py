@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from peer.train.client.settings import LATER_JOIN, LATER_JOIN_LINE
+from peer.train.client.notices import NoticeHook
 
 MAX_LINE_BYTES = 2000
 LINES_PER_S = 20.0
@@ -21,7 +21,7 @@ class OutputSplitter:
     `MAX_LINE_BYTES`. Named log events go to `notice(event, detail)`.
     """
 
-    def __init__(self, on_line: Callable[[str], None], on_notice: Callable[[str, str], None]) -> None:
+    def __init__(self, on_line: Callable[[str], None], on_notice: NoticeHook) -> None:
         self.notice = on_notice
         self.num_dropped = 0
         self.kept: deque[str] = deque(maxlen=KEPT_LINES)
@@ -57,8 +57,6 @@ class OutputSplitter:
         if not line:
             return
         self.kept.append(line)
-        if line == LATER_JOIN_LINE:
-            self.notice(LATER_JOIN, line)
         if self._allowance < 1.0:
             self.num_dropped += 1
             return

@@ -2,9 +2,9 @@
 
     frame = 4 bytes length (big-endian) + MessagePack;   at most MAX_FRAME_BYTES
 
-    daemon:  OpenTrainer | RunRequest | Close        one at a time, numbered by `id`; Hurry, EndTraining at any time
-    worker:  CommandProgress* WorkerNotice*          a script may also send LoopEnded
-             then CommandDone | CommandFailed        with the `id` of the command
+    daemon:  OpenTrainer | RunRequest | Release | Close   one at a time, by `id`; Hurry, EndTraining at any time
+    worker:  CommandProgress* WorkerNotice*               a script may also send ScriptReport
+             then CommandDone | CommandFailed             with the `id` of the command
 
 Messages name model files and never contain models. The worker runs a team's code, so the daemon treats its frames like
 those from the network: it limits their size and checks their types.
@@ -22,6 +22,8 @@ import msgspec
 
 from peer.errors import TrainerError
 from peer.train.client import app_requests, data_requests, event_requests, merge_requests, version_requests  # noqa: F401  they define requests
+from peer.train.client.notices import Topic
+from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import TrainerRequest
 from peer.train.client.settings import TrainConfig
 
@@ -45,6 +47,7 @@ class OpenTrainer(Command, frozen=True, tag=True):
     """Open the trainer, or switch an open one to other settings. The answer is `TrainerOpened`."""
 
     config: TrainConfig
+    handover: bytes = b""  # of a script that has ended, for the worker that stands in
 
 
 class RunRequest(Command, frozen=True, tag=True):
@@ -60,12 +63,18 @@ class Hurry(Command, frozen=True, tag=True):
 class EndTraining(Command, frozen=True, tag=True):
     """All rounds are done, so no more local steps follow. It has no answer."""
 
+    awaits_version: bool = False  # a script only keeps the final model, and its last lines wait for a further command
+
+
+class Release(Command, frozen=True, tag=True):
+    """A script saves a checkpoint, answers for the last time, and runs to its end."""
+
 
 class Close(Command, frozen=True, tag=True):
-    """Save a checkpoint and exit. It has no answer."""
+    """Save a checkpoint and exit. Only a script answers, because its exit code is its own."""
 
 
-AnyCommand = OpenTrainer | RunRequest | Hurry | EndTraining | Close
+AnyCommand = OpenTrainer | RunRequest | Hurry | EndTraining | Release | Close
 
 
 class WorkerMessage(msgspec.Struct, frozen=True, tag=True):
@@ -81,16 +90,20 @@ class CommandProgress(WorkerMessage, frozen=True, tag=True):
 
 
 class WorkerNotice(WorkerMessage, frozen=True, tag=True):
-    """An event for the daemon's log, such as a damaged checkpoint."""
+    """A notice for the operator, or an event for the daemon's log. See `NoticeHook`."""
 
-    event: Annotated[str, msgspec.Meta(max_length=64)]
+    event: Topic | Annotated[str, msgspec.Meta(max_length=64)]
     detail: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)] = ""
 
 
-class LoopEnded(WorkerMessage, frozen=True, tag=True):
-    """A script has left its training loop after `steps` steps. It answers all further commands without local steps."""
+class ScriptReport(WorkerMessage, frozen=True, tag=True):
+    """How far a script has run. The daemon completes `end` in `end_file` when it knows the exit code."""
 
-    steps: int
+    end: ScriptEndRecord = ScriptEndRecord()
+    end_file: Path = Path()
+    has_begun_last_lines: bool = False
+    failure: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)] = ""
+    handover: bytes = b""  # for `OpenTrainer`
 
 
 class CommandDone(WorkerMessage, frozen=True, tag=True):
@@ -110,7 +123,7 @@ class CommandFailed(WorkerMessage, frozen=True, tag=True):
     is_unfit: bool = False  # the operator has to correct a local file
 
 
-AnyReport = CommandProgress | WorkerNotice | LoopEnded | CommandDone | CommandFailed
+AnyReport = CommandProgress | WorkerNotice | ScriptReport | CommandDone | CommandFailed
 
 
 def _from_path(value: Any) -> Any:

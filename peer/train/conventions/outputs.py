@@ -23,11 +23,21 @@ from peer.train.local_task import Labels, LocalTask, Outputs, output_of, targets
 _REMEDY = 'If that is wrong, write outputs = "{}" in the task\'s file, or define predict(model, batch).'
 
 
+class Doubt(NamedTuple):
+    """Why a finding may be wrong, and the remedy."""
+
+    says: str
+    do: str
+
+    def __str__(self) -> str:
+        return f"{self.says} {self.do}"
+
+
 class Finding(NamedTuple):
-    """The meaning of a model's outputs. `doubt` says why it may be wrong, and names the remedy."""
+    """The meaning of a model's outputs."""
 
     outputs: Outputs
-    doubt: str = ""
+    doubt: Doubt | None = None
     labels: Labels = ""
     is_proven: bool = False  # by operations, so every site finds the same, whichever samples it has
     is_classifier: bool = False  # by the operations of the loss
@@ -90,7 +100,7 @@ def scores_of(output: Tensor) -> Finding:
         return Finding("probabilities")
     other = "probabilities" if are_chances else "log-probabilities"
     why = f"The model's operations do not show whether it returns {other}, so its outputs count as logits."
-    return Finding("logits", f"{why} {_REMEDY.format(other)}")
+    return Finding("logits", Doubt(why, _REMEDY.format(other)))
 
 
 def _without_targets(task: LocalTask, batch: Any, output: Tensor) -> Finding:
@@ -101,7 +111,7 @@ def _without_targets(task: LocalTask, batch: Any, output: Tensor) -> Finding:
     if task.classes or output.ndim != 2 or task.has_own("predict"):
         return found
     why = "The batches have no clear targets, so the outputs count as class scores."
-    return found._replace(doubt=f"{why} {_REMEDY.format('amounts')}")
+    return found._replace(doubt=Doubt(why, _REMEDY.format("amounts")))
 
 
 def _for_labels(task: LocalTask, output: Tensor, loss: LossGraph, targets_N: Tensor, values: set[float]) -> Finding:
@@ -154,7 +164,7 @@ def _of_two_classes(found: Finding, loss: LossGraph, labels_N: Tensor) -> Findin
     if loss.has(*SCORING) or any((one < -0.5).any() for one in loss.error_targets()):
         return found
     why = "The loss does not show where the two classes meet, so the output counts as a logit, with the limit 0."
-    return Finding("logits", f"{why} {_REMEDY.format('probabilities')}")
+    return Finding("logits", Doubt(why, _REMEDY.format("probabilities")))
 
 
 def _with_other_labels(task: LocalTask, found: Finding) -> Finding:
@@ -164,13 +174,13 @@ def _with_other_labels(task: LocalTask, found: Finding) -> Finding:
     }
     if harms := " and ".join(effect for effect, applies in effects.items() if applies):
         doubt = f"The labels are not the numbers of the model's outputs, so {harms}."
-        found = found._replace(doubt=f"{doubt} Number the labels from 0 in data(), or define metric and classes.")
+        found = found._replace(doubt=Doubt(doubt, "Number the labels from 0 in data(), or define metric and classes."))
     return found._replace(labels="other")
 
 
 def _as_amounts(why: str) -> Finding:
     doubt = f"The outputs count as amounts and not as class scores, because {why}."
-    return Finding("amounts", f"{doubt} {_REMEDY.format('logits')}")
+    return Finding("amounts", Doubt(doubt, _REMEDY.format("logits")))
 
 
 def _are_chances(values: Tensor) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from peer.train.conventions.outputs import Finding, outputs_of, scores_of, tried_output
+from peer.train.conventions.outputs import Doubt, Finding, outputs_of, scores_of, tried_output
 from peer.train.data.loaders import Collate, even_picks, is_float64, to_device
 from peer.train.data.splits import is_indexable
 from peer.train.failures import Attempt, describe_error
@@ -33,28 +33,29 @@ TRIED = 8  # samples that the model computes
 MAX_TARGETS = 256  # samples whose targets are looked at
 
 
-def recognise(task: LocalTask, model: nn.Module, samples: Any, collate: Collate, at_once: int = TRIED) -> str:
-    """Set `task.layout`, and the conventions that the task does not know yet. Return a warning with its remedy, or "".
+def recognise(task: LocalTask, model: nn.Module, samples: Any, collate: Collate, at_once: int = TRIED) -> Doubt | None:
+    """Set `task.layout`, and the conventions that the task does not know yet. Return a doubt, if there is one.
 
     The model computes at most `at_once` samples. It does not change, and neither does torch's generator.
     """
     if task.is_conventional:
-        return ""
+        return None
     with undisturbed(model):
         some = some_of(samples, 1 if task.has_own("answers") else MAX_TARGETS)
         if not some:
-            return ""
+            return None
         task.is_recognised = True
         task.layout = layout_of(some[0], collate)
         if task.has_own("answers"):
-            return ""
+            return None
         try:
             with _recording():
                 found = _finding_in_memory(task, model, some, collate, at_once)
         except Exception as error:  # of our analysis, which must not end a task that can train
-            return (
+            return Doubt(
                 f"Murmuration could not examine the model's outputs, so figures and predictions may be wrong: "
-                f"{describe_error(error)}. Write `outputs` in the task's file, and report this error."
+                f"{describe_error(error)}.",
+                "Write `outputs` in the task's file, and report this error.",
             )
     has_new_labels = not task.labels and (found.is_proven or not task.has_recorded_outputs)
     if has_new_labels:
@@ -63,7 +64,7 @@ def recognise(task: LocalTask, model: nn.Module, samples: Any, collate: Collate,
         task.outputs = found.outputs
         return found.doubt
     loses_accuracy = has_new_labels and found.labels == "other" and task.outputs != "amounts"
-    return _contradiction(task, found) or (found.doubt if loses_accuracy else "")
+    return _contradiction(task, found) or (found.doubt if loses_accuracy else None)
 
 
 def _finding_in_memory(task: LocalTask, model: nn.Module, some: list[Any], collate: Collate, at_once: int) -> Finding:
@@ -106,7 +107,7 @@ def _trains_on_logits(model: nn.Module, batch: Any) -> bool:
     return found.is_proven and found.outputs == "logits"
 
 
-def _contradiction(task: LocalTask, found: Finding) -> str:
+def _contradiction(task: LocalTask, found: Finding) -> Doubt | None:
     """Return a warning if operations disprove the kind of outputs or labels that the swarm has recorded."""
     recorded = "logits" if task.outputs == "margins" else task.outputs
     is_proven = found.is_proven and (found.is_classifier or recorded != "amounts")
@@ -115,11 +116,10 @@ def _contradiction(task: LocalTask, found: Finding) -> str:
     elif found.has_all_classes and task.labels in ("from 1", "other") and task.labels != found.labels:
         fault = f'labels = "{task.labels}", but the loss numbers the classes {found.labels or "from 0"}'
     else:
-        return ""
-    return (
-        f"The swarm has recorded that {fault}. "
-        "Its figures and predictions may be wrong. "
-        "Continue in a new swarm, which tries the model again: `murmuration swarm new NEW_DIR --from DIR`."
+        return None
+    return Doubt(
+        f"The swarm has recorded that {fault}. Its figures and predictions may be wrong.",
+        "Continue in a new swarm, which tries the model again: `murmuration swarm new NEW_DIR --from DIR`.",
     )
 
 

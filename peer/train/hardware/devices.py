@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import torch
 
 from peer.errors import TrainerError
-from peer.train.client.settings import GPU_NOT_USED
+from peer.train.client.notices import GPU_NOT_USED, NoticeHook
 from peer.train.failures import describe_error
 from peer.train.hardware.drivers import remedy, unused_gpu
 
@@ -16,11 +14,11 @@ GPU_NAMES = {"cuda": "CUDA", "xpu": "Intel", "mps": "Apple"}
 """The kinds of GPU, in the order in which "auto" tries them. torch calls AMD's GPUs "cuda" too."""
 
 
-def _ignore(_event: str, _detail: str) -> None:
+def _ignore(_event: object, _detail: str) -> None:
     pass
 
 
-def choose_device(name: str, on_notice: Callable[[str, str], None] = _ignore) -> torch.device:
+def choose_device(name: str, on_notice: NoticeHook = _ignore) -> torch.device:
     """Return the torch device `name`, and make it this thread's current one. Raises `TrainerError` if it fails.
 
     "auto" is the first GPU that works, or else the CPU. `on_notice` gets the reason for each GPU that it skips.
@@ -32,10 +30,15 @@ def choose_device(name: str, on_notice: Callable[[str, str], None] = _ignore) ->
         try:
             return _tried(gpu)
         except TrainerError as error:
-            on_notice(GPU_NOT_USED, str(error))
+            _skip(on_notice, str(error))
     if not names and (unused := unused_gpu()) is not None:
-        on_notice(GPU_NOT_USED, f"{unused.says}. {unused.do}")
+        _skip(on_notice, f"{unused.says}. {unused.do}")
     return CPU
+
+
+def _skip(on_notice: NoticeHook, reason: str) -> None:
+    on_notice("gpu_not_used", reason)
+    on_notice(GPU_NOT_USED, f"Training skips a GPU, because {reason.removesuffix('.')}.")
 
 
 def num_gpus(kind: str) -> int:
@@ -68,7 +71,7 @@ def _tried(name: str) -> torch.device:
 
 
 def device_for(
-    model: torch.nn.Module, device: torch.device, name: str, on_notice: Callable[[str, str], None] = _ignore
+    model: torch.nn.Module, device: torch.device, name: str, on_notice: NoticeHook = _ignore
 ) -> torch.device:
     """Return `device`, which `choose_device(name)` gave, unless `model` needs float64 and the device lacks it.
 
@@ -79,7 +82,7 @@ def device_for(
     reason = f"the model has tensors in float64, which {device} lacks"
     if name != "auto":
         raise TrainerError(f'{reason}; set train.device = "cpu"')
-    on_notice(GPU_NOT_USED, reason)
+    _skip(on_notice, reason)
     return CPU
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, islice
 
+import torch
 from torch import Tensor, nn
 
 from aggregation.codecs.exact_tensors import is_huge, with_exact_tensors
@@ -153,3 +154,26 @@ def described(model: nn.Module, space: ParamSpace) -> ModelLayout:
                 role = f"frozen {str(tensor.dtype).removeprefix('torch.')}"
                 forms.append(TensorSpec(name[:MAX_NAME], tuple(tensor.shape), role))
     return ModelLayout(space.space_hash, tuple(islice(forms, MAX_TENSORS)))
+
+
+def module_for(segments: Sequence[Segment]) -> nn.Module:
+    """Return a module with zeros under the names of `segments`. It cannot be called."""
+    model = nn.Module()
+    for segment in segments:
+        values = torch.zeros(segment.shape)
+        add_tensor(model, segment.name, values if segment.kind == "buffer" else nn.Parameter(values))
+    return model
+
+
+def add_tensor(model: nn.Module, name: str, tensor: Tensor) -> None:
+    """Give `model` a parameter or a buffer under a dotted `name`, with all layers on its path."""
+    *path, last = name.split(".")
+    layer = model
+    for part in path:
+        if part not in dict(layer.named_children()):
+            layer.add_module(part, nn.Module())
+        layer = layer.get_submodule(part)
+    if isinstance(tensor, nn.Parameter):
+        layer.register_parameter(last, tensor)
+    else:
+        layer.register_buffer(last, tensor)

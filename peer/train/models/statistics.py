@@ -33,10 +33,10 @@ class BoundedSpace(ParamSpace):
     def __init__(self, space: ParamSpace, bounds: Mapping[str, float]) -> None:
         super().__init__([replace(one, kind="buffer") if one.name in bounds else one for one in space.segments])
         self.bounds = [(one.span, bounds[one.name]) for one in space.segments if one.name in bounds and one.size]
-        self._by_name = bounds
+        self.by_name = bounds
 
     def part(self, span: slice) -> BoundedSpace:
-        return BoundedSpace(super().part(span), self._by_name)
+        return BoundedSpace(super().part(span), self.by_name)
 
 
 def bounds_in_module(model: nn.Module, space: ParamSpace) -> dict[str, float]:

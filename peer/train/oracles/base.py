@@ -86,7 +86,6 @@ def f1_scores(scores_NC: Tensor, labels_N: Tensor) -> Tensor:
 EVALUATION_BATCH = 1024
 ProgressHook = Callable[[str, int, int], None]
 """(stage, done, total): a heartbeat during a long call. It may raise to interrupt the call."""
-NoticeHook = Callable[[str, str], None]  # (event, detail): an event for the log
 Count = Callable[[int], int]
 """Maps the usual number of local steps to the number for this round (`aggregation.step_counts`)."""
 

@@ -86,7 +86,7 @@ class DataSummary(msgspec.Struct, frozen=True, array_like=True):
             return msgspec.structs.replace(found, changes=self.changes)
         columns = {}
         if self.ranges or self.whole_files:  # an earlier release has saved no misfits
-            columns = {key[0]: one.says.partition("; ")[0] for key, one in misfits.items() if key not in self.misfits}
+            columns = {key[0]: one.says for key, one in misfits.items() if key not in self.misfits}
         ends = [
             f"{file} has lost its last line break, so check that its last line is whole"
             for file in self._without_line_break(stamps)[:MAX_NAMED]

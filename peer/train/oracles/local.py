@@ -26,8 +26,10 @@ from peer.config.disclosure import MIN_SUMMED
 from peer.core.sources import Source
 from peer.errors import TrainerError
 from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
-from peer.train.client.settings import DOUBTED_OUTPUTS, UNLIKE, TrainConfig
+from peer.train.client.notices import NoticeHook, Topic, other_unit
+from peer.train.client.settings import TrainConfig
 from peer.train.conventions.checks import broken_conventions
+from peer.train.conventions.outputs import Doubt
 from peer.train.conventions.recognition import recognise
 from peer.train.data.loaders import (
     BatchIndices,
@@ -55,7 +57,6 @@ from peer.train.oracles.base import (
     Batches,
     Count,
     GradientOracle,
-    NoticeHook,
     ProgressHook,
     f1_scores,
     ignore,
@@ -106,11 +107,11 @@ class LocalOracle(GradientOracle):
         self._collate: Collate = task.collate if team is None else team.collate_fn
         self._is_stacked = not task.has_own("collate") if team is None else team.collate_fn is default_collate
         self._at_once = config.train.micro_batch or self.batch_size
-        self.doubt = ""  # about the meaning of the model's outputs
+        self.doubt: Doubt | None = None  # about the meaning of the model's outputs
         if not task.is_recognised:
             self.doubt = recognise(task, model, sets.train, self._collate, self._at_once)
         if self.doubt:
-            on_notice(DOUBTED_OUTPUTS, self.doubt)
+            on_notice(Topic("outputs", self.doubt.do), self.doubt.says)
         if self._at_once < self.batch_size and not task.layout.has_samples_first:
             raise TrainerError(f"train.micro_batch: {NOT_CUT}")
         self._is_plain = self._is_stacked and not any(map(task.has_own, ("loss", "metric", "answers")))
@@ -179,10 +180,11 @@ class LocalOracle(GradientOracle):
         if not self.task.has_own("unlike") or (self._num_steps < SHORT_ROUND and self._order.seed % 4):
             return
         self._load_for_eval(x)
-        for line in self.task.unlike(self._model, self._some(self._sets.train, self._config.data.measured)):
-            if (what := line.partition(":")[0]) not in self._unlike:
-                self._unlike.add(what)
-                self._on_notice(UNLIKE, line)
+        for found in self.task.unlike(self._model, self._some(self._sets.train, self._config.data.measured)):
+            topic, says = _from_line(found) if isinstance(found, str) else found
+            if topic.name not in self._unlike:
+                self._unlike.add(topic.name)
+                self._on_notice(topic, says)
 
     def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:
         if self._newest < 0:  # the first step of a round, so the model is the mixed one
@@ -317,7 +319,7 @@ class LocalOracle(GradientOracle):
     def warnings(self) -> list[str]:
         """Return the conventions that the task may break, for a trial."""
         found = broken_conventions(self.task, self._model, self._sets.train, self._collate, self._at_once)
-        return [*filter(None, [self.doubt]), *found]
+        return [str(self.doubt), *found] if self.doubt else list(found)
 
     @property
     def sets(self) -> LocalSets:
@@ -569,3 +571,9 @@ class _Order:
         assert self._batches is not None, "a round has begun"
         for h in range(len(self._batches)):
             yield BatchIndices(self._batches[h].tolist(), seed=(self.seed + 1 + h) % 2**63)
+
+
+def _from_line(line: str) -> tuple[Topic, str]:
+    """Read the form "name: detail", which plug-ins use."""
+    name, _, detail = line.partition(": ")
+    return other_unit(name), detail

@@ -29,12 +29,13 @@ from aggregation.seeding import torch_seeded
 from peer.errors import TrainerError
 from peer.status.device import PrivacyStatus
 from peer.store.privacy_ledger import NoisePlan
+from peer.train.client.notices import NoticeHook
 from peer.train.client.settings import TRIAL, TrainConfig
 from peer.train.conventions.recognition import recognise
 from peer.train.data.loaders import is_float64, to_device
 from peer.train.data.splits import LocalSets, is_indexable, unwrapped
 from peer.train.local_task import LocalTask
-from peer.train.oracles.base import Count, NoticeHook, ProgressHook
+from peer.train.oracles.base import Count, ProgressHook
 from peer.train.oracles.local import LocalOracle
 from peer.train.private import budget
 from peer.train.private.gradients import BatchGradients, SingleGradients, clipped_sum

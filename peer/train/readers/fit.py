@@ -94,15 +94,17 @@ class Misfit(NamedTuple):
     column: OwnColumn
     kind: str
     says: str
+    advice: str = ""
     needs_factor: bool = False
     recoding: tuple[Sequence[str], Sequence[str]] | None = None
+    sizes: str = ""  # of another scale
 
     @property
     def line(self) -> str:
         return f"note    {self}" if self.kind == POPULATION else f"warning {self}"
 
     def __str__(self) -> str:
-        return f"{self.file}: column {self.column.name!r} {self.says}"
+        return f"{self.file}: column {self.column.name!r} {'; '.join(filter(None, [self.says, self.advice]))}"
 
 
 class ColumnFit:
@@ -151,10 +153,10 @@ class ColumnFit:
         if self._num_filled:
             found = self._other_unit() or self._other_codes() or self._other_categories()
             return found or self._missing_codes() or self._other_scale()
-        says = "has only empty cells; if they are formulas, open the workbook and save it with their values"
-        if self.file.suffix.lower()[:4] not in (".xls", ".ods"):
-            says = says.partition(";")[0]
-        return Misfit(self.file, self._own, "empty", says) if self._num_rows >= MIN_EMPTY else None
+        is_workbook = self.file.suffix.lower()[:4] in (".xls", ".ods")
+        advice = "if they are formulas, open the workbook and save it with their values" if is_workbook else ""
+        empty = Misfit(self.file, self._own, "empty", "has only empty cells", advice)
+        return empty if self._num_rows >= MIN_EMPTY else None
 
     def _codes(self) -> tuple[list[int], dict[int, str]]:
         """Return the local codes, and the swarm's value for each of its codes. Both are empty for other columns."""
@@ -185,7 +187,7 @@ class ColumnFit:
         same = value_options(own.meaning.name, next({str(code): str(code)} for code in codes if code not in agreed))
         says = f"has the codes {', '.join(here)}, but the swarm shows {', '.join(map(str, agreed))}"
         recoding = (here, there) if is_misread else None
-        return Misfit(self.file, own, "codes", f"{says}; {advice}; `{same}` keeps all as they are", recoding=recoding)
+        return Misfit(self.file, own, "codes", says, f"{advice}; `{same}` keeps all as they are", recoding=recoding)
 
     def _beside_the_mean(self, codes: Sequence[int]) -> Misfit | None:
         """Compare two codes with a swarm that shows only a mean and a spread, which suit two other codes."""
@@ -195,8 +197,8 @@ class ColumnFit:
         if not 0 < max(codes[0] - usual.middle, usual.middle - codes[1]) < 1:
             return None
         advice = mapping_advice(self._own.meaning.name, list(map(str, codes)), ())
-        says = f"has the codes {codes[0]} and {codes[1]}, but the swarm's mean is not between them; {advice}"
-        return Misfit(self.file, self._own, "codes", says)
+        says = f"has the codes {codes[0]} and {codes[1]}, but the swarm's mean is not between them"
+        return Misfit(self.file, self._own, "codes", says, advice)
 
     def _missing_codes(self) -> Misfit | None:
         own = self._own
@@ -204,11 +206,9 @@ class ColumnFit:
         if not codes or (self._num_filled < MIN_NUMBERS and not own.meaning.quantiles):
             return None
         options = value_options(own.meaning.name, dict.fromkeys(codes, ""))
-        says = (
-            f"has {' and '.join(codes)}, far from its other numbers; if that means a missing value, empty these cells,"
-            f" or join with `{options}` (data.values in peer.toml)"
-        )
-        return Misfit(self.file, own, "codes", says)
+        advice = f"if that means a missing value, empty these cells, or join with `{options}`"
+        advice += " (data.values in peer.toml)"
+        return Misfit(self.file, own, "codes", f"has {' and '.join(codes)}, far from its other numbers", advice)
 
     def drifts(self) -> bool:
         """Return whether the numbers differ from the swarm's, but overlap them as those of another population do."""
@@ -233,9 +233,11 @@ class ColumnFit:
         here = ", ".join(excerpt(text) for text, _ in self.unknown.most_common(3) if text)
         says = (
             f"has a known category in only {num_known:,} of {self._num_filled:,} rows: it has {here}, and the swarm has"
-            f" {', '.join(map(excerpt, words[:3]))}; `join --value` or data.values in peer.toml matches them"
+            f" {', '.join(map(excerpt, words[:3]))}"
         )
-        return Misfit(self.file, self._own, "categories", says)
+        return Misfit(
+            self.file, self._own, "categories", says, "`join --value` or data.values in peer.toml matches them"
+        )
 
     def _units(self) -> tuple[str, str]:
         """Return the units that the swarm and the file state, if need be by the column's name."""
@@ -250,8 +252,8 @@ class ColumnFit:
             return None
         if conversion(stated, agreed) == Conversion():
             return None
-        says = f"is in {stated}, but the swarm's is in {agreed}; {factor_advice(own)}"
-        return Misfit(self.file, own, "scale", says, needs_factor=True)
+        says = f"is in {stated}, but the swarm's is in {agreed}"
+        return Misfit(self.file, own, "scale", says, factor_advice(own), needs_factor=True)
 
     def _other_scale(self) -> Misfit | None:
         usual, own = self._usual, self._own
@@ -272,10 +274,9 @@ class ColumnFit:
         is_converted = own.has_formula or bool(own.meaning.unit and stated)
         needs_factor = not is_converted and conversion(stated, agreed) != Conversion()
         in_swarm = f"{usual.middle:.3g} {'' if agreed == FRACTION else agreed}".strip()
-        says = f"has another scale: about {median:.3g} here, and {in_swarm} in the swarm"
-        if needs_factor:
-            says += f"; {factor_advice(own)}; the factor 1 confirms the numbers"
-        found = Misfit(self.file, own, "scale", says if needs_factor else f"{says}; check its unit", needs_factor)
+        both = f"about {median:.3g} here, and {in_swarm} in the swarm"
+        advice = f"{factor_advice(own)}; the factor 1 confirms the numbers" if needs_factor else "check its unit"
+        found = Misfit(self.file, own, "scale", f"has another scale: {both}", advice, needs_factor, sizes=both)
         if needs_factor and ratio >= OTHER_MAGNITUDE and quantity_of(own.meaning.unit) in ("share", "time"):
             raise ConfigError(str(found))  # programs store these as 0.55 or 55, and as days or seconds
         return found
@@ -295,5 +296,5 @@ def misfits_of(fits: Iterable[ColumnFit]) -> list[Misfit]:
 
 
 def _as_population(scale: Misfit) -> Misfit:
-    sizes = scale.says.partition(": ")[2].partition("; ")[0]
-    return scale._replace(kind=POPULATION, says=f"is {sizes}; several columns differ, as in another population")
+    advice = "several columns differ, as in another population"
+    return scale._replace(kind=POPULATION, says=f"is {scale.sizes}", advice=advice)

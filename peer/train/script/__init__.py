@@ -1,4 +1,4 @@
 """Makes a team's training script the trainer of a device.
 
-Read `session.py` first.
+Read `lifecycle.py` and `leader.py` first.
 """

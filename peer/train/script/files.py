@@ -22,22 +22,13 @@ import msgspec
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 from peer.system.atomic import atomic_write, is_temporary
+from peer.train.client.outcome import ScriptEndRecord
 
 FOLDER = "script"  # inside the trainer's folder
 LAYOUT = "layout"
 
 ArrayTypes = tuple[tuple[str, str], ...]
 """The name and the NumPy type that a Flower app has for each tensor."""
-
-
-class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):
-    """How far a script has ended."""
-
-    has_loop_ended: bool = False  # by itself, not because the rounds were over
-    has_exited: bool = False  # its last lines have run without an error
-    total_rounds: int = 0  # the swarm's setting at that time
-    steps: int = 0
-    has_failed: bool = False  # in its last lines
 
 
 class PeftAdapter(msgspec.Struct, frozen=True, array_like=True):
@@ -79,11 +70,11 @@ class ScriptFiles:
     def __init__(self, trainer_folder: Path, script: bytes) -> None:
         self.folder = trainer_folder / FOLDER
         name = script.hex()[:16]
-        self._state, self._end = self.folder / f"{name}.state", self.folder / f"{name}.end"
+        self._state, self.end = self.folder / f"{name}.state", self.folder / f"{name}.end"
 
     def open(self, *, has_checkpoint: bool) -> bool:
         """Remove the files of other scripts, and return whether there were any. Without a checkpoint, remove all."""
-        kept = (self.folder / LAYOUT, *((self._state, self._end) if has_checkpoint else ()))
+        kept = (self.folder / LAYOUT, *((self._state, self.end) if has_checkpoint else ()))
         with as_store_errors(self.folder):
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             removed = [path for path in self.folder.iterdir() if path not in kept]
@@ -104,12 +95,12 @@ class ScriptFiles:
 
     def read_end(self, total_rounds: int) -> ScriptEndRecord:
         """Return the saved end. A script that the last round has stopped continues if rounds were added."""
-        end = read_record(self._end, ScriptEndRecord) or ScriptEndRecord()
+        end = read_record(self.end, ScriptEndRecord) or ScriptEndRecord()
         return end if end.has_loop_ended or end.total_rounds == total_rounds else ScriptEndRecord()
 
     def write_end(self, end: ScriptEndRecord) -> None:
         self._make_folder()
-        write_record(self._end, end)
+        write_record(self.end, end)
 
     def write_layout(self, layout: ScriptLayout) -> None:
         if read_layout(self.folder.parent) != layout:

@@ -17,10 +17,9 @@ from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
 from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
-from peer.train.client.settings import DOUBTED_SCORE
-from peer.train.hardware.defaults import script_defaults
+from peer.train.client.notices import DOUBTED_SCORE, NoticeHook
 from peer.train.models.modes import rewriting
-from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ignore
+from peer.train.oracles.base import Accuracy, Count, GradientOracle, ignore
 from peer.train.oracles.site_statistics import SiteStatistics
 from peer.train.script.process import swapped
 from peer.train.script.scores import ScoreDirection
@@ -40,10 +39,10 @@ class ScriptLoop(GradientOracle):
         self.statistics = SiteStatistics(script.model, space, is_used=script.has_local_statistics)
         self._on_notice = on_notice
         self._doubt = ""
-        self._measure = None if script.client is None else script.client.measure
         self.stretch = 1.0  # the factor of this round's progress
         self.progress: dict[ParamSpace, Tensor] = {}  # of each piece in its last round with steps, bfloat16
         self.has_local_model = False  # the module has steps that later pieces will send
+        self.has_lost_scores = False  # its `evaluate` can no longer run
         self.has_exited = False  # the script's last lines may have changed its model and released its data
 
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:  # noqa: ARG002
@@ -97,10 +96,6 @@ class ScriptLoop(GradientOracle):
             return Accuracy(None)
 
     def _result(self, x: Tensor) -> EvaluationResult | None:
-        if self._measure is not None:
-            self._space.unflatten_(self._model, x)
-            with script_defaults():
-                return self._measure()
         if self._evaluate is None:
             return None
         score = self.evaluated(x)
@@ -125,8 +120,6 @@ class ScriptLoop(GradientOracle):
     @torch.no_grad()
     def evaluated(self, x: Tensor) -> float:
         """Return the script's score for the model `x` [D]. Raises `TrainerError` if it has no `evaluate`."""
-        if self._measure is not None and (result := self._result(x)) and result.value is not None:
-            return result.value
         if self._evaluate is None:
             raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
         if not self.has_local_model:
@@ -136,7 +129,8 @@ class ScriptLoop(GradientOracle):
             return self._evaluate(self._model)
 
     def stop_evaluating(self) -> None:
-        self._evaluate = self._measure = None
+        self.has_lost_scores |= self._evaluate is not None
+        self._evaluate = None
 
     def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:  # noqa: ARG002  the interface
         raise TrainerError("the swarm's method needs gradients, which a script does not provide; choose another")

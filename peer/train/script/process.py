@@ -19,9 +19,9 @@ from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import local_part, unwrapped
 from peer.train.models.modes import evaluating, rewriting
 from peer.train.models.watch import trained_parameters
-from peer.train.script.batches import SampleCounter
 from peer.train.script.moving_average import MovingAverage
-from peer.train.script.optimizers import ScriptOptimizers
+from peer.train.script.observer.batches import SampleCounter
+from peer.train.script.observer.optimizers import ScriptOptimizers
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
 
@@ -86,15 +86,14 @@ class ScriptProcess:
     def __init__(self, model: nn.Module, state: LoopState) -> None:
         self.model = unwrap_model(model)
         self.state = state
-        self.optimizers = ScriptOptimizers(self.model)
+        self.optimizers = ScriptOptimizers(self.model, state.parts)
         self.counter = SampleCounter(model)
         self.second_gradient: SecondGradient | None = None
         self._trained = self.model  # the module that the optimizers train
 
-    @property
-    def has_whole_optimizers(self) -> bool:
-        """Whether this process has the optimizer's state of the whole model."""
-        return True
+    def alone(self) -> ScriptProcess:
+        """Return this process without the script's other ones, which may exit from now on."""
+        return self
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
         """Yield the parameters that the optimizers train, by their canonical names."""

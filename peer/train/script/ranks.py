@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -18,13 +17,15 @@ from aggregation.param_space import ParamSpace, is_frozen
 from peer.errors import ConfigError, TrainerError
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import local_part, unfreezable_parameters, unwrapped
-from peer.train.models.master_weights import MasterWeights
 from peer.train.models.modes import evaluating, rewriting
 from peer.train.models.replica import replica_of
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
-from peer.train.script.batches import SampleCounter
-from peer.train.script.optimizers import ScriptOptimizers
+from peer.train.script.gloo import new_gloo_group
+from peer.train.script.master_weights import MasterWeights
+from peer.train.script.observer.batches import SampleCounter
+from peer.train.script.observer.exits import at_exit
+from peer.train.script.observer.optimizers import ScriptOptimizers
 from peer.train.script.process import (
     LoopState,
     RankCommand,
@@ -61,10 +62,8 @@ class LeaderRank(ScriptProcess):
         parameters = unwrapped(self.model).named_parameters()
         self._sent |= {name: one.detach() for name, one in parameters if one in exchanged}
 
-    @property
-    def has_whole_optimizers(self) -> bool:
-        is_split = any(type(one).__name__ == "ZeroRedundancyOptimizer" for one in self.optimizers.alive())
-        return not self._group.is_sharded and not is_split
+    def alone(self) -> ScriptProcess:
+        return ScriptProcess(self.model, self.state)
 
     def spread_squares(self) -> None:
         self._group.send(RankCommand.SQUARES)
@@ -154,10 +153,10 @@ class FollowerRank:
     def __init__(self, model: nn.Module, evaluate: Evaluate | None, state: LoopState, unfreezes: bool | None) -> None:
         self.state = state
         self._group = _Group(model, unfreezes)
+        self._optimizers = ScriptOptimizers(self._group.model, state.parts)
         self._masters = MasterWeights(model)
         self._group.gather()
         self._evaluate = evaluate
-        self._optimizers = ScriptOptimizers(self._group.model)
         self._second_gradient: SecondGradient | None = None
 
     def showing_mixed(self) -> AbstractContextManager[None]:
@@ -216,10 +215,10 @@ class _Group:
         self._unfreezes = unfreezes
         self.is_sharded = any(map(_is_sharded, self.tensors().values()))
         # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
-        self._commands = dist.new_group(backend="gloo", timeout=timedelta(days=365))
+        self._commands = new_gloo_group(timeout=timedelta(days=365))
         self._mixed: SavedWeights | None = None
         self._shown: SavedWeights | None = None  # for the next round
-        atexit.register(self._close)
+        at_exit(self._close)
 
     def _close(self) -> None:
         """End the threads of gloo. One that frees a tensor while Python shuts down would abort the process."""
@@ -315,7 +314,6 @@ class _Group:
 
     def spread_squares(self, optimizers: ScriptOptimizers) -> None:
         """Copy the squares of Adam from rank 0 to all ranks, whose replicas would otherwise drift apart."""
-        optimizers.search()
         for state in optimizers.adam_states():
             state.squares.copy_(self._broadcast(state.squares))
 

@@ -11,10 +11,12 @@ import math
 from msgspec.structs import replace
 
 from aggregation.step_counts.pacing import Pacing
+from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
-from peer.config.swarm_file import MethodSettings
-from peer.train.client.settings import ASSUMED_BATCHES, SCRIPT_FITTED
-from peer.train.script.batches import SampleCounter, running_epochs
+from peer.train.client.notices import ASSUMED_BATCHES, SCRIPT_FITTED
+from peer.train.script.observer.batches import SampleCounter
+from peer.train.script.observer.loaders import LoaderWatch, running_epochs
+from peer.train.script.plan import why_not_counted
 from peer.train.script.script import Script
 from peer.train.trainer.learner import Learner
 
@@ -24,13 +26,18 @@ NOTICEABLE = 2  # the factor between the real and the assumed batches from which
 class RoundLength:
     """The steps of each round of `script`."""
 
+    has_batches = True
+
     def __init__(self, learner: Learner, script: Script, counter: SampleCounter) -> None:
         self.some_have_ended = False  # the script of a neighbour
         self._learner = learner
         self._script = script
         self._counter = counter
-        self._batch_size = script.batch_size
+        self.batch_size = script.batch_size
         self._epoch_steps = script.epoch_steps
+        is_stated = script.batch_size or script.epoch_steps
+        asks_loader = edition_of(learner.config).loader_gives_epochs and not is_stated
+        self._loaders = LoaderWatch(script.samples, counter.num_processes) if asks_loader else None
         self._total = 0  # steps of this process
         self._first = 0  # `_total` at the start of the round, or with pieces of the cycle
         self._turn = -1  # the rounds of this cycle before the current one
@@ -42,7 +49,7 @@ class RoundLength:
         self._first_of_turn = self._total
         if not self._turn:
             self._first = self._total
-        if not self._total and self._batch_size is None and self._script.client is None:
+        if not self._total and self.batch_size is None and self.has_batches:
             self._counter.start()
 
     def end(self) -> None:
@@ -52,13 +59,18 @@ class RoundLength:
     def count(self, *, passes: int = 1) -> None:
         """Count a step, which has computed `passes` gradients of each batch."""
         self._total += 1
+        if not self.has_batches:
+            return
         counted = self._counter.stop()
         seen = counted.samples // passes
-        if self._script.client is not None:
-            return
+        shown = self._loaders and self._loaders.after_step(self._total, counted.batches // passes)
         if self._total == 1:
             by_epoch = self._epoch_steps and math.ceil(self._script.samples / self._epoch_steps)
-            self._batch_size = self._batch_size or seen or by_epoch or None
+            self.batch_size = self.batch_size or seen or by_epoch or None
+        is_news = self._total == 1 or (shown and shown.batch_size != self.batch_size)
+        if shown:
+            self.batch_size, self._epoch_steps = shown
+        if is_news:
             self._report()
         if self._is_counted and self._epoch_steps is None:
             self._look_for_last_batch(seen, max(1, counted.batches // passes))
@@ -77,7 +89,7 @@ class RoundLength:
             return common
         if not self._is_counted:
             return self._learner.site.share_of(common, self._script.samples)
-        own, typical = self._own_epoch, self._typical_epoch
+        own, typical = self.own_epoch, self._typical_epoch
         if common >= typical:
             return (self._first // own + common // typical) * own - self._first
         parts = math.ceil(typical / common)
@@ -90,36 +102,26 @@ class RoundLength:
         site = self._learner.site
         fewer = self._common_steps / max(1, self.steps)
         if self._is_counted and self._follows_rows:
-            fewer = self._typical_epoch / self._own_epoch
+            fewer = self._typical_epoch / self.own_epoch
         return max(1.0, min(site.smallness, fewer))
 
     @property
-    def why_not_counted(self) -> str:
-        """Why rounds do not follow the real batches, or "". A setting that determines their length prevents that."""
-        config = self._learner.config
-        if config.local_steps or config.total_rounds or config.batch_size != MethodSettings().batch_size:
-            return "method.local_steps, method.batch_size or rounds.total is set"
-        if config.script_rounds != "counted":
-            return f"method.script_rounds is {config.script_rounds!r}"
-        return "the samples of a step are unknown" if self._batch_size is None else ""
-
-    @property
     def _is_counted(self) -> bool:
-        return not self.why_not_counted
+        return not why_not_counted(self._learner.config, self.batch_size is not None)
 
     @property
     def _step_size(self) -> int:
-        return self._batch_size if self._batch_size and self._is_counted else self._learner.config.batch_size
+        return self.batch_size if self.batch_size and self._is_counted else self._learner.config.batch_size
 
     @property
-    def _own_epoch(self) -> int:
+    def own_epoch(self) -> int:
         if self._is_counted and self._epoch_steps:
             return self._epoch_steps
         return max(1, math.ceil(self._script.samples / self._step_size))
 
     @property
     def _typical_epoch(self) -> int:
-        return math.ceil(self._learner.site.typical / self._step_size) or self._own_epoch
+        return math.ceil(self._learner.site.typical / self._step_size) or self.own_epoch
 
     @property
     def has_outgrown_epochs(self) -> bool:
@@ -129,8 +131,6 @@ class RoundLength:
     @property
     def _common_steps(self) -> int:
         """The steps of a round at a site of the typical size. They grow while exchanges take long."""
-        if self._script.client is not None:
-            return 1
         grown = self._learner.site.pacing.grown(self._usual_steps) if self._is_counted else self._usual_steps
         return min(grown, self._fedavg_steps) if self._learner.config.limits_growth else grown
 
@@ -141,7 +141,7 @@ class RoundLength:
     @property
     def _usual_steps(self) -> int:
         config, rule = self._learner.config, self._learner.method.step_count
-        own = config.local_epochs * self._own_epoch
+        own = config.local_epochs * self.own_epoch
         steady = replace(self._learner.site, pacing=Pacing())
         usual = config.local_steps or steady.common_steps(own, config.local_epochs, self._step_size)
         return usual if rule is None else rule.steps(usual, 1.0, 0.0)
@@ -152,7 +152,7 @@ class RoundLength:
         config, script = self._learner.config, self._script
         if script.by_epochs is not None:
             return script.by_epochs
-        is_fixed = config.local_steps or config.site_weights == "equal" or script.client is not None
+        is_fixed = config.local_steps or config.site_weights == "equal"
         return not (is_fixed or self.some_have_ended or traits_of(config.protocol).is_asynchronous)
 
     def _look_for_last_batch(self, seen: int, num_batches: int) -> None:
@@ -178,7 +178,7 @@ class RoundLength:
             self._learner.on_notice(SCRIPT_FITTED, detail)
 
     def _report(self) -> None:
-        learner, real = self._learner, self._batch_size
+        learner, real = self._learner, self.batch_size
         assumed = learner.config.batch_size
         if learner.config.local_steps:
             return

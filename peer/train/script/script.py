@@ -2,29 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 from torch import nn
 
-from peer.evaluation.metrics import EvaluationResult
-from peer.train.client.app_requests import AppState
-from peer.train.script.files import ArrayTypes, PeftAdapter
+from peer.train.script.files import PeftAdapter
 
 Evaluate = Callable[[nn.Module], float]
 """Scores a model. It runs in evaluation mode, without gradients."""
-
-Measure = Callable[[], EvaluationResult | None]
-"""Evaluates the script's model as it is now."""
-
-
-class FlowerClient(NamedTuple):
-    """The further parts of a script that drives Flower. Its round is one step."""
-
-    measure: Measure  # replaces `evaluate`
-    bounds: Mapping[str, float]  # of the parameters that are counters or statistics
-    arrays: ArrayTypes = ()  # only for an app, whose sites have a common start
-    advance: Callable[[Any, int], AppState] | None = None  # answers `AdvanceApp`, for the session and the round
 
 
 class Script(NamedTuple):
@@ -38,7 +24,7 @@ class Script(NamedTuple):
     by_epochs: bool | None = None  # its loop ends after a number of epochs, not of steps; None: unknown
     unfreezes: bool | None = None
     original: nn.Module | None = None  # the script's model, if `model` is its replica on the CPU
-    client: FlowerClient | None = None
+    is_client: bool = False  # of Flower
     batch_size: int | None = None  # the samples of an optimizer step, in all processes; None: unknown
     epoch_steps: int | None = None  # the optimizer steps of an epoch; None: unknown
     higher_is_better: bool | None = None  # of the score; None: not stated

@@ -6,12 +6,13 @@ optimizer then moves x by the second gradient.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from peer.train.script.observer.optimizers import Closure, wrap_closures
 
 
 class Ball(NamedTuple):
@@ -28,31 +29,25 @@ class SecondGradient:
         self.ball = ball
         self.was_used = False
         self._model = model
-        self._hook = register_optimizer_step_pre_hook(self._wrap_closure)
+        self._hook = wrap_closures(self._wrapped)
 
     def remove(self) -> None:
         self._hook.remove()
 
-    def _wrap_closure(
-        self, optimizer: torch.optim.Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        is_named = "closure" in named
-        closure = named["closure"] if is_named else next(iter(arguments[1:]), None)
-        if not callable(closure) or isinstance(closure, _Twice) or isinstance(optimizer, torch.optim.LBFGS):
-            return None
+    def _wrapped(self, optimizer: torch.optim.Optimizer, closure: Closure) -> Closure:
         own = set(self._model.parameters())
         trained = [one for group in optimizer.param_groups for one in group["params"] if one in own]
-        if not trained:
-            return None
+        if not trained or isinstance(closure, _Twice) or isinstance(optimizer, torch.optim.LBFGS):
+            return closure
         self.was_used = True
-        twice = _Twice(closure, trained, list(self._model.buffers()), self.ball)
-        return (arguments, {**named, "closure": twice}) if is_named else ((arguments[0], twice, *arguments[2:]), named)
+        return _Twice(closure, trained, list(self._model.buffers()), self.ball)
 
 
-class _Twice(NamedTuple):
+@dataclass
+class _Twice:
     """A closure that leaves the gradient at x + ε, and returns the loss at x."""
 
-    closure: Callable[[], Any]
+    closure: Closure
     parameters: list[nn.Parameter]
     buffers: list[Tensor]
     ball: Ball

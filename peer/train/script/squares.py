@@ -9,7 +9,6 @@ must keep them too. Otherwise a weight whose first gradient falls into that time
 
 from __future__ import annotations
 
-from collections import deque
 from dataclasses import replace
 
 import torch
@@ -19,13 +18,13 @@ from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SQUARES, STEP
 from aggregation.param_space import ParamSpace
 from aggregation.store import Store
 from peer.quoting import listed
-from peer.train.client.settings import SCRIPT_FITTED
-from peer.train.script.optimizers import AdamState
+from peer.train.client.notices import SCRIPT_FITTED
+from peer.train.script.observer.optimizers import AdamState
+from peer.train.script.plan import ScriptPlan
 from peer.train.script.process import ScriptProcess
 from peer.train.trainer.learner import Learner
 
 BETA2 = "script.beta2"  # store key: that of the script's Adam, float64 [1]
-NO_ADAM = "the script has taken no step with torch's Adam or AdamW"
 
 
 class ScriptSquares:
@@ -34,7 +33,6 @@ class ScriptSquares:
     def __init__(self, learner: Learner, process: ScriptProcess) -> None:
         self._learner = learner
         self._process = process
-        self._steps_seen = deque[int](maxlen=learner.turns.count)  # of Adam, after each round of the last cycle
         self._as_read: dict[nn.Parameter, AdamState] = {}  # copies of the piece that is being mixed
 
     @property
@@ -43,34 +41,26 @@ class ScriptSquares:
         algorithm = self._learner.method.algorithm
         return isinstance(algorithm, SharedSquares) and algorithm.beta2 is not None
 
-    @property
-    def why_not_shared(self) -> str:
-        """Why the script's squares stay on this site, or ""."""
-        if self.are_shared:
-            return ""
-        may_have_adam = any(self._steps_seen) or not self._process.has_whole_optimizers
-        return self._learner.config.features.squares.why_off or (self._veto if may_have_adam else "") or NO_ADAM
-
-    def follow(self) -> None:
+    def follow(self, plan: ScriptPlan) -> None:
         """Give the method the β₂ in the state. Call this whenever the method or the state is new."""
         learner = self._learner
         if BETA2 in learner.state.store and isinstance(algorithm := learner.method.algorithm, SharedSquares):
-            beta2 = float(learner.state.store[BETA2]) if not self._veto else None
+            beta2 = float(learner.state.store[BETA2]) if plan.may_share_squares else None
             learner.method = replace(learner.method, algorithm=replace(algorithm, beta2=beta2))
 
-    def read(self, store: Store, num_steps: int, space: ParamSpace) -> None:
+    def read(self, store: Store, num_steps: int, space: ParamSpace, plan: ScriptPlan) -> None:
         """Copy Adam's squares of the tensors in `space` into their `store`, after `num_steps` local steps."""
         self._as_read = {}
         if not num_steps or not self._learner.config.features.squares:
             return
-        if not (states := self._states_after_steps()) or self._veto:
+        if not (states := self._process.optimizers.adam_states()) or not plan.may_share_squares:
             return
         if not self.are_shared:
-            names = listed(self._process.optimizers.adam_names)
+            names = listed(self._process.optimizers.facts().adam_names)
             self._learner.on_notice(SCRIPT_FITTED, f"the script trains with {names}, so its coarse squares are shared")
         whole = self._learner.state.store if self._learner.turns.has_pieces else store
         store[BETA2] = whole[BETA2] = torch.tensor([states[0].beta2], dtype=torch.float64)
-        self.follow()
+        self.follow(plan)
         store.state(STEPS, torch.zeros(1, dtype=torch.int64)).add_(num_steps)
         if ADDED in store and max(state.steps for state in states) <= num_steps:  # a new optimizer lacks that part
             store[ADDED].zero_()
@@ -84,8 +74,6 @@ class ScriptSquares:
         """Give Adam the shared squares of the tensors in `space`, if the last mix has brought any."""
         if not self.are_shared or MIXED_AT not in store or not 0 < int(store[MIXED_AT]) == int(store[STEPS]):
             return
-        if not self._steps_seen:  # after a restart
-            self._process.optimizers.search()
         for span, state in self._spans(self._process.optimizers.adam_states(), space):
             shared = store[SQUARES][0, span].view(state.squares.shape)
             if not self._learner.turns.has_pieces:
@@ -93,27 +81,6 @@ class ScriptSquares:
             elif (read := self._as_read.pop(state.parameter, None)) and read.steps <= state.steps:
                 _replace_earlier_part(state, read, shared * (read.filled / _filled(store)))
         self._process.spread_squares()
-
-    @property
-    def _veto(self) -> str:
-        """Why even a script with Adam cannot share its squares, or ""."""
-        if not self._process.has_whole_optimizers:
-            return "the optimizer's state is split among processes"
-        config = self._learner.config
-        if config.features.changes and config.script_squares == "small":
-            return "the script sends changes in four bits"
-        return config.features.squares.why_off
-
-    def _states_after_steps(self) -> list[AdamState]:
-        """Return Adam's states. Search again if the script seems to have replaced its optimizer."""
-        optimizers = self._process.optimizers
-        states = optimizers.adam_states()
-        has_stalled = bool(states) and self._steps_seen.count(_total_steps(states)) == self._steps_seen.maxlen
-        if not self._steps_seen or optimizers.are_outdated or has_stalled:
-            optimizers.search()
-            states = optimizers.adam_states()
-        self._steps_seen.append(_total_steps(states))
-        return states
 
     def _spans(self, states: list[AdamState], space: ParamSpace) -> list[tuple[slice, AdamState]]:
         spans = {segment.shared_name: segment.span for segment in space.segments}
@@ -126,10 +93,6 @@ def _replace_earlier_part(state: AdamState, earlier: AdamState, shared: Tensor) 
     left = state.beta2 ** (state.steps - earlier.steps)
     state.squares.sub_(earlier.squares, alpha=left).clamp_min_(0.0)
     state.squares.add_(shared.to(state.squares), alpha=left)
-
-
-def _total_steps(states: list[AdamState]) -> int:
-    return sum(state.steps for state in states)
 
 
 def _filled(store: Store) -> float:

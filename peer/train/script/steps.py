@@ -16,31 +16,26 @@ import msgspec
 import torch
 from torch import Tensor
 
-from aggregation.features import Features
-from aggregation.stages.momentum import momentum_at
 from aggregation.steps.sam import SAM
 from aggregation.store import ITERATE, Store
 from peer.errors import ConfigError
-from peer.train.client.requests import (
-    Handlers,
-    SavedCheckpoint,
-    SnapshotWritten,
-    TrainerAck,
-    TrainerOpened,
-)
-from peer.train.client.settings import MISSING_IDEA, TrainConfig
+from peer.status.site_figures import MISSING_IDEAS
+from peer.train.client.notices import Topic
+from peer.train.client.requests import Handlers, SavedCheckpoint, SnapshotWritten, TrainerAck, TrainerOpened
+from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import SetResult
 from peer.train.models.layout import space_of, unfreezable_parameters, with_huge_tensors
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.loop import ScriptLoop
+from peer.train.script.plan import ScriptFacts, ScriptPlan, plan_of
 from peer.train.script.process import ScriptProcess
 from peer.train.script.reach import ScriptReach
 from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.sharpness import Ball
-from peer.train.script.squares import NO_ADAM, ScriptSquares
+from peer.train.script.squares import ScriptSquares
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.local_steps import keep_changed, watch_on
@@ -49,8 +44,6 @@ from peer.train.trainer.saving import is_large_script
 from peer.train.trainer.snapshots import check_file, merged_model
 
 FIRST_SCORE = "script.first_score"  # store key: the score of the untrained model, float64 [1]
-FLOWER_CLIENT = "a client of Flower expects the exact result of FedAvg"
-SEVERAL_OPTIMIZERS = "a member's script has several optimizers, and momentum can make a GAN collapse"
 UNFREEZES = "pass unfreezes=True to murmuration.join or its callback, at all sites"
 
 CopyState = Callable[[], Callable[[], None]]
@@ -83,15 +76,18 @@ class ScriptSteps(LocalSteps):
 
     has_own_optimizer = True
 
-    def __init__(self, learner: Learner, script: Script, process: ScriptProcess, on_checkpoint: CopyState) -> None:
+    def __init__(
+        self, learner: Learner, script: Script, process: ScriptProcess, length: RoundLength, on_checkpoint: CopyState
+    ) -> None:
         self.loop = cast(ScriptLoop, learner.oracle)
-        self.length = RoundLength(learner, script, process.counter)
+        self.length = length
         self.squares = ScriptSquares(learner, process)
+        self.optimizers = process.optimizers.facts()  # after the newest round with steps
         self.has_loop_ended = False
         self.result: Tensor | None = None  # the model [D] for the script's last lines, if that is not the trainer's
         self._running_since = time.monotonic()  # the script's loop, without its stops in this round
         self._loop_s = 0.0  # the time of its steps in this round
-        self._reach = ScriptReach(process.optimizers, script.samples)
+        self._reach = ScriptReach(script.samples)
         self._learner = learner
         self._script = script
         self._process = process
@@ -124,12 +120,17 @@ class ScriptSteps(LocalSteps):
         return self.has_loop_ended
 
     @property
-    def has_several_optimizers(self) -> bool:
-        return self._process.optimizers.are_several(self._process.state.parts)
-
-    @property
-    def _vetoes_momentum(self) -> bool:
-        return self._learner.config.features.limits_momentum and self.has_several_optimizers
+    def _plan(self) -> ScriptPlan:
+        facts = ScriptFacts(
+            self._learner.space.width,
+            self._script.is_client,
+            self.optimizers,
+            shares_squares=self.squares.are_shared,
+            knows_batch=self.length.batch_size is not None,
+            has_ended=self._has_ended,
+            site=self._learner.site,
+        )
+        return plan_of(self._learner.config, facts)
 
     def begin_at(self, store: Store) -> bool:
         """Give the script the model and the squares with which its next steps start. Return whether it has any."""
@@ -168,26 +169,23 @@ class ScriptSteps(LocalSteps):
         return {SetResult: self._set_result}
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
-        self.squares.follow()
-        if self._learner.config.features.limits_momentum:
-            self._process.optimizers.search()
-        return msgspec.structs.replace(opened, features=self._narrow_features(), vetoes_momentum=self._vetoes_momentum)
+        self.squares.follow(self._plan)
+        plan = self._follow_plan()
+        return msgspec.structs.replace(opened, features=plan.features, vetoes_momentum=plan.vetoes_momentum)
 
     def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:
-        features = self._narrow_features()
-        return msgspec.structs.replace(snapshot, features=features, vetoes_momentum=self._vetoes_momentum)
+        plan = self._follow_plan()
+        return msgspec.structs.replace(snapshot, features=plan.features, vetoes_momentum=plan.vetoes_momentum)
 
     def before_mix(self, mix: MixInput) -> MixInput:
-        self._narrow_features()
+        self._follow_plan()
         return mix
 
     def duration(self, run_s: float) -> float:  # noqa: ARG002  the script has run before
         return self._loop_s if self.loop.num_steps else 0.0
 
     def reach(self, mix: MixInput) -> list[float]:
-        if not self._learner.turns.has_pieces:  # otherwise another thread may mix, and the script's has read the rate
-            self._reach.note_rate()
-        return self._reach.of(mix.slots, self._learner.site, self.length.steps)
+        return self._reach.of(mix.slots, self._learner.site, self.length.steps, self.optimizers.rate)
 
     def in_slices(self, gossip_step: int, store: Store) -> ScriptSlices:
         self._slices = ScriptSlices(self, gossip_step, store)
@@ -199,12 +197,12 @@ class ScriptSteps(LocalSteps):
             self.loop.stretch = self.length.stretch
         with learner.seeded("training", round=gossip_step // learner.config.gossip_steps):
             loss = learner.method.train(store, self.loop, torch.tensor([num_steps]), learner.ctx(gossip_step))
+        if num_steps:
+            self._note_round(store, float(loss[0]))
         if not self.loop.has_exited:  # the script's last lines may do anything
             self._check_model()
             if math.isfinite(learner.norm):  # otherwise the steps are undone, but not the squares
-                self.squares.read(store, num_steps, learner.space)
-        if num_steps:
-            self._note_round(store, float(loss[0]))
+                self.squares.read(store, num_steps, learner.space, self._plan)
         learner.on_step("training", num_steps, num_steps)
         return StepsDone(float(loss[0]), num_steps)
 
@@ -247,27 +245,14 @@ class ScriptSteps(LocalSteps):
         learner.init_method(before.gossip_step)
         return True
 
-    def _narrow_features(self) -> Features:
-        """Turn off the features that this script rules out, and log each unexpected reason once. Return the rest."""
-        learner, config = self._learner, self._learner.config
-        reason = self.squares.why_not_shared
-        lost = ("squares",) if config.round_momentum else ("squares", "momentum")
-        features = config.features.without(*lost, because=reason, is_expected=reason in (NO_ADAM, FLOWER_CLIENT))
-        if not (features.squares or features.momentum):  # then the plain mean is FedAvg's, and any other could lose
-            features = features.without("mean_of_two", because="the script has the plain mean", is_expected=True)
-        if features.limits_momentum and (learner.site.has_veto or self._vetoes_momentum):
-            features = features.without("momentum", because=SEVERAL_OPTIMIZERS, is_expected=True)
-        if limited := momentum_at(learner.site, features):  # so that `status` shows the real value
-            momentum = msgspec.structs.replace(features.momentum, asked=limited)
-            features = msgspec.structs.replace(features, momentum=momentum)
-        features = features.without("growth", because=self.length.why_not_counted, is_expected=True)
-        if self._has_ended and config.script_fit != "off":
-            features = features.without("momentum", because="the script has ended", is_expected=True)
-        for warning in features.warnings():
-            if warning not in (*learner.method.features.warnings(), *config.features.warnings()):
+    def _follow_plan(self) -> ScriptPlan:
+        """Give the method the features of the present plan, and log each unexpected loss of one once."""
+        learner, plan = self._learner, self._plan
+        for warning in plan.features.warnings():
+            if warning not in (*learner.method.features.warnings(), *learner.config.features.warnings()):
                 learner.on_notice("script_turns_off", warning)
-        learner.method = replace(learner.method, features=features)
-        return features
+        learner.method = replace(learner.method, features=plan.features)
+        return plan
 
     def _set_result(self, path: Path) -> TrainerAck:
         if not check_file(path, self._learner.judged)[0]:
@@ -276,6 +261,7 @@ class ScriptSteps(LocalSteps):
 
     def _note_round(self, store: Store, loss: float) -> None:
         direction = self.loop.direction
+        self.optimizers = self._process.optimizers.facts()
         self.loop.is_trained = True
         self.loop.statistics.note_trained()
         direction.note_loss(loss)
@@ -285,17 +271,15 @@ class ScriptSteps(LocalSteps):
             self._is_checked = True
             self.loop.missing_idea = self._missing_idea()
             if self.loop.missing_idea:
-                self._learner.on_notice(MISSING_IDEA, self.loop.missing_idea)
+                lacks, do = MISSING_IDEAS[self.loop.missing_idea]
+                self._learner.on_notice(Topic("method", do), f"The script {lacks}.")
 
     def _missing_idea(self) -> str:
         """Return the part of the method that the script prevents, as a key of `MISSING_IDEAS`, or ""."""
-        second, optimizers = self._process.second_gradient, self._process.optimizers
+        second = self._process.second_gradient
         if second is not None and not second.was_used:
             return "sam"
-        if self._learner.config.mixer.name != "nna":
-            return ""
-        optimizers.search()
-        return "" if optimizers.have_momentum else "momentum"
+        return "momentum" if self._learner.config.mixer.name == "nna" and not self.optimizers.have_momentum else ""
 
     def _may_have_been_frozen(self) -> bool:
         model = self._learner.model

@@ -6,7 +6,7 @@
     end_loop()        note that the script takes no more steps; `begin` then skips them
 
 The trainer reads and writes the script's model in place, so the script's optimizer stays valid. Mixing changes only two
-parts of the optimizer's state: master weights (`peer.train.models.master_weights`) and Adam's squares
+parts of the optimizer's state: master weights (`peer.train.script.master_weights`) and Adam's squares
 (`peer.train.script.squares`).
 
 With pieces, most requests need neither the script's model nor its optimizer. `begin` starts those in a second thread,
@@ -17,21 +17,18 @@ So the caller repeats `begin` after the steps of a request that `has_second_part
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import chain
 from typing import cast
 
-import msgspec
 import torch
 from torch import Tensor
 
 from aggregation.param_space import ParamSpace
-from peer.config.peer_file import store_for
 from peer.config.protocols import traits_of
-from peer.store.tensor_file import snapshot_size
-from peer.train.client.app_requests import AppState
 from peer.train.client.event_requests import BeginSteps, ContinueSteps
+from peer.train.client.notices import UNFITTED_SCRIPT, NoticeHook
 from peer.train.client.requests import (
     A,
     AnyRequest,
@@ -43,17 +40,16 @@ from peer.train.client.requests import (
     TrainerRequest,
     TrainFrom,
 )
-from peer.train.client.settings import UNFITTED_SCRIPT, TrainConfig
+from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import AdmitModel, EvaluateModel, WriteModel
 from peer.train.hardware.defaults import has_own_dtype, own_defaults
 from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, with_huge_tensors
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
-from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
+from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.script.files import ScriptLayout
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.parts.background import Background
 from peer.train.script.parts.checkpoints import CheckpointPlan
-from peer.train.script.parts.client_requests import ClientRequests
 from peer.train.script.parts.early_end import EarlyEnd
 from peer.train.script.parts.lean_checkpoints import LeanCheckpoints
 from peer.train.script.parts.median_statistics import MedianStatistics
@@ -62,29 +58,31 @@ from peer.train.script.parts.random_start import StartCheck
 from peer.train.script.parts.result_check import ResultCheck
 from peer.train.script.parts.risks import RiskWatch
 from peer.train.script.parts.statistics_watch import StatisticsWatch
+from peer.train.script.plan import ScriptFacts, plan_of
 from peer.train.script.process import LoopState, ScriptProcess
+from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
-from peer.train.script.steps import FIRST_SCORE, FLOWER_CLIENT, CopyState, ScriptSteps
-from peer.train.script_settings import with_codec_for
+from peer.train.script.steps import FIRST_SCORE, CopyState, ScriptSteps
 from peer.train.trainer.kinds import STREAM, trainer_kind
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import Part
-from peer.train.trainer.parts.deltas import has_change_format
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.saving import writes_in_place
 from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_method, load_extensions
 
-NOT_FOR_CLIENTS = ("squares", "running_mean", "mean_of_two", "bound", "growth", "pieces")
 ONLY_READING = (CheckSnapshot, AdmitModel, WriteModel, EvaluateModel, BeginSteps, ContinueSteps)  # of the store
-STATE_COPIES = 5  # of the model; a checkpoint also has the running mean, the momentum and the squares
+
+NewPart = Callable[[Trainer], Part]
 
 
 class ScriptTrainer:
     """Holds the `Trainer` of a script, and tells the script when to run.
 
     `process` has the script's optimizers. `ScriptSteps` describes `on_checkpoint`. `is_hurried()` ends a slice
-    of local steps early. `advance_app` answers `AdvanceApp`. `Trainer` describes the other hooks.
+    of local steps early. `Trainer` describes the other hooks.
     """
+
+    new_length = RoundLength
 
     @own_defaults()
     def __init__(
@@ -97,43 +95,56 @@ class ScriptTrainer:
         on_notice: NoticeHook = ignore,
         on_checkpoint: CopyState = lambda: ignore,
         is_hurried: Callable[[], bool] = lambda: False,
-        advance_app: Callable[[], AppState] = AppState,
     ) -> None:
         load_extensions(config, on_notice)
-        space = _space_of(script, config)
-        config = _fitted(config, script, space.width)
-        space = with_huge_tensors(script.model, config, space)
-        setup, self._loop = _script_setup(config, script, space, on_notice)
+        self._script = script
+        space = self._space(config)
+        config = plan_of(config, ScriptFacts(space.width, script.is_client)).config
+        setup = self._setup(config, space, on_notice)
         process = process or ScriptProcess(script.model, LoopState())
-        process.note_exchanged(space)
+        process.note_exchanged(setup.space)
         kind = trainer_kind(config)
-        parts: list[Callable[[Trainer], Part]] = [*kind.parts, MedianStatistics, EarlyEnd]
-        parts += [CheckpointPlan, LeanCheckpoints, partial(StartCheck, script=script)]
-        if script.client is None:
-            parts += [StatisticsWatch, RiskWatch, ResultCheck]
-        else:
-            parts.append(partial(ClientRequests, advance_app=advance_app))
         self.trainer = Trainer(
             config,
             setup=setup,
-            steps=partial(_script_steps, script=script, process=process, on_checkpoint=on_checkpoint),
+            steps=partial(self._new_steps, process=process, on_checkpoint=on_checkpoint),
             new_format=kind.new_format,
-            parts=parts,
+            parts=[*kind.parts, MedianStatistics, EarlyEnd, CheckpointPlan, LeanCheckpoints, *self._own_parts()],
             on_progress=on_progress,
             on_notice=on_notice,
         )
         self.learner = self.trainer.learner
         self._steps = self.trainer.part(ScriptSteps)
-        self._script = script
+        self._loop = self._steps.loop
         self._is_hurried = is_hurried
         self._background = Background()
         self._slice_ends_at: float | None = None  # None: the script runs until the round's steps are done
-        if config.script_fit == "off" and script.client is None:
+        if config.script_fit == "off" and not script.is_client:
             on_notice(UNFITTED_SCRIPT, "This swarm gives scripts no shared squares and no common start.")
         state = self.learner.state
         self._loop.is_trained = bool(state.gossip_step or state.steps)
         if FIRST_SCORE in state.store:
             self._loop.direction.first_score = float(state.store[FIRST_SCORE])
+
+    def _space(self, config: TrainConfig) -> ParamSpace:
+        model, unfreezes = self._script.model, self._script.unfreezes
+        if unfreezes is None and config.layout == "written":
+            unfreezes = False
+        return space_of(model, config, unfreezable_parameters(model, unfreezes))
+
+    def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:
+        model = self._script.model
+        space = with_huge_tensors(model, config, space)
+        loop = ScriptLoop(self._script, space, config.batch_size, on_notice)
+        return script_setup(config, self._script, space, loop, bounds_in_module(model, space))
+
+    def _new_steps(self, learner: Learner, process: ScriptProcess, on_checkpoint: CopyState) -> ScriptSteps:
+        kind = ScriptInPieces if learner.turns.has_pieces else ScriptSteps
+        length = self.new_length(learner, self._script, process.counter)
+        return kind(learner, self._script, process, length, on_checkpoint)
+
+    def _own_parts(self) -> list[NewPart]:
+        return [partial(StartCheck, script=self._script), StatisticsWatch, RiskWatch, ResultCheck]
 
     @own_defaults()
     def open(self) -> TrainerOpened:
@@ -142,7 +153,8 @@ class ScriptTrainer:
     @own_defaults()
     def reconfigure(self, config: TrainConfig) -> TrainerOpened:
         self._background.discard()
-        return self.trainer.reconfigure(_fitted(config, self._script, self.learner.space.width))
+        plan = plan_of(config, ScriptFacts(self.learner.space.width, self._script.is_client))
+        return self.trainer.reconfigure(plan.config)
 
     def do(self, request: TrainerRequest[A]) -> A:
         if self._background.has(request):
@@ -169,9 +181,7 @@ class ScriptTrainer:
     def layout(self) -> ScriptLayout:
         space = self.learner.space
         tensors = tuple((one.shared_name, one.shape, one.kind) for one in space.segments)
-        client = self._script.client
-        arrays = () if client is None else client.arrays
-        return ScriptLayout(tensors, space.base, arrays, tied_names(self.learner.model), self._script.adapter)
+        return ScriptLayout(tensors, space.base, tied=tied_names(self.learner.model), adapter=self._script.adapter)
 
     @property
     def has_loop_ended(self) -> bool:
@@ -263,11 +273,6 @@ class ScriptTrainer:
         return self._slice_ends_at is not None and (time.monotonic() >= self._slice_ends_at or self._is_hurried())
 
     @own_defaults()
-    def count_as(self, examples: int) -> None:
-        """For Flower: set the weight of this round's model."""
-        self.trainer.part(ClientRequests).count_as(examples)
-
-    @own_defaults()
     def keep(self) -> None:
         """Save the script's progress, so that exchanges can use its model."""
         if (slices := self._steps.slices) is not None:
@@ -283,10 +288,21 @@ class ScriptTrainer:
         self.trainer.undo_steps()
 
     @own_defaults()
-    def show(self) -> None:
-        """Load the trainer's current model into the script's model."""
+    def show(self, final: Tensor | None = None) -> None:
+        """Load the trainer's current model into the script's model, or else an earlier `final_model`."""
         self._background.wait()
-        self._steps.show()
+        if final is None:
+            self._steps.show()
+        else:
+            self._loop.load(final)
+
+    def final_model(self) -> Tensor:
+        """Return a copy of the model [D] for the script's last lines."""
+        return self.learner.x.clone() if self._steps.result is None else self._steps.result
+
+    @property
+    def epoch_steps(self) -> int:
+        return self._steps.length.own_epoch
 
     def end_loop(self) -> None:
         self._background.wait()
@@ -344,46 +360,12 @@ class ScriptTrainer:
         return True
 
 
-def _script_steps(learner: Learner, script: Script, process: ScriptProcess, on_checkpoint: CopyState) -> ScriptSteps:
-    return (ScriptInPieces if learner.turns.has_pieces else ScriptSteps)(learner, script, process, on_checkpoint)
-
-
-def _space_of(script: Script, config: TrainConfig) -> ParamSpace:
-    unfreezes = script.unfreezes
-    if unfreezes is None and config.layout == "written":
-        unfreezes = False
-    return space_of(script.model, config, unfreezable_parameters(script.model, unfreezes))
-
-
-def _fitted(config: TrainConfig, script: Script, width: int) -> TrainConfig:
-    """Return the settings with the choices of `script_fit` for a model of `width` parameters."""
-    if config.grows_store:
-        room = store_for(STATE_COPIES * snapshot_size(width))
-        config = msgspec.structs.replace(config, max_bytes=max(config.max_bytes, room.max_bytes))
-    features, reason = config.features, FLOWER_CLIENT
-    if script.client is None:
-        config = with_codec_for(config, config.protocol, width)
-        reason = f"the model has only {width:,} parameters"
-    elif config.script_fit != "off":
-        features = msgspec.structs.replace(features, squares_every=0)
-        features = features.without(*NOT_FOR_CLIENTS, because=reason, is_expected=True)
-    if config.codec is None:
-        features = features.without("half", "changes", because=reason, is_expected=True)
-        features = features.without("pieces", because=reason)
-    if config.held_squares_every and features.squares_every and has_change_format(config):
-        every = config.held_squares_every
-        squares = msgspec.structs.replace(features.squares, name="method.held_squares_every", asked=every)
-        features = msgspec.structs.replace(features, squares=squares, squares_every=every, holds_squares=True)
-    return msgspec.structs.replace(config, swarm_features=features)
-
-
-def _script_setup(
-    config: TrainConfig, script: Script, space: ParamSpace, on_notice: NoticeHook
-) -> tuple[Setup, ScriptLoop]:
+def script_setup(
+    config: TrainConfig, script: Script, space: ParamSpace, loop: ScriptLoop, bounds: Mapping[str, float]
+) -> Setup:
+    """Return the setup of a script's trainer. `bounds` are those of its counters and statistics."""
     model = script.model
-    loop = ScriptLoop(script, space, config.batch_size, on_notice)
-    bounds = bounds_in_module(model, space) if script.client is None else script.client.bounds
-    setup = Setup(
+    return Setup(
         device=next(model.parameters()).device,
         task=None,
         method=build_method(config, config.features, config.total_rounds),
@@ -394,6 +376,5 @@ def _script_setup(
         step=loop,
         judged=BoundedSpace(space, bounds),
         first_model=space.flatten(model, out=torch.empty(space.width)) if trainer_kind(config) is STREAM else None,
-        may_start_at_zero=script.client is not None,
+        may_start_at_zero=script.is_client,
     )
-    return setup, loop

@@ -11,6 +11,7 @@ from torch import nn
 from aggregation.param_space import Kind, ParamSpace, Segment
 from peer.errors import TrainerError
 from peer.train.local_task import LocalConfig, LocalTask
+from peer.train.models.layout import add_tensor, module_for
 from peer.train.script.adapters import adapter_file
 from peer.train.script.files import read_layout
 
@@ -38,12 +39,7 @@ class ScriptWeights(LocalTask):
         self._tied = layout.tied
 
     def model(self) -> nn.Module:
-        """Return a module whose `state_dict` has the script's names. It cannot be called."""
-        model = nn.Module()
-        for segment in self.space.segments:
-            values = torch.zeros(segment.shape)
-            _add(model, segment.name, values if segment.kind == "buffer" else nn.Parameter(values))
-        return model
+        return module_for(self.space.segments)
 
     def as_exported(self, model: nn.Module) -> nn.Module:
         """Return `model` with the names and types of a Flower app's arrays, or else with all names of tied tensors."""
@@ -51,7 +47,7 @@ class ScriptWeights(LocalTask):
             tensors = model.state_dict(keep_vars=True)
             for alias, original in self._tied:
                 if original in tensors:
-                    _add(model, alias, tensors[original])
+                    add_tensor(model, alias, tensors[original])
             return model
         arrays = {}
         for (name, kind), values in zip(self.arrays, model.state_dict().values(), strict=True):
@@ -69,17 +65,3 @@ class ScriptWeights(LocalTask):
 
     def data(self, path: str) -> Any:
         raise TrainerError(f"{path}: only the script can read this swarm's data")
-
-
-def _add(model: nn.Module, name: str, tensor: torch.Tensor) -> None:
-    """Give `model` a parameter or a buffer under a dotted `name`, with all layers on its path."""
-    *path, last = name.split(".")
-    layer = model
-    for part in path:
-        if part not in dict(layer.named_children()):
-            layer.add_module(part, nn.Module())
-        layer = layer.get_submodule(part)
-    if isinstance(tensor, nn.Parameter):
-        layer.register_parameter(last, tensor)
-    else:
-        layer.register_buffer(last, tensor)

@@ -35,11 +35,12 @@ from peer.store.content_folder import MAX_BYTES
 from peer.store.dag import chunk_bytes_for
 from peer.store.snapshots import LOCAL_PREFIX, Origin, SnapshotStore, StoredSnapshot
 from peer.store.tensor_file import TensorFile
+from peer.train.client.notices import NoticeHook
 from peer.train.client.requests import SavedCheckpoint
 from peer.train.client.settings import TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.local_state import LocalState
-from peer.train.oracles.base import NoticeHook, ProgressHook
+from peer.train.oracles.base import ProgressHook
 from peer.train.tensors import copy_to_file, map_copies, tensor_file
 
 INTERVAL_S = 0.5  # shorter than any hang timeout

@@ -9,8 +9,9 @@ from typing import NamedTuple
 from aggregation.algorithms import registry as algorithms
 from aggregation.store import Delivery, public_copy_alone
 from peer.config.protocols import traits_of
+from peer.train.client.notices import NoticeHook
 from peer.train.client.settings import TrainConfig
-from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
+from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.trainer.learner import Learner, round_format
 from peer.train.trainer.local_steps import OwnSteps
 from peer.train.trainer.merges.figures import VersionFigures

@@ -32,14 +32,15 @@ from aggregation.vector_pool import empty_like
 from peer.core.sources import Source
 from peer.errors import StoreError, TrainerError
 from peer.status.device import DataStatus
-from peer.train.client.settings import FROZEN, TrainConfig
+from peer.train.client.notices import FROZEN, NoticeHook
+from peer.train.client.settings import TrainConfig
 from peer.train.data.saved_split import SavedSplit
 from peer.train.local_task import read_hashed
 from peer.train.models.local_state import LocalState
 from peer.train.models.personal import SETTING, PersonalLayers
 from peer.train.models.statistics import MAX_STATISTIC
 from peer.train.models.watch import named
-from peer.train.oracles.base import Accuracy, GradientOracle, NoticeHook, ProgressHook, PublicSamples
+from peer.train.oracles.base import Accuracy, GradientOracle, ProgressHook, PublicSamples
 from peer.train.oracles.data_changes import DataSummary, data_notices
 from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.oracles.local import LocalOracle
@@ -118,7 +119,8 @@ class Learner:
         self._cached_norm: _Norm | None = None
 
         x_D = self._first_model()
-        self.local = LocalState(self.model, self.space, self.personal.trained.values())
+        personal = self.personal.trained.values()
+        self.local = LocalState(self.model, self.space, personal) if setup.local is None else setup.local
         self.state = TrainerState(Store(x=x_D.unsqueeze(0)), self.local)
         self.message = MessageLayout(self.method.algorithm.channels, self.space)
         self.format = new_format(self)

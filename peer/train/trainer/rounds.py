@@ -36,6 +36,7 @@ from peer.errors import StoreError, TrainerError
 from peer.evaluation.metrics import ACCURACY
 from peer.status.device import PrivacyStatus
 from peer.train.client import requests
+from peer.train.client.notices import NoticeHook
 from peer.train.client.requests import (
     A,
     Handlers,
@@ -49,7 +50,7 @@ from peer.train.client.requests import (
 )
 from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import described
-from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
+from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.task import task_traits
 from peer.train.tensors import norm
 from peer.train.trainer.checkpoint import CheckpointId, TrainerState, heartbeats

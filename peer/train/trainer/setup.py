@@ -22,16 +22,17 @@ from aggregation.steps.gradient_step import LocalStep
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
 from peer.system.native import speed_up_mixing
+from peer.train.client.notices import NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import own_share, public_numbers
 from peer.train.data.splits import split_data
 from peer.train.hardware.devices import choose_device, device_for
 from peer.train.local_task import LocalTask
 from peer.train.models.layout import space_of
+from peer.train.models.local_state import LocalState
 from peer.train.oracles.base import (
     GradientOracle,
     ModelOracle,
-    NoticeHook,
     ProgressHook,
     PublicSamples,
     Scores,
@@ -69,6 +70,7 @@ class Setup:
     step: LocalStep | None = None  # replaces the local step of the settings
     judged: ParamSpace | None = None  # the layout whose parameters count in the norm of a model; None: `space`
     first_model: Tensor | None = None  # [D], for a protocol that needs it later, if no task can build it again
+    local: LocalState | None = None  # replaces the state of `model` that is not exchanged
     may_start_at_zero: bool = False  # such a start is no measure for the norm of trained models
     is_dry_run: bool = False  # nothing is evaluated, and the last round is followed by the first rate of the schedule
 

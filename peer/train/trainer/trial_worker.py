@@ -17,13 +17,14 @@ from aggregation.features import PLAIN_GOSSIP
 from aggregation.store import MessageLayout, Store
 from peer.store.privacy_ledger import PrivacyLedger
 from peer.train.client import protocol
-from peer.train.client.settings import GPU_NOT_USED, TrainConfig
+from peer.train.client.notices import NoticeHook
+from peer.train.client.settings import TrainConfig
 from peer.train.client.trial import Trial, TrialRequest, batch_size_for
 from peer.train.data.splits import split_data
 from peer.train.evaluation.rate_search import USUAL_RUNS, rate_factor
 from peer.train.failures import describe_error, user_traceback
 from peer.train.local_task import LocalTask
-from peer.train.oracles.base import NoticeHook, ProgressHook
+from peer.train.oracles.base import ProgressHook
 from peer.train.oracles.local import LocalOracle
 from peer.train.tensors import packet_layout
 from peer.train.trainer.local_steps import step_on_device
@@ -56,8 +57,8 @@ class TrialTrainer:
         self._trainer = Trainer(plain, setup=setup, on_progress=self._note, on_notice=self._notice)
         self.learner = self._trainer.learner
 
-    def _notice(self, event: str, detail: str) -> None:
-        if event == GPU_NOT_USED:
+    def _notice(self, event: object, detail: str) -> None:
+        if event == "gpu_not_used":
             self._skipped_gpus.append(detail)
 
     def _note(self, stage: str, _done: int, _total: int) -> None:

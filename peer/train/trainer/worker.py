@@ -32,6 +32,7 @@ import msgspec
 from peer.errors import ConfigError, StoreError
 from peer.system.imports import long_lived_objects
 from peer.train.client import protocol
+from peer.train.client.notices import Topic
 from peer.train.client.prewarming import environment_for
 from peer.train.client.trial import TrialRequest
 from peer.train.failures import describe_error, traceback_tail
@@ -39,7 +40,6 @@ from peer.train.failures import describe_error, traceback_tail
 if TYPE_CHECKING:
     from peer.train.client.requests import TrainerOpened, TrainerRequest
     from peer.train.client.settings import TrainConfig
-    from peer.train.trainer.rounds import Trainer
 
 
 class Served(Protocol):
@@ -65,12 +65,14 @@ class InterruptedCommand(Exception):  # noqa: N818  not an error
 
 
 class DaemonChannel:
-    """The worker's blocking end of the socket pair."""
+    """The worker's blocking end of the socket."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._sending = threading.Lock()  # another thread may send heartbeats
         self._polling = threading.Lock()  # it also looks for commands
+        self._readable = select.poll()  # `select` ends at descriptor 1023
+        self._readable.register(connection, select.POLLIN)
         self._next_progress_at = 0.0
         self._stage = ""
         self._in_command = False
@@ -99,7 +101,7 @@ class DaemonChannel:
 
     def _poll(self) -> None:
         with self._polling:
-            while select.select([self._socket], [], [], 0)[0] and self._read():
+            while self._readable.poll(0) and self._read():
                 pass
 
     def is_hurried(self) -> bool:
@@ -112,7 +114,7 @@ class DaemonChannel:
         with self._sending:
             self._socket.sendall(protocol.encode_frame(report))
 
-    def notice(self, event: str, detail: str) -> None:
+    def notice(self, event: Topic | str, detail: str) -> None:
         self.send(protocol.WorkerNotice(event, detail[: protocol.MAX_TEXT]))
 
     def progress(self, stage: str, done: int = 0, total: int = 0) -> None:
@@ -129,7 +131,10 @@ class DaemonChannel:
                 raise InterruptedCommand
 
 
-def main(arguments: list[str]) -> int:
+NewTrainer = Callable[[DaemonChannel, protocol.OpenTrainer], Served]
+
+
+def main(arguments: list[str], new_trainer: NewTrainer | None = None) -> int:
     """Serve the daemon at the other end of the descriptor in `arguments`; return the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     connection = socket.socket(fileno=int(arguments[0]))
@@ -140,7 +145,7 @@ def main(arguments: list[str]) -> int:
     try:
         if len(arguments) > 1:
             _start_prewarmed(channel, int(arguments[1]), temporary)
-        _serve(channel)
+        _serve(channel, new_trainer or _new_trainer)
     except (BrokenPipeError, ConnectionResetError):
         return 0  # the daemon has ended while we were answering
     else:
@@ -187,7 +192,7 @@ class CommandServer(Generic[T]):
     def __init__(
         self,
         channel: DaemonChannel,
-        new_trainer: Callable[[TrainConfig], T],
+        new_trainer: Callable[[protocol.OpenTrainer], T],
         fatal: tuple[type[Exception], ...] = (),
         on_open: Callable[[TrainerOpened], None] = lambda _: None,
     ) -> None:
@@ -234,7 +239,7 @@ class CommandServer(Generic[T]):
         if isinstance(command, protocol.OpenTrainer) and self.trainer is not None:
             return self.trainer.reconfigure(command.config)
         if isinstance(command, protocol.OpenTrainer):
-            opening = self._new_trainer(command.config)
+            opening = self._new_trainer(command)
             opened = opening.open()
             self.trainer = opening
             self._on_open(opened)
@@ -289,18 +294,18 @@ def _print_to(descriptor: int) -> None:
     os.close(descriptor)
 
 
-def _serve(channel: DaemonChannel) -> None:
-    service = CommandServer(channel, partial(_new_trainer, channel))
+def _serve(channel: DaemonChannel, new_trainer: NewTrainer) -> None:
+    service = CommandServer(channel, partial(new_trainer, channel))
     channel.progress("starting")
     for command in channel.commands():
         if isinstance(command, protocol.Close):
             service.close()
             return
-        if not isinstance(command, protocol.EndTraining):
-            service.answer(command)
+        service.answer(command)
 
 
-def _new_trainer(channel: DaemonChannel, config: TrainConfig) -> Trainer:
+def _new_trainer(channel: DaemonChannel, command: protocol.OpenTrainer) -> Served:
+    config = command.config
     os.environ.update(environment_for(config.train.threads))
     if (error := _import_torch()) is not None:
         raise error

@@ -12,6 +12,7 @@ import trio
 import murmuration
 from peer.errors import TrainerError
 from peer.identity import peer_id_of
+from peer.train.client.notices import MISSED
 from peer.train.client.requests import Adopt, Mix, Train, WriteSnapshot
 from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture
 from tests.train.samples import slot_of, values
@@ -92,7 +93,7 @@ async def test_a_failed_fit_costs_one_round(tmp_path: Path, monkeypatch: pytest.
         await device.open()
         assert [trained.samples for trained in await device.rounds(0, 3)] == [10, 0, 10]
         await device.aclose()
-    assert [(event, detail[:7]) for event, detail in device.notices] == [("client_failed", "round 2")]
+    assert [(event, "missed round 2:" in detail) for event, detail in device.notices] == [(MISSED, True)]
 
 
 def client(initial: object, fitted: object) -> object:

@@ -4,8 +4,8 @@ import pytest
 import torch
 import trio
 
+from peer.train.client.notices import LOCAL_AVERAGE
 from peer.train.client.requests import Mix, Train
-from peer.train.client.settings import LOCAL_AVERAGE
 from tests.system.trainers.test_script import Device
 from tests.train.forked import fork_trainers
 from tests.train.samples import slot_of, values

@@ -15,9 +15,10 @@ from peer.config.peer_file import PeerFile, StoreSettings, TrainSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.errors import TrainerError
 from peer.train.client.event_requests import BeginSteps, ContinueSteps, Evaluate, Evaluated, FinishSteps
-from peer.train.client.process import ProcessExecutor
+from peer.train.client.notices import LATER_JOIN, UNFITTED_SCRIPT, UNMIXED
 from peer.train.client.requests import AverageModels, Mix, SnapshotWritten, Train, TrainFrom, WriteSnapshot
-from peer.train.client.settings import LATER_JOIN, UNFITTED_SCRIPT, UNMIXED, TrainConfig
+from peer.train.client.script_executor import ScriptExecutor
+from peer.train.client.settings import TrainConfig
 from peer.train.script.process import as_one_module
 from peer.train.stored.model import load_model
 from tests.train.forked import fork_trainers
@@ -43,7 +44,7 @@ def config(folder: Path, **changes: object) -> TrainConfig:
     return msgspec.structs.replace(made, **changes)
 
 
-class Device(ProcessExecutor):
+class Device(ScriptExecutor):
     """A device with the script, which keeps what was printed."""
 
     def __init__(self, folder: Path, script: str = "line.py", **changes: object) -> None:
@@ -237,14 +238,14 @@ async def test_the_last_lines_run_once(tmp_path: Path, monkeypatch: pytest.Monke
         assert (await device.do(WriteSnapshot())).sha256 == last.sha256
         assert device.num_starts == 1
         await device.aclose()
+        assert (len(device.lines), device.notices) == (1, [])
+        device = Device(tmp_path, "finite.py")
         await device.open()
         assert device.has_loop_ended
         (again,) = await device.rounds(4, 5)
         await device.aclose()
     assert (again.sha256, again.steps, again.accuracy) == (last.sha256, steps, last.accuracy)
-    assert device.lines[1:] == [
-        f"This script has finished before. To run it again, change it or delete {tmp_path}/script"
-    ]
+    assert device.lines == [f"This script has finished before. To run it again, change it or delete {tmp_path}/script"]
     assert device.notices == []
 
 

@@ -10,8 +10,8 @@ import trio
 from aggregation.sites import Weighting
 from peer.errors import TrainerError
 from peer.train.client.liveness import process_tree
-from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Mix, Train
+from peer.train.client.script_executor import ScriptExecutor
 from tests.system.trainers.test_script import config
 from tests.train.forked import fork_trainers
 from tests.train.samples import slot_of, values
@@ -23,7 +23,7 @@ SCRIPT = Path(__file__).parents[2] / "train" / "scripts" / "two_processes.py"
 
 
 @pytest.fixture
-def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ProcessExecutor:
+def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptExecutor:
     import torch._dynamo
     import torch.distributed.fsdp  # noqa: F401  ditto
 
@@ -31,13 +31,13 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ProcessExecutor:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setenv("MEETING", str(tmp_path / "meeting"))
     lines: list[str] = []
-    device = ProcessExecutor(config(tmp_path / "state"), script=["torchrun", str(SCRIPT)], on_line=lines.append)
+    device = ScriptExecutor(config(tmp_path / "state"), script=["torchrun", str(SCRIPT)], on_line=lines.append)
     device.lines = lines  # type: ignore[attr-defined]
     return device
 
 
 @pytest.mark.parametrize("sharding", ["ddp", "fsdp"])
-async def test_a_site_is_one_peer(device: ProcessExecutor, monkeypatch: pytest.MonkeyPatch, sharding: str) -> None:
+async def test_a_site_is_one_peer(device: ScriptExecutor, monkeypatch: pytest.MonkeyPatch, sharding: str) -> None:
     monkeypatch.setenv("SHARDING", sharding)
     with trio.fail_after(OTHERS_GUARD_S):
         opened = await device.open()
@@ -56,7 +56,7 @@ async def test_a_site_is_one_peer(device: ProcessExecutor, monkeypatch: pytest.M
 
 @pytest.mark.parametrize("sharding", ["ddp", "fsdp"])
 async def test_all_processes_resume_and_end_together(
-    device: ProcessExecutor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, sharding: str
+    device: ScriptExecutor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, sharding: str
 ) -> None:
     monkeypatch.setenv("SHARDING", sharding)
     monkeypatch.setenv("STEPS", "7")
@@ -84,7 +84,7 @@ async def test_torchrun_starts_a_site(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setenv("MEETING", str(tmp_path / "meeting"))
     monkeypatch.setenv("SHARDING", "ddp")
     launched = ["torchrun", "--standalone", "--nproc-per-node", "2", str(SCRIPT)]
-    device = ProcessExecutor(config(tmp_path / "state"), script=launched)
+    device = ScriptExecutor(config(tmp_path / "state"), script=launched)
     with trio.fail_after(OTHERS_GUARD_S):
         await device.open()
         assert (await device.do(Train(0))).steps == 5
@@ -99,7 +99,7 @@ async def test_torchrun_starts_a_site(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 async def test_when_one_process_is_killed_the_site_starts_again(
-    device: ProcessExecutor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    device: ScriptExecutor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("SHARDING", "ddp")
     monkeypatch.setenv("FAULT", "1")
@@ -116,7 +116,7 @@ async def test_when_one_process_is_killed_the_site_starts_again(
 
 @pytest.mark.parametrize("sharding", ["ddp", pytest.param("fsdp", marks=pytest.mark.slow)])
 async def test_all_ranks_get_squares_and_sam_and_one_validates_alone(
-    device: ProcessExecutor, monkeypatch: pytest.MonkeyPatch, sharding: str
+    device: ScriptExecutor, monkeypatch: pytest.MonkeyPatch, sharding: str
 ) -> None:
     monkeypatch.setenv("SHARDING", sharding)
     monkeypatch.setenv("FITTED", "1")
@@ -135,7 +135,7 @@ async def test_all_ranks_get_squares_and_sam_and_one_validates_alone(
 
 
 async def test_all_ranks_see_the_mean_of_two_rounds_and_not_the_next_start(
-    device: ProcessExecutor, monkeypatch: pytest.MonkeyPatch
+    device: ScriptExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SHARDING", "ddp")
     monkeypatch.setenv("FITTED", "1")

@@ -18,7 +18,6 @@ from peer.errors import ConfigError
 from peer.monitoring.diagnostics import doubts_about
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
-from peer.train.client.settings import UNLIKE
 from peer.train.task import tasks
 from tests.train.readers.test_meanings import SIZES, csv, spss
 from tests.train.readers.test_same_meaning import encoded, exported, founded
@@ -68,7 +67,8 @@ def test_exports_and_running_devices_name_other_codes(
     assert "column 'x' has the codes 1" in capsys.readouterr().err
     task, notices = tasks.build(swarm.name, swarm.params), Notices()
     rows = task.data(str(tmp_path / "b")).__getitems__([0, 1])
-    note_report(notices, UNLIKE, *task.unlike(task.model(), [rows]))
+    (found,) = task.unlike(task.model(), [rows])
+    note_report(notices, *found)
     assert "--value x:2=" in notices.all()[0].do
 
 

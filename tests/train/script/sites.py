@@ -37,7 +37,7 @@ def lower_thresholds(monkeypatch, **thresholds):
 class Site:
     """A script whose `loop` yields the loss after each optimizer step."""
 
-    def __init__(self, folder, swarm, script: Script, loop, checkpoint_every_s=3600.0):
+    def __init__(self, folder, swarm, script: Script, loop, checkpoint_every_s=3600.0, new_trainer=ScriptTrainer):
         self.model = script.model
         self.notices = []
         self.steps_by_round = []
@@ -54,7 +54,7 @@ class Site:
             total_rounds=swarm.rounds.total,
             train=TrainSettings(checkpoint_every_s=checkpoint_every_s),
         )
-        self.trainer = ScriptTrainer(
+        self.trainer = new_trainer(
             config, script, process=self.process, on_notice=lambda *notice: self.notices.append(notice)
         )
         self.opened = self.trainer.open()

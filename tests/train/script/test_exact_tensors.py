@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from peer.planning.plan import SwarmRequest, plan_swarm
-from peer.train.client.settings import CUT_VALUES
+from peer.train.client.notices import CUT_VALUES
 from tests.train.script.sites import lower_thresholds, new_swarm, play
 from tests.train.script.test_fitted import site
 

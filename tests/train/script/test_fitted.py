@@ -2,6 +2,7 @@
 
 import copy
 import math
+from functools import partial
 
 import pytest
 import torch
@@ -16,11 +17,13 @@ from aggregation.store import ITERATE
 from peer.config.changes import changed
 from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.planning.unused import warnings_of_swarm
-from peer.status.site_figures import loss_of
+from peer.status.site_figures import MISSING_IDEAS, loss_of
+from peer.train.client.notices import ASSUMED_BATCHES, DOUBTED_SCORE, UNFITTED_SCRIPT, Topic
 from peer.train.client.requests import Train
-from peer.train.client.settings import ASSUMED_BATCHES, DOUBTED_SCORE, MISSING_IDEA, UNFITTED_SCRIPT
 from peer.train.client.version_requests import EvaluateModel, TakeStart, WriteModel
-from peer.train.script.script import FlowerClient, Script
+from peer.train.script.flower.steps import ClientTrainer, FlowerClient
+from peer.train.script.script import Script
+from peer.train.script.trainer import ScriptTrainer
 from peer.train.script_settings import size_limit, with_codec_for
 from tests.train.script.sites import Site, lower_thresholds, new_swarm, play, swarm_of_0_7
 
@@ -46,9 +49,9 @@ def epochs(model, optimizer, rows, batch, count, *, drops_last=False, accumulate
 def site(folder, swarm, rows=100, batch=10, count=3, optimizer=torch.optim.SGD, loop=None, model=None, **script):
     model = model or network()
     made = optimizer(model.parameters(), lr=0.01)
-    one = Site(
-        folder / str(rows), swarm, Script(model, rows, **script), epochs(model, made, rows, batch, count, **loop or {})
-    )
+    kind = partial(ClientTrainer, client=FlowerClient(lambda: None, {})) if script.get("is_client") else ScriptTrainer
+    steps = epochs(model, made, rows, batch, count, **loop or {})
+    one = Site(folder / str(rows), swarm, Script(model, rows, **script), steps, new_trainer=kind)
     one.optimizer = made
     return one
 
@@ -188,7 +191,7 @@ def test_steps_start_from_the_iterate_and_the_script_ends_with_a_mean_of_rounds(
 
 
 def test_a_client_of_flower_gets_the_exact_mean_of_fedavg(tmp_path):
-    sites = unlike_sites(tmp_path, new_swarm(), optimizer=torch.optim.Adam, client=FlowerClient(lambda: None, {}))
+    sites = unlike_sites(tmp_path, new_swarm(), optimizer=torch.optim.Adam, is_client=True)
     play(sites, new_swarm(), 12)
     assert set(sites[0].trainer.learner.state.store) == {"x"}
 
@@ -235,7 +238,7 @@ def test_a_closure_gets_the_gradient_of_sam(tmp_path, is_named):
     space.unflatten_(twin, ascent_point(x_D[None], space.gradients(twin)[None], 0.05)[0])
     gradient_of(twin)
     torch.testing.assert_close(space.flatten(model), x_D - 0.1 * space.gradients(twin))
-    assert MISSING_IDEA not in events(one)
+    assert Topic("method", MISSING_IDEAS["sam"][1]) not in events(one)
     assert "a step has 8 samples" in one.notices[0][1]
 
 
@@ -247,7 +250,8 @@ def test_a_script_without_the_idea_of_its_method_is_named(tmp_path, recipe, idea
     finally:
         one.process.sharpen(None)
     figures = one.trainer.do(EvaluateModel(one.trainer.do(WriteModel()).path)).figures
-    assert (MISSING_IDEA, idea) in one.notices
+    lacks, do = MISSING_IDEAS[idea]
+    assert (Topic("method", do), f"The script {lacks}.") in one.notices
     assert figures.missing_idea == idea
 
 

@@ -13,8 +13,9 @@ from aggregation.store import ITERATE
 from peer.config.changes import changed
 from peer.config.features import hops_of
 from peer.store.snapshots import SnapshotStore
+from peer.train.client.notices import SMALL_DISK
 from peer.train.client.requests import Train
-from peer.train.client.settings import SMALL_DISK, TrainConfig
+from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import TakeHalfStart, WriteHalfStart
 from peer.train.script.script import Script
 from peer.train.script_settings import with_hops_for

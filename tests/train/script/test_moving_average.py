@@ -11,8 +11,9 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from peer.errors import TrainerError
 from peer.train.script.moving_average import averages_of, following
+from peer.train.script.observer.optimizers import ScriptOptimizers
+from peer.train.script.observer.watches import LocalAverageWatch
 from peer.train.script.process import LoopState, swapped
-from peer.train.script.unmixed import LocalAverageWatch
 
 
 def network():
@@ -162,6 +163,7 @@ def test_a_notice_names_only_the_changing_copies_that_nothing_trains_or_follows(
     model = network()
     teacher, frozen, personal, followed, best, model_ema = (copy.deepcopy(model) for _ in range(6))
     optimizer = torch.optim.SGD(personal.parameters(), lr=0.1)
+    ScriptOptimizers(model)  # as `join` does
     watch = LocalAverageWatch(model, [optimizer, teacher, frozen, personal, followed], averages_of(followed, model))
     assert not watch.check()
     for one in (teacher, personal, followed, best, model_ema):

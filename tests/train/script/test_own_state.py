@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from peer.train.models.master_weights import MasterWeights, live_optimizers
-from peer.train.script.optimizers import ScriptOptimizers
+from peer.train.script.master_weights import MasterWeights
+from peer.train.script.observer.optimizers import ScriptOptimizers
 from peer.train.script.process import LoopState, ScriptProcess, swapped
 from peer.train.script.script import Script
 from peer.train.script.sharpness import Ball, SecondGradient
@@ -199,17 +199,17 @@ def test_a_quantized_optimizer_has_neither_master_weights_nor_squares():
     model(torch.ones(4)).sum().backward()
     optimizer.step()
     optimizer.state[model.weight] |= {"exp_avg": packed(), "exp_avg_sq": packed()}
-    assert not MasterWeights(model).has(model.weight)
     optimizers = ScriptOptimizers(model)
-    optimizers.search()
-    assert (optimizers.alive(), optimizers.adam_states()) == ([optimizer], [])
+    assert not MasterWeights(model).has(model.weight)
+    assert (optimizers.working(), optimizers.adam_states()) == ([optimizer], [])
 
 
 def test_an_optimizer_is_found_after_the_script_has_frozen_the_collector():
-    optimizer = torch.optim.Adam(nn.Linear(1, 1).parameters())
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.Adam(model.parameters())
     gc.freeze()
     try:
-        assert optimizer in live_optimizers()
+        assert ScriptOptimizers(model).working() == [optimizer]
         assert gc.get_freeze_count()
     finally:
         gc.unfreeze()

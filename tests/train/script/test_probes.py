@@ -10,13 +10,13 @@ from torch.utils.data import DataLoader
 
 from murmuration.callbacks import _count_samples, _length_of
 from peer.errors import TrainerError
-from peer.train.models.master_weights import MasterWeights
 from peer.train.models.modes import evaluating, in_evaluation, rewriting
 from peer.train.script.adapters import adapter_of
-from peer.train.script.batches import SampleCounter, running_epochs
-from peer.train.script.optimizers import ScriptOptimizers
-from peer.train.script.reach import ScriptReach
-from peer.train.script.unmixed import LocalAverageWatch, UnmixedWatch
+from peer.train.script.master_weights import MasterWeights
+from peer.train.script.observer.batches import SampleCounter
+from peer.train.script.observer.loaders import running_epochs
+from peer.train.script.observer.optimizers import ScriptOptimizers
+from peer.train.script.observer.watches import LocalAverageWatch, UnmixedWatch
 
 
 class OnlyEval(nn.Linear):
@@ -136,8 +136,8 @@ def test_unusual_optimizers_are_read_as_far_as_possible():
     inner = torch.optim.Optimizer([*model.parameters(), *others], {"betas": None, "lr": lambda step: 0.1})
     _wrapper = Wrapper(inner)
     optimizers = ScriptOptimizers(model)
-    ScriptReach(optimizers, 10).note_rate()
-    assert (optimizers.alive(), optimizers.adam_names, optimizers.have_momentum) == ([inner], [], False)
+    facts = optimizers.facts()
+    assert (optimizers.working(), facts.adam_names, facts.have_momentum, facts.rate) == ([inner], (), False, math.inf)
     assert UnmixedWatch([model]).check(MasterWeights(model)) == ""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,9 @@ from peer.train.client.requests import Slot, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import AdmitModel
 from peer.train.oracles.base import ignore
-from peer.train.script.flower import ClientModel
-from peer.train.script.script import FlowerClient, Script
+from peer.train.script.flower.client import ClientModel
+from peer.train.script.flower.steps import ClientTrainer, FlowerClient
+from peer.train.script.script import Script
 from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM, slot_of, values
 from topology.registry import ComponentSpec
@@ -28,15 +30,16 @@ def trained(folder: Path, kind: str, changes: dict[str, float], mixer: str = "li
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
     model[1].rows = nn.Parameter(torch.zeros(()), requires_grad=False)
     arrays = {name: tensor.numpy() for name, tensor in model.state_dict().items()}
-    script = Script(model, 10, unfreezes=True)
+    script, new_trainer = Script(model, 10, unfreezes=True), ScriptTrainer
     if kind != "script":
         model = ClientModel(list(arrays.values()))
         named = arrays if kind == "app" else {str(place): one for place, one in enumerate(arrays.values())}
-        script = Script(model, 10, client=FlowerClient(lambda: None, model.bounds(named)))
+        script = Script(model, 10, is_client=True)
+        new_trainer = partial(ClientTrainer, client=FlowerClient(lambda: None, model.bounds(named)))
     config = TrainConfig(
         swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, mixer=ComponentSpec(mixer)
     )
-    trainer = ScriptTrainer(config, script, on_progress=ignore, on_notice=ignore)
+    trainer = new_trainer(config, script, on_progress=ignore, on_notice=ignore)
     opened = trainer.open()
     trainer.begin(Train(0))
     for name, tensor in zip(arrays, model.state_dict().values(), strict=True):

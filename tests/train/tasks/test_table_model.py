@@ -17,7 +17,8 @@ from peer.config.peer_file import DataSettings, PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
-from peer.train.client.settings import UNLIKE, TrainConfig
+from peer.train.client.notices import other_unit
+from peer.train.client.settings import TrainConfig
 from peer.train.stored.model import load_model
 from peer.train.task import tasks
 from peer.train.tasks.table.model import MIN_SHARE, Blend
@@ -236,7 +237,7 @@ def test_a_column_in_another_unit_is_found() -> None:
     rows[15:, 2] = torch.nan
     mean, variance = torch.tensor([120.0, 55.0, 500.0, 1.0, 0.0]), torch.tensor([660.0, 100.0, 1.0, 1.0, 1.0])
     found = list(columns_unlike(["weight", "age", "few", "none", "new"], rows, mean, variance))
-    assert found == ["weight: mean 166.2 here, 120 in the swarm so far; other units?"]
+    assert found == [(other_unit("weight"), "mean 166.2 here, 120 in the swarm so far; other units?")]
 
 
 def test_older_patients_are_not_taken_for_another_unit() -> None:
@@ -245,9 +246,9 @@ def test_older_patients_are_not_taken_for_another_unit() -> None:
 
 
 def test_a_constant_for_missing_values_is_found() -> None:
-    found = columns_unlike(["cholesterol"], torch.zeros(30, 1), torch.tensor([169.0]), torch.tensor([5000.0]))
+    (found,) = columns_unlike(["cholesterol"], torch.zeros(30, 1), torch.tensor([169.0]), torch.tensor([5000.0]))
     notices = Notices()
-    note_report(notices, UNLIKE, *found)
+    note_report(notices, *found)
     (notice,) = notices.all()
     assert notice.says == "always 0 here, but the swarm's mean is 169; not measured?"
     assert 'columns = { cholesterol = "" }' in notice.do
@@ -281,14 +282,14 @@ def test_two_sites_with_other_units_hear_of_it_once(tmp_path: Path) -> None:
             trainer.mix(round, round + 1, 1, [slot])
     for notices in said.values():
         ((event, line),) = (notice for notice in notices if notice[0] != "mixing_is_slower")  # without a compiler
-        assert event == UNLIKE
-        assert line.startswith("weight: mean ")
+        assert event == other_unit("weight")
+        assert line.startswith("mean ")
 
 
 def test_the_owner_sees_it_until_the_next_start(capsys: pytest.CaptureFixture[str]) -> None:
     notices = Notices()
     note_report(notices, "memory_short", "8 samples are computed at once")
-    note_report(notices, UNLIKE, "weight: mean 165 here, 120 in the swarm so far; other units?")
+    note_report(notices, other_unit("weight"), "mean 165 here, 120 in the swarm so far; other units?")
     (notice,) = notices.all()
     assert (notice.topic, notice.says) == ("weight", "mean 165 here, 120 in the swarm so far; other units?")
     assert "columns = { weight" in notice.do

@@ -16,8 +16,8 @@ import shutil
 
 from peer.config.peer_file import TrainSettings
 from peer.store.tensor_file import snapshot_size
+from peer.train.client.notices import SMALL_DISK
 from peer.train.client.requests import TrainerOpened
-from peer.train.client.settings import SMALL_DISK
 from peer.train.script.parts.lean_checkpoints import are_lean
 from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.rounds import Trainer

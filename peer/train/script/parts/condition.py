@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from peer.train.oracles.base import NoticeHook
+from peer.train.client.notices import NoticeHook, Topic
 
 
 class Condition:
     """Reports `event` only when it begins or ends."""
 
-    def __init__(self, event: str, on_notice: NoticeHook) -> None:
+    def __init__(self, event: Topic, on_notice: NoticeHook) -> None:
         self._event = event
         self._on_notice = on_notice
         self._is_shown = False

@@ -20,6 +20,7 @@ from aggregation.store import Store
 from peer.train.client.event_requests import BeginSteps, ContinueSteps
 from peer.train.client.requests import Handlers, TrainerAck
 from peer.train.script.process import ScriptProcess
+from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.steps import CopyState, ScriptSteps
 from peer.train.tensors import norm
@@ -38,8 +39,10 @@ class _Sent(NamedTuple):
 class ScriptInPieces(ScriptSteps):
     """Lets the script take a round's steps during the exchange of the round before."""
 
-    def __init__(self, learner: Learner, script: Script, process: ScriptProcess, on_checkpoint: CopyState) -> None:
-        super().__init__(learner, script, process, on_checkpoint)
+    def __init__(
+        self, learner: Learner, script: Script, process: ScriptProcess, length: RoundLength, on_checkpoint: CopyState
+    ) -> None:
+        super().__init__(learner, script, process, length, on_checkpoint)
         self._turns = learner.turns
         self._is_begun = False  # the steps of the next `run`
         self._sent: _Sent | None = None
@@ -89,7 +92,6 @@ class ScriptInPieces(ScriptSteps):
             loop.begin_round_of_script()
         self._is_begun = False
         done = StepsDone(loop.mean_loss if loop.num_steps else self._learner.state.loss, loop.num_steps)
-        self._reach.note_rate()
         if done.number:
             self._note_round(store, done.loss)
             self._unsent = [steps + done.number for steps in self._unsent]
@@ -143,7 +145,7 @@ class ScriptInPieces(ScriptSteps):
         with learner.in_turn(gossip_step) as (part, ctx):
             learner.method.train(part, loop, H, ctx)
             if is_finite and not loop.has_exited:
-                self.squares.read(part, self._uncounted[piece.number], piece.space)
+                self.squares.read(part, self._uncounted[piece.number], piece.space, self._plan)
         self._unsent[piece.number] = self._uncounted[piece.number] = 0
         if is_finite:
             learner.note_steps(store)

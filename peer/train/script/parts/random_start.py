@@ -1,8 +1,5 @@
 """Gives scripts that have drawn different random weights a common start. Imports torch.
 
-A round of training keeps most of a random start, and two random starts are nearly orthogonal. So the projection of
-a model on this site's start shows whether it has the same one.
-
 Shapes: D exchanged parameters.
 """
 
@@ -20,56 +17,38 @@ import torch
 from torch import Tensor
 
 from aggregation.param_space import ParamSpace, Segment
-from peer.config.traits import traits_in
-from peer.identity import peer_id_of
-from peer.train.client.requests import (
-    Handlers,
-    OutgoingFile,
-    Slot,
-    TrainerAck,
-    TrainerOpened,
-)
+from peer.train.client.requests import Handlers, OutgoingFile, TrainerAck, TrainerOpened
 from peer.train.client.version_requests import StartTaken, TakeHalfStart, TakeStart, WriteHalfStart
 from peer.train.script.script import Script
 from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.parts.deltas import ChangeFormat
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import check_file, merged_model, write_outgoing
-from topology.traits import Trait
 
 APART = 0.7  # ||v - x|| / ||x|| is 1.4 for two random models, and below 0.3 after a typical round from a common start
 DEVIATIONS = 6.0  # standard errors by which the statistics of two draws may differ
 MIN_COMPARED = 30  # entries; the statistics of a smaller tensor mean little
-MIN_RANDOM = 1000  # with fewer random weights, a mean of different starts does little harm
-KEPT = 0.5  # of the start, in the local model; a client that keeps less has no use for a start
 NOT_RANDOM = "they differ from the swarm's first weights, and are not just random"
-FOREIGN = 0.25  # of the local model's projection
 
 
 class StartCheck(Part):
     """Finds out in the first mix whether the sites began with different weights, because their mean is useless.
 
-    Clients of Flower then continue with the model of one site. Other scripts get a warning. In a new swarm, they have
-    taken a common start before their first step.
+    In a new swarm, they have taken a common start before their first step.
     """
 
     def __init__(self, trainer: Trainer, script: Script) -> None:
-        self._learner = learner = trainer.learner
+        self._learner = trainer.learner
         self._saver = trainer.saver
         self._has_own_checkpoint = script.is_resumed
-        self._is_client = script.client is not None
-        is_new_client = script.client is not None and not script.client.arrays and not learner.state.gossip_step
-        self._start = RandomStart(learner.x, learner.space) if is_new_client else None
         self._has_common_start = False
-        self._do_starts_differ = False
-        self._chosen: Tensor | None = None
 
     def handlers(self) -> Handlers:
         return {TakeStart: self._take_start, WriteHalfStart: self._write_half, TakeHalfStart: self._take_half}
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         config = self._learner.config
-        is_fitted = config.script_fit != "off" and config.first_weights == "common" and not self._is_client
+        is_fitted = config.script_fit != "off" and config.first_weights == "common"
         is_half = config.half_start and isinstance(self._learner.format, ChangeFormat)
         return msgspec.structs.replace(opened, needs_start=is_fitted and not opened.resumed, has_half_start=is_half)
 
@@ -118,48 +97,15 @@ class StartCheck(Part):
         bits = sum(1 << place for place, one in enumerate(halved) if one in taken)
         return StartTaken(bits.to_bytes(-(-bits.bit_length() // 8), "little"), changes.whole_base)
 
-    def before_mix(self, mix: MixInput) -> MixInput:
-        self._chosen = self._chosen_start(mix.slots) if _is_first(mix) and self._may_choose_start else None
-        return mix
-
     def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  the interface
         learner = self._learner
-        if not mix.has_more_hops:
-            self._start = None
-        chosen, self._chosen = self._chosen, None
-        if chosen is not None:
-            learner.x.copy_(chosen)
-            learner.init_method(mix.gossip_step)
-            learner.on_notice("start_chosen", "the sites began with different random weights")
         is_apart = mix.disagreement > APART and learner.config.first_weights == "common"
-        if _is_first(mix) and is_apart and not (self._has_common_start or self._may_choose_start):
+        if is_first(mix) and is_apart and not self._has_common_start:
             learner.on_notice(
                 "models_far_apart",
                 "after the first round already: all scripts must begin with the same weights; load pretrained ones, or"
                 " call torch.manual_seed before the model is made",
             )
-
-    @property
-    def _may_choose_start(self) -> bool:
-        """Whether this is a client of Flower that may trust one neighbour's model, as it would trust a server."""
-        config, form = self._learner.config, self._learner.format
-        is_trusting = {Trait.TRUSTING, Trait.WEIGHTED} <= traits_in(config, "mixer") and not config.privacy.noise
-        return self._is_client and is_trusting and form.is_whole and not form.sends_differences
-
-    def _chosen_start(self, slots: Sequence[Slot]) -> Tensor | None:
-        """Return the model [D] of the site with the lowest id, or None if all sites have the same random start."""
-        learner, start = self._learner, self._start
-        if start is None:
-            return None
-        self._do_starts_differ |= any(start.is_missing_in(learner.read_mean([slot.path]), learner.x) for slot in slots)
-        if not self._do_starts_differ or not slots:
-            return None
-        if slots[0].summand is not None:  # hops forward the choice of other sites, so its content must decide
-            models = [learner.x.clone(), *(learner.read_mean([slot.path]) for slot in slots)]
-            return min(models, key=lambda x_D: float(x_D.double().sum()))
-        paths = {peer_id_of(slot.manifest.author): slot.path for slot in slots}
-        lowest = min(paths)
-        return learner.read_mean([paths[lowest]]) if lowest < learner.config.node else learner.x.clone()
 
 
 def are_two_draws(one_D: Tensor, other_D: Tensor, space: ParamSpace) -> bool:
@@ -184,20 +130,6 @@ def _are_two_draws(one: Tensor, other: Tensor) -> bool:
     return abs(math.log(spread / other_spread)) < error and abs(correlation) < error
 
 
-def _is_first(mix: MixInput) -> bool:
+def is_first(mix: MixInput) -> bool:
+    """Return whether all models of a mix are from the first round."""
     return mix.gossip_step == 0 and all(slot.manifest.round == 0 for slot in mix.slots)
-
-
-class RandomStart:
-    """The random part of the initial model `x_D`: each tensor without its mean."""
-
-    def __init__(self, x_D: Tensor, space: ParamSpace) -> None:
-        self._start_D = torch.cat([x_D[one.span] - x_D[one.span].mean() for one in space.segments])
-
-    def is_missing_in(self, other_D: Tensor, own_D: Tensor) -> bool:
-        """Return whether `other_D` was trained from another start than the local model `own_D`."""
-        start_D = self._start_D
-        if torch.count_nonzero(start_D) < MIN_RANDOM:
-            return False
-        kept = start_D @ own_D
-        return bool(kept > KEPT * (start_D @ start_D) and start_D @ other_D < FOREIGN * kept)

@@ -14,8 +14,8 @@ from typing import cast
 
 from msgspec.structs import replace
 
+from peer.train.client.notices import FAR_WORSE, SWINGS
 from peer.train.client.requests import Handlers, Mixed, SnapshotWritten
-from peer.train.client.settings import FAR_WORSE, SWINGS
 from peer.train.client.version_requests import EvaluateModel, ModelFigures
 from peer.train.script.parts.condition import Condition
 from peer.train.script.steps import ScriptSteps
@@ -81,6 +81,8 @@ class ResultCheck(Part):
             return "exploded"
         if self._swings:
             return "swings"
+        if self._loop.has_lost_scores:
+            return "unjudged"
         if not self._is_far_worse(score):
             return "unlearned" if -self._gain_of(score) > LOST_SCORE * abs(score) else ""
         if not self._loop.statistics.is_used:

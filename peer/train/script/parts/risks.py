@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from peer.train.client.settings import RISKY_GROWTH, RISKY_MOMENTUM
+from peer.train.client.notices import RISKY_GROWTH, RISKY_MOMENTUM
 from peer.train.script.parts.condition import Condition
 from peer.train.script.steps import ScriptSteps
 from peer.train.trainer.part import MixInput, Part
@@ -33,7 +33,7 @@ class RiskWatch(Part):
         config = self._learner.config
         if not self._learner.method.features.momentum or config.round_momentum:  # only a founder sets that one
             return ""
-        if self._steps.has_several_optimizers:
+        if self._steps.optimizers.are_several:
             return "The script has several optimizers. This swarm's momentum can make a GAN collapse."
         if not config.limits_momentum:
             return "With unlike sites, this swarm's momentum can make the shared model swing, which spoils checkpoints."

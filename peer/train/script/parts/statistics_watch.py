@@ -13,8 +13,8 @@ from typing import cast
 
 import torch
 
+from peer.train.client.notices import UNLIKE_STATISTICS
 from peer.train.client.requests import SnapshotWritten
-from peer.train.client.settings import UNLIKE_STATISTICS
 from peer.train.script.parts.condition import Condition
 from peer.train.script.steps import ScriptSteps
 from peer.train.trainer.part import MixInput, Part

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from peer.config.column_map import SwarmColumn
 from peer.evaluation.metrics import Sums
+from peer.train.client.notices import RECODE, Topic, not_measured, other_unit
 from peer.train.local_task import (
     Ask,
     LocalStatistics,
@@ -292,14 +293,16 @@ class TableTask(LocalTask):
         """Accuracy is not a custom metric, so it is computed as for all other tasks."""
         return super().has_own(name) and not (name == "metric" and self.classes)
 
-    def unlike(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[str]:
+    def unlike(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[tuple[Topic, str]]:
         """Report the columns with other codes, and the numeric ones whose mean is far from the swarm's."""
         misfits = {one.column.meaning.name: one for found in self.misfits.values() for one in found}
-        explained = tuple(f"{name}: " for name, one in misfits.items() if one.kind in ("codes", POPULATION))
-        codes = [f"{name}: {one.says}" for name, one in misfits.items() if one.kind == "codes"]
-        return [*codes, *(line for line in self._far_means(model, batches) if not line.startswith(explained))]
+        explained = {name for name, one in misfits.items() if one.kind in ("codes", POPULATION)}
+        for name, one in misfits.items():
+            if one.kind == "codes":
+                yield Topic(name, f"{RECODE}: {one.advice}."), one.says
+        yield from ((topic, says) for topic, says in self._far_means(model, batches) if topic.name not in explained)
 
-    def _far_means(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[str]:
+    def _far_means(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[tuple[Topic, str]]:
         import torch
 
         names, learned = self.config.numbers, _learned_scales(model)
@@ -330,8 +333,8 @@ def _learned_scales(model: nn.Module) -> tuple[Tensor, Tensor] | None:
     return norm.running_mean, norm.running_var
 
 
-def columns_unlike(names: Sequence[str], rows: Tensor, mean: Tensor, variance: Tensor) -> Iterator[str]:
-    """Yield a line for each column of `rows` [N, K] whose mean is far from the swarm's `mean` [K].
+def columns_unlike(names: Sequence[str], rows: Tensor, mean: Tensor, variance: Tensor) -> Iterator[tuple[Topic, str]]:
+    """Yield a notice for each column of `rows` [N, K] whose mean is far from the swarm's `mean` [K].
 
     The larger of the two standard deviations counts. Mean 0 and variance 1 mark an untrained model, and are skipped.
     """
@@ -345,6 +348,6 @@ def columns_unlike(names: Sequence[str], rows: Tensor, mean: Tensor, variance: T
         if abs(local - there) <= max(limit, MIN_SHARE * max(abs(local), abs(there))):
             continue
         if local_spread:
-            yield f"{name}: mean {local:.4g} here, {there:.4g} in the swarm so far; other units?"
+            yield other_unit(name), f"mean {local:.4g} here, {there:.4g} in the swarm so far; other units?"
         else:
-            yield f"{name}: always {local:.4g} here, but the swarm's mean is {there:.4g}; not measured?"
+            yield not_measured(name), f"always {local:.4g} here, but the swarm's mean is {there:.4g}; not measured?"

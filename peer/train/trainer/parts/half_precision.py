@@ -10,8 +10,8 @@ from aggregation.codecs.deltas import MAX_HALF
 from aggregation.codecs.exact_tensors import is_small, largest_in
 from aggregation.param_space import Segment
 from peer.config.features import HALF
+from peer.train.client.notices import CUT_VALUES
 from peer.train.client.requests import SnapshotWritten, TrainerOpened
-from peer.train.client.settings import CUT_VALUES
 from peer.train.models.watch import named
 from peer.train.tensors import norm
 from peer.train.trainer.part import Part

@@ -7,7 +7,6 @@ optimizers in this process. `peer.train.models.watch.OverwriteMonitor` detects o
 
 from __future__ import annotations
 
-import gc
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -15,9 +14,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from peer.train.failures import Attempt
 from peer.train.models.layout import is_quantized
 from peer.train.models.watch import sample_of
+from peer.train.script.observer.optimizers import live_optimizers
 
 
 class _MasterCopy(NamedTuple):
@@ -78,28 +77,6 @@ class MasterWeights:
             place = next((place for place, one in enumerate(same) if _is_copy(master, one)), None)
             if place is not None:
                 yield _MasterCopy(master, same.pop(place))
-
-
-def live_optimizers() -> list[torch.optim.Optimizer]:
-    """Return all torch optimizers of this process."""
-    found = _unfrozen_optimizers()
-    if not found and gc.get_freeze_count():  # `gc.freeze` hides objects from the search
-        gc.collect()  # frozen garbage would never be freed
-        gc.unfreeze()
-        found = _unfrozen_optimizers()
-        gc.freeze()
-    return found
-
-
-def _unfrozen_optimizers() -> list[torch.optim.Optimizer]:
-    return [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer) and _is_whole(one)]
-
-
-def _is_whole(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether it has groups and a state. A wrapper may lack them, but the search also finds its inner one."""
-    with Attempt():
-        return hasattr(optimizer.state, "get") and all("params" in group for group in optimizer.param_groups)
-    return False
 
 
 def _is_copy(value: object, parameter: nn.Parameter) -> bool:

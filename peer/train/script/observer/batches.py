@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import gc
+import math
 import warnings
 from collections.abc import Iterator, Mapping
 from itertools import islice
@@ -11,15 +11,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
-from torch.utils.data import BatchSampler
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 from torch.utils.hooks import RemovableHandle
 
 from peer.train.failures import Attempt
 from peer.train.models.layout import inner_of
 
 MAX_PARTS = 100_000  # of the inputs or outputs of one call
-KNOWN_SAMPLERS = ("builtins", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning")  # packages
 
 
 class Counted(NamedTuple):
@@ -90,28 +87,32 @@ class SampleCounter:
             torch.autograd.graph.register_multi_grad_hook(trained, lambda _: sizes.append(size), mode="any")
 
 
-def running_epochs(samples: int) -> set[int]:
-    """Return the number of batches of each DataLoader through which this process, with `samples`, is iterating.
+class TrainerLosses:
+    """Reads the losses that `model` returns to the Trainer of transformers, until `hook` is removed."""
 
-    A sampler of the script is never asked for its length, which may fail, take long or draw random numbers.
-    """
-    lengths = set()
-    for one in gc.get_objects():
-        if issubclass(type(one), _BaseDataLoaderIter):
-            sampler = vars(one).get("_index_sampler")
-            if _is_known(sampler):
-                with Attempt():  # a stream has no length
-                    lengths.add(len(one))
-            elif type(sampler) is BatchSampler and sampler.drop_last:
-                lengths.add(samples // sampler.batch_size)
-    return lengths
+    def __init__(self, model: nn.Module) -> None:
+        self._losses: list[Tensor] = []
+        self._are_losses_scaled = False
+        # A lambda, because a deep copy of the model would also copy the object of a bound method.
+        self.hook = model.register_forward_hook(lambda *call: self._note_loss(*call), with_kwargs=True)
 
+    def _note_loss(self, model: nn.Module, _inputs: Any, named: Mapping[str, Any], outputs: Any) -> None:
+        """Note the loss of a batch. Under `DataParallel`, each GPU calls this with its part of the batch."""
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else None
+        if model.training and loss is not None:
+            self._are_losses_scaled = named.get("num_items_in_batch") is not None
+            self._losses.append(loss.detach().sum() if self._are_losses_scaled else loss.detach().mean())
 
-def _is_known(sampler: object) -> bool:
-    """Return whether a sampler, and those that it wraps, are from a common library."""
-    if type(sampler).__module__.partition(".")[0] not in KNOWN_SAMPLERS:
-        return False
-    return all(_is_known(getattr(sampler, name)) for name in ("sampler", "batch_sampler") if hasattr(sampler, name))
+    def take(self, args: Any) -> Tensor | float:
+        """Return the loss of the last step, as the Trainer logs it."""
+        losses, self._losses = self._losses, []
+        if not losses:
+            return math.nan
+        total = sum(one.to(losses[0].device) for one in losses)
+        if not self._are_losses_scaled:
+            return total / len(losses)
+        scale: float = args.world_size if args.average_tokens_across_devices else 1 / max(1, args.n_gpu)
+        return total * scale
 
 
 def _innermost(layer: nn.Module) -> nn.Module:

@@ -8,10 +8,12 @@ is used if the swarm then starts from the same parameters.
 from __future__ import annotations
 
 import math
+import socket
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from numbers import Integral, Real
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
 
 import numpy as np
 import torch
@@ -20,11 +22,17 @@ from torch import nn
 
 from peer.errors import TrainerError
 from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
+from peer.train.client.app_requests import AppState
+from peer.train.client.notices import MISSED
 from peer.train.evaluation.measuring import DEFAULT_METRICS
 from peer.train.failures import describe_error
 from peer.train.models.statistics import bounds_in_arrays
-from peer.train.script.script import FlowerClient
-from peer.train.script.session import LeaderSession, ScriptSession, join_swarm
+from peer.train.script.flower.steps import ClientTrainer, FlowerClient
+from peer.train.script.joining import join_swarm
+from peer.train.script.leader import LeaderSession
+from peer.train.script.process import ScriptProcess, Stateful
+from peer.train.script.script import Script
+from peer.train.script.session import ScriptSession
 
 Arrays = list[NDArray[Any]]
 ClientConfig = Mapping[str, Any] | Callable[[int], Mapping[str, Any]]
@@ -80,6 +88,38 @@ class ClientModel(nn.Module):
             parameter.detach().numpy()[...] = array
 
 
+class ClientSession(LeaderSession):
+    """The handle of a client or an app under a daemon."""
+
+    def __init__(self, client: FlowerClient, script: Script, site: ScriptProcess, connection: socket.socket) -> None:
+        self._advance = client.advance
+        super().__init__(script, site, connection, partial(ClientTrainer, client=client, advance_app=self._advance_app))
+
+    def count_as(self, examples: int) -> None:
+        """Set the weight of this round's model."""
+        cast(ClientTrainer, self._trainer).count_as(examples)
+
+    def note_missed(self, what: str, error: str) -> None:
+        self.notice(MISSED, f"This site has missed {what}: {error}.")
+
+    def _new_watch(self) -> None:
+        """A client trains another model than ours, and a whole `fit` may well lead back to its last one."""
+
+    def _advance_app(self) -> AppState:
+        assert self._advance is not None, "only the daemon of an app sends this request"
+        self._trainer.show()
+        state = self._advance(self, self._trainer.learner.round)
+        if state.has_ended:
+            self._skip_steps()
+            self._checkpoint()
+        return state
+
+
+def join_as(client: FlowerClient, model: ClientModel, examples: int, keep: Sequence[Stateful] = ()) -> ScriptSession:
+    """Return a `ClientSession`, or a plain one if there is no daemon."""
+    return join_swarm(model, examples, None, keep, new_leader=partial(ClientSession, client), is_client=True)
+
+
 class FlowerScript:
     """Calls `client` in place of Flower's server."""
 
@@ -94,12 +134,13 @@ class FlowerScript:
         initial = self._model.arrays()
         first = self._fit(1)
         bounds = self._model.bounds({str(place): array for place, array in enumerate(first.arrays)})
-        with join_swarm(self._model, first.examples, None, client=FlowerClient(self._measure, bounds)) as swarm:
+        with join_as(FlowerClient(self._measure, bounds), self._model, first.examples) as swarm:
             is_at_start = all(map(np.array_equal, initial, self._model.arrays()))
             while (done := _rounds_done(swarm)) < _last_round(swarm, rounds):
                 fitted = first if is_at_start and not done else self._fit_or_miss(swarm, done + 1)
                 is_at_start = False
-                swarm.count_as(fitted.examples)
+                if isinstance(swarm, ClientSession):
+                    swarm.count_as(fitted.examples)
                 self._model.load(fitted.arrays)
                 self._round = done + 1
                 swarm.step(fitted.loss)
@@ -113,7 +154,7 @@ class FlowerScript:
         try:
             return self._fit(round)
         except Exception as error:  # the client may raise anything
-            if not isinstance(swarm, LeaderSession):
+            if not isinstance(swarm, ClientSession):
                 raise
             traceback.print_exc()
             swarm.note_missed(f"round {round}", describe_error(error))

@@ -1,0 +1,80 @@
+"""The notices that a trainer sends, each with its remedy. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from peer.config.toml_text import toml_key
+from peer.status.script_flaws import SCRIPT_FLAWS
+
+
+class Topic(NamedTuple):
+    """A notice without its cause."""
+
+    name: str
+    do: str
+
+
+NoticeHook = Callable[[Topic | str, str], None]
+"""Takes a notice and its cause, or an event for the log and its detail. An empty cause ends the notice."""
+
+SCRIPT_FITTED = "script_fitted"  # the log event for a choice that follows from a training script
+
+FROZEN = Topic("personal layers", "To train them, continue in a new swarm: `murmuration swarm new NEW_DIR --from DIR`.")
+GPU_NOT_USED = Topic(
+    "GPU", 'Restart the device after a repair, or set train.device = "cpu". `murmuration doctor` checks the GPU.'
+)
+CUT_VALUES = Topic(
+    "half precision",
+    "Start again with `murmuration swarm new`, which sends small tensors exactly. For values that grow "
+    "during training, add `--set method.codec=identity`.",
+)
+MISSED = Topic("Flower client", "The swarm has continued without it. This notice ends at the next start.")
+ASSUMED_BATCHES = Topic(
+    "batches",
+    "Pass batch_size=N to murmuration.join. With rounds.total or in an older swarm, use `murmuration swarm set "
+    "method.batch_size N`.",
+)
+DOUBTED_SCORE = Topic(
+    "score", "Pass higher_is_better=False or True to murmuration.join. Until then, versions have the newest model."
+)
+UNMIXED = Topic(
+    "unmixed parameters",
+    "Pass all modules, as in join([encoder, head], ...), in a new swarm. List a personal one in `keep`.",
+)
+LATER_JOIN = Topic(
+    "second join",
+    "Pass all modules to one call, and train all phases inside its block. Each fold needs a swarm of its own.",
+)
+LOCAL_AVERAGE = Topic("moving average", "Pass it to murmuration.join as `average=...`, so that it follows the swarm.")
+SECOND_ITERATE = Topic("optimizer", "Use an optimizer without one, such as AdamW with a schedule.")
+UNLIKE_STATISTICS = Topic(
+    "statistics", 'If the sites have other cameras or sensors, pass statistics="local" to murmuration.join.'
+)
+RISKY_MOMENTUM = Topic(
+    "momentum",
+    "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",
+)
+RISKY_GROWTH = Topic("long rounds", "To mix after each epoch, use `murmuration swarm set method.max_growth 0`.")
+SMALL_DISK = Topic("small disk", "Make room on it, or lower store.keep in peer.toml.")
+SWINGS = Topic("swing", SCRIPT_FLAWS["swings"].remedy)
+FAR_WORSE = Topic("worse than own", SCRIPT_FLAWS["far worse"].remedy)
+UNFITTED_SCRIPT = Topic(
+    "script settings",
+    "A swarm from `murmuration swarm new` learns better on unlike sites; see docs/training/scripts.md.",
+)
+
+LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
+RECODE = "The model may misread this column"
+CONVERT = "Ignore this if all sites use one unit. If this site has another, convert it in peer.toml, under [data]"
+
+
+def other_unit(column: str) -> Topic:
+    """Return the topic for a column that is far from the swarm's mean."""
+    return Topic(column, f'{CONVERT}: columns = {{ {toml_key(column)} = "NAME * FACTOR" }}.')
+
+
+def not_measured(column: str) -> Topic:
+    """Return the topic for a column with one value, which is far from the swarm's mean."""
+    return Topic(column, f'{LEAVE_OUT}: columns = {{ {toml_key(column)} = "" }}.')

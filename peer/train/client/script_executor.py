@@ -1,0 +1,212 @@
+"""`ScriptExecutor` runs a team's script as the trainer, and judges its end. Imports no torch.
+
+    over       the model is final; the script waits a short time for the version, and then runs its last lines
+    release    it has judged the version, so it saves, runs its last lines and ends as in plain Python
+    later      our own worker stands in, because a restart of the script could overwrite its files
+
+Without `Edition.ends_process`, the last lines run at once, and the process then answers until the daemon stops.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from peer.config.editions import edition_of
+from peer.errors import ConfigError, StoreError, TrainerError
+from peer.store.record import write_record
+from peer.train.client import protocol
+from peer.train.client.liveness import SilenceTimeout
+from peer.train.client.outcome import ScriptOutcome
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import A, TrainerAck, TrainerOpened, TrainerRequest
+from peer.train.client.settings import TrainConfig
+from peer.train.client.worker_process import WorkerProcess
+from peer.train.failures import describe_script_end
+
+STAND_IN = ("-P", "-u", "-m", "peer.train.script.stand_in")
+VERSION_WAIT_S = 60.0  # a version may need members that are failing, and the last lines must not wait for those
+BY_SIGNAL = 128  # launchers add a signal's number to this exit code
+
+log = structlog.get_logger()
+
+
+class ScriptExecutor(ProcessExecutor):
+    """`script` is a command that calls `murmuration.join`. `ProcessExecutor` describes the `options`."""
+
+    def __init__(self, config: TrainConfig, script: Sequence[str], **options: Any) -> None:
+        super().__init__(config, **options)
+        self._command = tuple(script)
+        self._script: WorkerProcess | None = None  # after its release, this is no longer the worker
+        self._report = protocol.ScriptReport()
+        self._release: protocol.Release | None = None  # until its answer
+        self._is_over = False  # the script was told that the model is final
+        self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
+        self._ends_process = edition_of(config).ends_process
+
+    @property
+    def pid(self) -> int | None:
+        return self._script.pid if self._script else super().pid
+
+    @property
+    def has_loop_ended(self) -> bool:
+        """Whether the script has left its training loop by itself."""
+        return self._report.end.has_loop_ended
+
+    @property
+    def outcome(self) -> ScriptOutcome:
+        report = self._report
+        awaits_exit_code = self._ends_process and self._script is not None
+        failure = report.failure if report.end.has_failed else ""
+        return ScriptOutcome(report.end.has_exited and not awaits_exit_code, failure)
+
+    def is_release_due(self, *, has_judged: bool) -> bool:
+        """Return whether `release` must come before `over`. `has_judged`: no version needs this site's figures."""
+        return self._ends_process and (has_judged or not self._config.has_versions)
+
+    async def open(self) -> TrainerOpened:
+        await self._complete_release()
+        if self._stopped_at not in (None, self._config.total_rounds):  # rounds were added, so the loop continues
+            await self.aclose()
+            self._report = protocol.ScriptReport()
+        if (script := self._serving) is not None and (self._is_over or self.has_loop_ended):
+            try:
+                return await self._open(script, self._patience)  # it builds a new trainer itself, if need be
+            except TrainerError:
+                if not self._has_ended:
+                    raise
+        return await super().open()
+
+    async def do(self, request: TrainerRequest[A]) -> A:
+        await self._complete_release()
+        if self._has_ended and self.state in ("stopped", "starting"):
+            await super().open()
+        return await super().do(request)
+
+    async def release(self) -> None:
+        """Let the script save and end. No other call may overlap. Raises `StoreError` or `TrainerError`."""
+        if (script := self._serving) is not None:
+            self._note_last_round()
+            self._release = self._release or protocol.Release(script.next_id())
+            await self._complete_release()
+
+    async def over(self) -> None:
+        if (script := self._script) is None:
+            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._end_training, script)
+            await script.listen()
+            nursery.cancel_scope.cancel()
+        if script is self._worker:  # the next command closes its pipes
+            self._judge(script.returncode)
+        elif script is self._script:
+            await self._end_script()
+
+    async def aclose(self) -> None:
+        try:
+            await super().aclose()
+            if self._script is not None:  # its last lines still run
+                await self._script.until_exit(self._patience.to_end(self._close_timeout_s))
+        finally:
+            await self._end_script()  # noqa: ASYNC102  # it cannot be cancelled
+
+    @property
+    def _serving(self) -> WorkerProcess | None:
+        return self._script if self._script is self._worker and self.state != "starting" else None
+
+    @property
+    def _has_ended(self) -> bool:
+        """Whether the script's last lines have run, or run now without us."""
+        is_released = self._script not in (None, self._worker)
+        return is_released or self._report.end.has_exited or self._report.end.has_failed
+
+    async def _start(self) -> WorkerProcess:
+        if self._has_ended:
+            return await WorkerProcess.start(self.output, STAND_IN)
+        self.num_starts += 1
+        self.output.kept.clear()
+        self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
+        self._script = await WorkerProcess.start_script(
+            self.output, self._command, self._config.memory, self._take_report
+        )
+        return self._script
+
+    async def _open(self, worker: WorkerProcess, patience: SilenceTimeout, handover: bytes = b"") -> TrainerOpened:
+        opened = await super()._open(worker, patience, handover if worker is self._script else self._report.handover)
+        self._ends_process &= not opened.initial  # only the script has the first model, which public copies need
+        return opened
+
+    async def _end_training(self, script: WorkerProcess) -> None:
+        total_rounds, self._is_over = self._config.total_rounds, True
+        if self._ends_process and script is self._worker:
+            await script.send(protocol.EndTraining(0, awaits_version=True))
+            await trio.sleep(VERSION_WAIT_S)
+        if script is self._worker and total_rounds == self._config.total_rounds:
+            self._note_last_round()
+            await script.send(protocol.EndTraining(0))
+
+    def _note_last_round(self) -> None:
+        self._stopped_at = None if self.has_loop_ended else self._config.total_rounds
+
+    async def _complete_release(self) -> None:
+        """Wait for the answer to `Release`, also if its caller was cancelled."""
+        if self._release is None or (script := self._serving) is None:
+            return
+        try:
+            await self._call(script, self._release, TrainerAck)
+        except StoreError:
+            self._release = None
+            raise
+        except TrainerError:
+            if not self._has_ended:
+                raise
+        self._release, self._worker, self.state = None, None, "stopped"
+
+    def _take_report(self, report: protocol.ScriptReport) -> None:
+        before, self._report = self._report.end, report
+        if report.end.has_loop_ended and not before.has_loop_ended:
+            log.info("script_loop_ended", steps=report.end.steps)
+        if report.end.has_failed and not before.has_failed:
+            log.warning("script_failed", error=report.failure)
+
+    def _judge(self, returncode: int | None) -> None:
+        """Record the exit code of the last lines. It also covers the other ranks. None: we have killed the script."""
+        report = self._report
+        if returncode is None or not report.has_begun_last_lines or report.end.has_failed:
+            return
+        if report.end.has_exited and not (self._ends_process and 0 < returncode < BY_SIGNAL):
+            return
+        end = replace(report.end, has_exited=not returncode, has_failed=bool(returncode))
+        self._take_report(replace(report, end=end, failure=self._describe_exit(returncode) if returncode else ""))
+        try:
+            write_record(report.end_file, end)
+        except StoreError as error:
+            self.output.notice("script_not_saved", str(error))
+
+    def _describe_exit(self, returncode: int) -> str:
+        if self._report.failure:
+            return self._report.failure
+        if self._report.handover and not returncode:
+            return "the script has exited while the daemon still needed it"
+        return describe_script_end(self._command, returncode, self.output.kept)
+
+    def _unfit_error(self, message: str) -> ConfigError:
+        return ConfigError(message)  # a restart would fail in the same way
+
+    async def _end(self) -> None:
+        if self._worker is self._script:
+            self._release, self._worker = None, None
+            await self._end_script()
+        await super()._end()
+
+    async def _end_script(self) -> None:
+        if (script := self._script) is not None:
+            returncode = script.returncode
+            await script.end()
+            if script is self._script:
+                self._script = None
+                self._judge(returncode)

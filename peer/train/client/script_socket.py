@@ -1,0 +1,68 @@
+"""The socket by which a script reaches its daemon. Imports no torch.
+
+Launchers such as `srun` pass on the environment, but no descriptors. So a variable has the socket's path.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import tempfile
+from pathlib import Path
+
+import psutil
+
+from peer.errors import TrainerError
+from peer.system.socket_paths import short_path
+
+SOCKET_VARIABLE = "MURMURATION_TRAINER"
+
+
+class ScriptSocket:
+    """Listens for one start of a script, in a new folder that only this user can open. Raises `OSError`.
+
+    That folder is inside `parent` if it exists, or else among the temporary files.
+    """
+
+    def __init__(self, parent: Path | None) -> None:
+        folder = tempfile.mkdtemp(prefix="murmuration-script-", dir=parent if parent and parent.is_dir() else None)
+        self.path = Path(folder, "socket").absolute()
+        self.listener = socket.socket(socket.AF_UNIX)
+        try:
+            with short_path(self.path) as name:
+                self.listener.bind(name)
+            self.path.chmod(0o600)
+            self.listener.listen(0)
+        except OSError:
+            self.close()
+            raise
+
+    def processes(self) -> list[psutil.Process]:
+        """Return the processes of this start on this machine. Those of a batch queue are not our descendants."""
+        found = psutil.process_iter(["environ"])
+        return [one for one in found if (one.info["environ"] or {}).get(SOCKET_VARIABLE) == str(self.path)]
+
+    def close(self) -> None:
+        self.listener.close()
+        shutil.rmtree(self.path.parent, ignore_errors=True)
+
+
+def take_socket_path() -> str:
+    """Return the path that a daemon has given this script, or "". Later child processes do not get it."""
+    return os.environ.pop(SOCKET_VARIABLE, "")
+
+
+def connect_to_daemon(path: str) -> socket.socket:
+    """Return a script's connection. Raises `TrainerError`."""
+    connection = socket.socket(socket.AF_UNIX)
+    try:
+        with short_path(Path(path)) as name:
+            connection.connect(name)
+    except OSError as error:
+        connection.close()
+        raise TrainerError(
+            f"the script cannot reach its daemon at {path} ({error.strerror}); only one process may join, or several"
+            " after torch.distributed.init_process_group, and rank 0 must run on the daemon's machine"
+        ) from error
+    return connection

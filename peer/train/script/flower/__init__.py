@@ -1,0 +1,1 @@
+"""Flower's clients as a source of local steps. Read `client.py` first."""

@@ -1,0 +1,369 @@
+"""Makes a script's process the trainer of its daemon. It is the shell around `Lifecycle`. Imports torch.
+
+    join     answers the daemon until it requests local steps, then returns to the script
+    step     counts a step; after the last step of a round, it answers the daemon until the next round starts
+    finish   answers without local steps until the model is final
+    exit     answers without local steps, if the daemon has not yet released the process
+
+So the script needs only one thread, and the daemon sees the same protocol as from `peer.train.trainer.worker`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import socket
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import NoReturn
+
+from torch import Tensor
+
+from peer.config.protocols import traits_of
+from peer.errors import ConfigError, StoreError, TrainerError
+from peer.train.client import protocol
+from peer.train.client.notices import Topic
+from peer.train.client.outcome import ScriptEndRecord
+from peer.train.client.requests import TrainerAck, TrainerOpened
+from peer.train.client.settings import TrainConfig, can_reconfigure
+from peer.train.failures import describe_error, describe_exit
+from peer.train.script.lifecycle import NEXT, NO_STEP, Event, Lifecycle, Phase
+from peer.train.script.observer.exits import SignalWatch, at_exit, with_exit_code
+from peer.train.script.observer.watches import LoopWatch
+from peer.train.script.process import (
+    RankCommand,
+    ScriptProcess,
+    is_distributed,
+)
+from peer.train.script.resuming import SavedLoop
+from peer.train.script.script import Script
+from peer.train.script.session import RoundsOver, ScriptSession
+from peer.train.script.stand_in import handover_of
+from peer.train.script.trainer import ScriptTrainer
+from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand, leave
+
+
+class LeaderSession(ScriptSession):
+    """The handle of a script that a daemon has started.
+
+    If the script has run its last lines in an earlier process, the constructor answers the daemon and never returns.
+    """
+
+    def __init__(
+        self,
+        script: Script,
+        site: ScriptProcess,
+        connection: socket.socket,
+        build_trainer: Callable[..., ScriptTrainer] = ScriptTrainer,
+    ) -> None:
+        super().__init__(site.state)
+        self._build_trainer = build_trainer
+        self._script, self._site = script, site
+        self._has_ranks = is_distributed()
+        self._channel = DaemonChannel(connection)
+        self._watch = self._new_watch()
+        # torch raises RuntimeError if another rank has ended. The launcher then reports the real cause.
+        fatal = (RuntimeError,) if self._has_ranks else ()
+        self._service = CommandServer(self._channel, self._new_trainer, fatal, self._resume)
+        self._commands = self._channel.commands()
+        self._life, self._signals = Lifecycle(ScriptEndRecord()), SignalWatch()
+        self._pending: protocol.Command | None = None  # the command that waits for the current local steps
+        self._is_ahead = False  # with pieces: all processes continue their steps, unless `_collect` interrupts them
+        self._counts_rounds = False  # the script has read a `round` above 0
+        self._final: Tensor | None = None  # the model [D] for the last lines, which a version does not replace
+        self._failure = ""
+        self._config: TrainConfig | None = None
+        self._saved: SavedLoop | None = None
+        self._channel.progress("joining")
+        self._answer()
+        if self._life.phase is Phase.STOPPED:
+            self._stop()
+        if self._life.phase is not Phase.LOOP:
+            self._trainer.show(self._final)
+            self._site.broadcast(RankCommand.START)  # the script runs one step, and that `step` call ends it
+        self._may_unwind = True
+        at_exit(self._at_exit)
+
+    @property
+    def round(self) -> int:
+        self._counts_rounds = self._state.round > 0
+        return self._state.round
+
+    def step(self, loss: Tensor | float = math.nan) -> None:
+        if self._pending is not None:
+            super().step()
+            self._count(self._pending, loss)
+        if self._life.phase is not Phase.LOOP:
+            self._leave_loop()
+            raise RoundsOver
+
+    def finish(self) -> None:
+        command = self._pending
+        if command is not None:
+            self._observe_averages()
+            self._site.broadcast(RankCommand.GATHER)
+        if interruption := self._interruption():
+            self._pending = None
+            self._note(Event.SIGNAL_ENDS_LOOP, interruption)
+        elif command is not None:
+            if self._has_no_steps:
+                raise TrainerError(NO_STEP)
+            self._end_loop(command, is_current=True)
+            self._answer()
+        self._leave_loop()
+
+    def notice(self, topic: Topic, says: str) -> None:
+        """Show a notice in `status`."""
+        self._channel.notice(topic, says)
+
+    def _showing_shared(self) -> AbstractContextManager[None]:
+        return contextlib.nullcontext() if self._pending is None else self._site.showing(self._trainer.show)
+
+    def _new_watch(self) -> LoopWatch | None:
+        model = self._script.model if self._script.original is None else self._script.original
+        return LoopWatch(model, self._state, self._channel.notice)
+
+    @property
+    def _has_no_steps(self) -> bool:
+        return not self.steps and not self._counts_rounds  # a loop over rounds may be over before a late site joins
+
+    def _interruption(self) -> str:
+        """Note new signals, and return why the loop is unfinished if it ends now, or ""."""
+        if name := self._signals.take():
+            self._life.note_signal(name, self.steps, self._trainer.epoch_steps)
+        return self._life.interruption(self.steps)
+
+    def _count(self, command: protocol.Command, loss: Tensor | float) -> None:
+        trainer = self._trainer
+        try:
+            if self._watch:
+                self._watch.note_step()
+            is_needed = trainer.count(loss)
+        except InterruptedCommand:
+            trainer.drop()
+        except ConfigError as error:
+            trainer.drop()
+            self._service.attempt(command, partial(_raise, error))
+        else:
+            if not is_needed:
+                self._site.broadcast(RankCommand.CONTINUE)
+                return
+            assert isinstance(command, protocol.RunRequest), "no other command waits for local steps"
+            if trainer.needs_model(command.request):
+                self._collect()
+            if not trainer.has_second_part(command.request):
+                self._service.answer(command)
+            elif self._begin(command):
+                return
+        self._answer()
+
+    def _collect(self) -> None:
+        """Give the trainer the model after the script's steps."""
+        self._is_ahead = False
+        self._interruption()
+        if self._watch:
+            self._watch.note_trained()
+        self._site.broadcast(RankCommand.GATHER)
+        self._trainer.keep()
+
+    def _end_loop(self, command: protocol.Command, *, is_current: bool) -> None:
+        """Answer `command` with the steps so far. Discard them unless the site's model `is_current`."""
+        assert isinstance(command, protocol.RunRequest), "no other command waits for local steps"
+        trainer, self._pending = self._trainer, None
+        self._is_ahead = False
+        self._skip_steps()
+        if is_current and trainer.has_new_steps:
+            trainer.keep()
+        else:
+            trainer.drop()
+            trainer.begin(command.request)
+        self._service.answer(command)
+        self._checkpoint()
+
+    def _skip_steps(self) -> None:
+        """Report the end of the loop to the trainer and the daemon."""
+        trainer = self._trainer
+        trainer.end_loop()
+        self._note(Event.LOOP_ENDS)
+        config = trainer.learner.config
+        if not (traits_of(config.protocol).all_members_train or config.total_rounds or config.has_versions):
+            self._note(Event.MODEL_IS_FINAL)  # no final model will come
+
+    def _leave_loop(self) -> None:
+        """Give all processes of the script the final model, which discards any step since the last round."""
+        if self._life.phase is Phase.STOPPED:
+            self._stop()
+        if self._life.phase is not Phase.INTERRUPTED:
+            self._trainer.show(self._final)
+        self._site.broadcast(RankCommand.OVER)
+        self._note_mix()
+        self._site = self._site.alone()
+
+    def _answer(self) -> None:
+        """Answer the daemon until it requests local steps, or until the script must leave its loop."""
+        self._pending = None
+        while self._life.answers_daemon:
+            command = next(self._commands, None) or leave()
+            if isinstance(command, protocol.Close):
+                self._service.close()
+                self._part(command, Event.STOP)
+                return
+            is_light = isinstance(command, protocol.RunRequest) and not self._trainer.needs_model(command.request)
+            if self._is_ahead and not is_light:
+                self._collect()
+            match command:
+                case protocol.RunRequest() if self._begin(command):
+                    return
+                case protocol.OpenTrainer():
+                    self._open(command)
+                case protocol.EndTraining(awaits_version=awaits_version):
+                    self._end_training(awaits_version=awaits_version)
+                case protocol.Release() if self._service.attempt(command, self._save_for_stand_in):
+                    self._part(command, Event.RELEASE)
+        self._state.round = self._trainer.learner.cycle
+
+    def _end_training(self, *, awaits_version: bool) -> None:
+        self._checkpoint()
+        if awaits_version:
+            self._final = self._trainer.final_model()
+        else:
+            self._note(Event.MODEL_IS_FINAL)
+
+    def _save_for_stand_in(self) -> bool:
+        self._trainer.close()
+        return True
+
+    def _part(self, command: protocol.Command, event: Event) -> None:
+        """Give the daemon the last answer."""
+        self._note(event)
+        self._channel.send(protocol.CommandDone(command.id, protocol.encode_result(TrainerAck())))
+        if self._life.phase is Phase.STOPPED:
+            self._site.broadcast(RankCommand.LEAVE)
+
+    def _begin(self, command: protocol.RunRequest) -> bool:
+        """Return True if the script must run before the answer to `command`. Otherwise answer it."""
+        begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
+        if begins is False:  # None: the daemon has got an error
+            self._service.answer(command)
+        return bool(begins) and self._start_steps(command)
+
+    def _start_steps(self, command: protocol.Command) -> bool:
+        """Give all processes of the script the model that the trainer has loaded. Return False if that fails."""
+        learner = self._trainer.learner
+        if self._is_ahead:
+            self._pending = command
+            self._site.broadcast(RankCommand.CONTINUE)
+            self._trainer.note_running()
+            return True
+        self._state.round, self._final = learner.cycle, None
+        if learner.method.features.mean_of_two or learner.turns.has_pieces:
+            self._site.spread_shared(self._trainer.show)
+        try:
+            self._site.broadcast(RankCommand.START)
+        except ConfigError as error:
+            self._service.attempt(command, partial(_raise, error))
+            return False
+        self._pending, self._is_ahead = command, learner.turns.has_pieces
+        if self._watch:
+            self._watch.note_mixed()
+        self._note_mix()
+        self._trainer.note_running()
+        return True
+
+    def _at_exit(self) -> None:
+        if self._life.phase in NEXT:  # otherwise the daemon has no further commands
+            with_exit_code(self._exit)
+
+    def _exit(self, code: int, error: BaseException | None) -> None:
+        """Judge the script's end. Keep answering unless the loop has failed, because a version needs its figures."""
+        command, is_in_loop = self._pending, not self._life.has_begun_last_lines
+        failure = self._interruption()
+        if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
+            failure = describe_error(error)
+        elif code and not is_in_loop:
+            failure = f"the script {describe_exit(code)}"
+        elif is_in_loop and not (code or failure) and self._has_no_steps:
+            failure = NO_STEP
+        has_failed = code or failure or (is_in_loop and command is None)
+        self._note(Event.FAILS if has_failed else Event.EXITS, failure)
+        if self._life.phase is not Phase.SERVING:
+            return
+        is_current = command is not None and self._site.update_alone()
+        self._site = self._site.alone()
+        self._trainer.note_exit(can_evaluate=not self._has_ranks)
+        if command is None:
+            self._trainer.end_loop()
+            self._checkpoint()
+        else:
+            self._end_loop(command, is_current=is_current)
+        self._answer()
+
+    def _note(self, event: Event, failure: str = "") -> None:
+        self._life.note(event)
+        self._failure = self._failure or failure[: protocol.MAX_TEXT]
+        self._report()
+
+    def _report(self) -> None:
+        if self._service.trainer is None or self._saved is None:
+            return
+        handover = handover_of(self._script, self._trainer.learner, self._saved.opened)
+        end_file, has_begun = self._saved.files.end, self._life.has_begun_last_lines
+        self._channel.send(protocol.ScriptReport(self._end, end_file, has_begun, self._failure, handover))
+
+    @property
+    def _end(self) -> ScriptEndRecord:
+        return self._life.record(self.steps, self._trainer.learner.config.total_rounds)
+
+    def _open(self, command: protocol.OpenTrainer) -> None:
+        if self._config is not None and not can_reconfigure(self._config, command.config):
+            self._service.close()
+            self._service.trainer = None
+        self._config = command.config
+        self._service.answer(command)
+
+    def _resume(self, opened: TrainerOpened) -> None:
+        if self._saved is None:
+            self._saved = SavedLoop(self._trainer, self._site, opened)
+            self._life = Lifecycle(self._saved.end)
+        if self._life.phase is Phase.WAITING:
+            self._skip_steps()
+        elif self._life.phase is Phase.SERVING:
+            self._trainer.end_loop()
+        self._report()
+
+    def _checkpoint(self) -> None:
+        try:
+            self._trainer.checkpoint()
+        except StoreError as error:
+            self._channel.notice("checkpoint_not_saved", str(error))
+
+    def _copy_state(self) -> Callable[[], None]:
+        assert self._saved is not None, "the trainer is open"
+        return self._saved.copy(self._end, with_state=not self._life.has_begun_last_lines)
+
+    @property
+    def _trainer(self) -> ScriptTrainer:
+        trainer = self._service.trainer
+        assert trainer is not None, "it is open before anything else"
+        return trainer
+
+    def _new_trainer(self, command: protocol.OpenTrainer) -> ScriptTrainer:
+        channel = self._channel
+        self._state.is_fitted = command.config.script_fit != "off"
+        trainer = self._build_trainer(
+            command.config,
+            self._script,
+            process=self._site,
+            on_progress=channel.progress,
+            on_notice=channel.notice,
+            on_checkpoint=self._copy_state,
+            is_hurried=channel.is_hurried,
+        )
+        if self._life.phase is Phase.SERVING:
+            trainer.note_exit(can_evaluate=not self._has_ranks)
+        return trainer
+
+
+def _raise(error: BaseException) -> NoReturn:
+    raise error

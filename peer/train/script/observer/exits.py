@@ -1,0 +1,88 @@
+"""Observes how a script's interpreter ends, and replaces none of its functions or signal handlers."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import ctypes
+import gc
+import io
+import os
+import signal
+import sys
+import warnings
+from collections.abc import Callable
+from types import ModuleType
+
+ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+COPY_LIMIT_S = 60
+
+
+class SignalWatch:
+    """Sees the signals that a Python handler gets, whenever the script has set it. Other signals kill the process."""
+
+    def __init__(self) -> None:
+        self._pipe, written = os.pipe()
+        for end in (self._pipe, written):
+            os.set_blocking(end, False)
+        with contextlib.suppress(ValueError):  # only the main thread gets signals
+            of_event_loop = signal.set_wakeup_fd(written, warn_on_full_buffer=False)
+            if of_event_loop >= 0:
+                signal.set_wakeup_fd(of_event_loop)
+            else:  # a pool ends its workers with SIGTERM
+                os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
+
+    def take(self) -> str:
+        """Return the name of a signal that has asked for the end since the last call, or ""."""
+        with contextlib.suppress(BlockingIOError):
+            numbers = os.read(self._pipe, 1 << 16)
+            return next((one.name for one in ENDING if one in numbers), "")
+        return ""
+
+
+def at_exit(handler: Callable[[], None]) -> None:
+    """Call `handler` when this process ends, and not when its forked children do."""
+    pid = os.getpid()
+    atexit.register(lambda: handler() if os.getpid() == pid else None)
+
+
+def with_exit_code(handler: Callable[[int, BaseException | None], None]) -> None:
+    """Call `handler` with the code and the error with which Python is ending. Call this last in an exit handler.
+
+    Python shows no exit handler the code of a `SystemExit`. So a forked copy of the process ends first, and shows it.
+    """
+    _flush_files()
+    if (error := getattr(sys, "last_value", None)) is not None:
+        handler(1, error)
+        return
+    status = 0  # if the copy fails, the daemon still sees the real code later
+    with contextlib.suppress(OSError, RuntimeError), warnings.catch_warnings(action="ignore"):  # of other threads
+        if not (copy := os.fork()):
+            _end_without_effects()
+            return
+        _, status = os.waitpid(copy, 0)
+    handler(max(0, os.waitstatus_to_exitcode(status)), None)
+
+
+def _end_without_effects() -> None:
+    """Keep the end of this copy from running exit handlers, finalizers or the destructors of native libraries."""
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(COPY_LIMIT_S)
+    gc.unfreeze()
+    kept = gc.get_objects()
+    kept += [object.__getattribute__(one, "__dict__").copy() for one in kept if issubclass(type(one), ModuleType)]
+    kept.append(kept)
+    gc.freeze()  # so nothing frees that cycle
+    atexit._clear()
+    sys.stdout = sys.stderr = None
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # only glibc has it
+        libc.on_exit(libc._exit, None)
+
+
+def _flush_files() -> None:
+    """Flush the files that the script has left open, because the handler may delay Python's end."""
+    for file in gc.get_objects():
+        if type(file) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with contextlib.suppress(OSError, ValueError):  # it is closed
+                file.flush()

@@ -1,0 +1,65 @@
+"""Saves a script's state with each checkpoint of its model, and loads it in the next process. Imports torch."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+from torch import nn
+
+from peer.errors import StoreError
+from peer.train.client.outcome import ScriptEndRecord
+from peer.train.client.requests import TrainerOpened
+from peer.train.failures import describe_error
+from peer.train.script.files import ScriptFiles, script_hash
+from peer.train.script.process import ScriptProcess
+from peer.train.script.trainer import ScriptTrainer
+from peer.train.trainer.checkpoint import heartbeats
+
+
+class SavedLoop:
+    """Continues where an earlier process of this script has stopped. `end` is the saved one."""
+
+    def __init__(self, trainer: ScriptTrainer, site: ScriptProcess, opened: TrainerOpened) -> None:
+        self.opened = opened
+        config, notice = trainer.learner.config, trainer.learner.on_notice
+        self._site, self._notice, self._heartbeat = site, notice, trainer.learner.heartbeat
+        self.files = files = ScriptFiles(config.folder, script_hash())
+        if files.open(has_checkpoint=opened.resumed):
+            says = "the script or its arguments have changed; it starts at step 0 with the saved model"
+            notice("script_changed", says)
+        try:
+            keeps_layers = any(isinstance(part, nn.Module) for part in site.state.parts)
+            files.write_layout(replace(trainer.layout, keeps_layers=keeps_layers))
+        except StoreError as error:
+            notice("script_not_saved", str(error))
+        try:
+            with heartbeats(self._heartbeat, "resuming"):
+                if states := files.read_states():
+                    site.load_states(states)
+        except Exception as error:  # a damaged file, or another optimizer
+            notice("script_not_resumed", f"{files.folder}: {describe_error(error)}; the script starts at step 0")
+        self._steps, self.end = site.state.steps, files.read_end(config.total_rounds)
+        if self.end.has_exited:
+            site.state.steps = self.end.steps  # the saved state may be older
+            sys.stdout.write(f"This script has finished before. To run it again, change it or delete {files.folder}\n")
+
+    def copy(self, end: ScriptEndRecord, *, with_state: bool) -> Callable[[], None]:
+        """Copy the script's state for a checkpoint of the model. Return the function that writes it, in any thread."""
+        with heartbeats(self._heartbeat, "saving"):
+            states = self._site.dump_states() if with_state and end.steps != self._steps else []
+        return partial(self._write, states, end)
+
+    def _write(self, states: list[bytes], end: ScriptEndRecord) -> None:
+        try:
+            if states:
+                self.files.write_states(states)
+                self._steps = end.steps
+            is_news = end != self.end and not self.end.has_exited
+            if is_news and (end.has_loop_ended or end.has_exited or end.has_failed):
+                self.files.write_end(end)
+                self.end = end
+        except StoreError as error:
+            self._notice("script_not_saved", str(error))

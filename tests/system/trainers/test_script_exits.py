@@ -1,0 +1,96 @@
+"""Real interpreters end in each way, and get the verdict, the files and the exit handlers of plain Python."""
+
+import gzip
+import stat
+import sys
+from contextlib import aclosing
+from pathlib import Path
+from subprocess import PIPE
+
+import psutil
+import pytest
+
+from peer.errors import TrainerError
+from peer.train.client.outcome import ScriptOutcome
+from peer.train.client.requests import Mix, Train
+from peer.train.client.script_executor import ScriptExecutor
+from peer.train.client.script_socket import SOCKET_VARIABLE, ScriptSocket, connect_to_daemon
+from tests.system.trainers.test_script import SCRIPTS, config
+
+pytestmark = pytest.mark.processes
+
+LAUNCHERS = {
+    "python": ["sh", "-c", 'true | python "$@"', "sh"],  # its standard input is a pipe, as under srun
+    "torchrun": ["torchrun", "--standalone", "--nproc-per-node", "2"],
+}
+FAILURES = {"code": "exited with code 3|ChildFailedError", "exception": "ValueError: no shard", "SIGTERM": "step 7"}
+
+
+@pytest.fixture(autouse=True)
+def _in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+
+
+def device_for(launcher, style, ending, edition=1):
+    command = [*LAUNCHERS[launcher], str(SCRIPTS / "endings.py"), style, ending]
+    return aclosing(ScriptExecutor(config(Path("state").absolute(), edition=edition), command))
+
+
+async def train(device, until=3):
+    for round in range((await device.open()).round, until):
+        await device.do(Train(round))
+        await device.do(Mix(round, round + 1, 0))
+
+
+def written():
+    """Return the steps in the script's compressed log, and the runs of its exit handler."""
+    steps = gzip.decompress(Path("steps-0.gz").read_bytes())
+    return list(map(int, steps.split())), len(Path("handler-0").read_text().split())
+
+
+@pytest.mark.parametrize("launcher", ["python", pytest.param("torchrun", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("style", ["with", "bare"])
+@pytest.mark.parametrize("ending", ["return", *FAILURES])
+async def test_each_ending_gets_its_verdict(launcher, style, ending):
+    async with device_for(launcher, style, ending) as device:
+        if ending == "return":
+            await train(device)
+            await device.release()
+            await device.over()
+        else:
+            with pytest.raises(TrainerError, match=FAILURES[ending]):
+                await train(device)
+        assert device.pid is None
+        assert device.outcome == ScriptOutcome(has_finished=ending == "return")
+    assert bool(list(Path("state/script").glob("*.end"))) == (ending == "return")
+    assert written() == (list(range(12 if ending == "return" else 7)), 1)
+
+
+@pytest.mark.parametrize("ending", ["SIGTERM", "return"], ids=["signal", "stop"])
+async def test_an_older_swarm_resumes_an_interrupted_loop_and_keeps_the_process(ending):
+    async with device_for("python", "bare", ending, edition=0) as device:
+        await train(device, until=1)
+        if ending == "SIGTERM":
+            with pytest.raises(TrainerError, match="SIGTERM has interrupted"):
+                await device.do(Train(1))
+        await device.aclose()
+        before, _ = written()
+        await train(device)
+        assert device.outcome.has_finished
+        assert not device.is_release_due(has_judged=True)
+        assert (await device.do(Train(3))).accuracy > 6
+    assert written() == ([*before, *range(5, 12)], 2)
+
+
+def test_the_socket_is_private_and_knows_the_processes_of_a_batch_queue(tmp_path):
+    listening = ScriptSocket(tmp_path)
+    assert stat.S_IMODE(listening.path.parent.stat().st_mode) == 0o700
+    command, environment = [sys.executable, "-uc", "print(); input()"], {SOCKET_VARIABLE: str(listening.path)}
+    with psutil.Popen(command, env=environment, stdin=PIPE, stdout=PIPE) as task:
+        task.stdout.readline()
+        assert [one.pid for one in listening.processes()] == [task.pid]
+        task.communicate(b"\n")
+    listening.close()
+    with pytest.raises(TrainerError, match="daemon's machine"):
+        connect_to_daemon(str(listening.path))

@@ -1,0 +1,106 @@
+"""The observer finds the optimizers that work, and the epochs of the training loader."""
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from msgspec.structs import replace
+from torch import nn
+from torch.utils.data import DataLoader
+
+from peer.train.script.master_weights import MasterWeights
+from peer.train.script.observer.optimizers import ScriptOptimizers
+from peer.train.script.observer.watches import IterateWatch
+from peer.train.script.script import Script
+from tests.train.script.sites import Site, new_swarm, play
+from tests.train.script.test_fitted import epochs, network, site
+
+
+def step(model, optimizer):
+    next(epochs(model, optimizer, 4, 4, 1))
+
+
+def test_an_idle_optimizer_changes_no_bit(tmp_path):
+    def result(folder, kinds):
+        models = network(), network()
+        idle = [kind(model.parameters(), lr=0.0) for model in models for kind in kinds]
+        for place, optimizer in enumerate(idle):
+            step(models[place // len(kinds)], optimizer)
+        pairs = zip(models, (100, 101), strict=True)
+        sites = [site(folder, new_swarm(), rows, count=6, optimizer=torch.optim.Adam, model=one) for one, rows in pairs]
+        play(sites, new_swarm())
+        return models[0][0].weight
+
+    assert torch.equal(result(tmp_path / "a", ()), result(tmp_path / "b", (torch.optim.AdamW, torch.optim.SGD)))
+
+
+def test_optimizers_work_until_a_later_one_replaces_them():
+    model = network()
+    found = ScriptOptimizers(model)
+    first, second = torch.optim.Adam(model.parameters()), torch.optim.SGD(model.parameters())
+    for optimizer, working in ((first, [first]), (second, [second]), (first, [second, first])):
+        step(model, optimizer)
+        assert found.working() == working
+
+
+def of_graphs(model, loader, accumulated, calls, ahead, ends_epochs):
+    for _ in range(3):
+        batches = iter(loader)
+        waiting = [next(batches) for _ in range(ahead)]
+        for number in range(1, len(loader) + 1):
+            waiting.append(next(batches, None))
+            nodes = waiting.pop(0).flatten(0, 1)
+            sum(model(nodes).sum() for _ in range(calls)).backward()
+            if number % accumulated == 0 or (ends_epochs and number == len(loader)):
+                yield 1.0
+
+
+@pytest.mark.parametrize(
+    ("loop", "steps"),
+    [
+        ((1, 1, 0, True), [10, 10, 10]),
+        ((1, 2, 0, True), [10, 10, 10]),
+        ((1, 2, 1, True), [10, 10, 10]),
+        ((2, 1, 1, True), [5, 5, 5]),
+        ((3, 1, 0, True), [4, 4, 4]),
+        ((3, 1, 0, False), [4, 2, 3]),  # only the fourth step shows that the last batch has no step
+    ],
+)
+def test_the_loader_gives_the_epoch_of_batches_of_graphs(tmp_path, loop, steps):
+    model, graphs = network(), torch.randn(300, 25, 20)
+    _validation = iter(DataLoader(graphs, 64))
+    one = Site(tmp_path, new_swarm(), Script(model, 300), of_graphs(model, DataLoader(graphs, 32), *loop))
+    play([one], new_swarm())
+    assert one.steps_by_round == [*steps, 0]
+
+
+@pytest.mark.parametrize(
+    ("edition", "samples", "batch_size", "steps"), [(0, 300, None, 1), (1, 300, 60, 5), (1, 1600, None, 2)]
+)
+def test_older_swarms_and_the_scripts_word_come_before_the_loader(tmp_path, edition, samples, batch_size, steps):
+    model, swarm = network(), new_swarm()
+    swarm = replace(swarm, method=replace(swarm.method, edition=edition))
+    loop = of_graphs(model, DataLoader(torch.randn(300, 25, 20), 32), 1, 1, 0, True)
+    one = Site(tmp_path, swarm, Script(model, samples, batch_size=batch_size), loop)
+    play([one], swarm, 1)
+    assert one.steps_by_round == [steps]
+
+
+@pytest.mark.parametrize(
+    ("key", "factor", "is_named"), [("z", 3, True), ("slow", 1.1, True), ("p0", 1.1, False), ("master", 1, False)]
+)
+def test_a_second_iterate_is_named(key, factor, is_named):
+    model = nn.Linear(20, 8)
+    optimizer = torch.optim.Adam(model.parameters())
+    ScriptOptimizers(model)
+    step(model, optimizer)
+    optimizer.state[model.weight][key] = factor * model.weight.detach()
+    assert ("Adam keeps a second iterate" in IterateWatch(model, MasterWeights(model)).check()) == is_named
+
+
+def test_only_the_observer_hooks_into_a_script():
+    root = Path(__file__).parents[3]
+    hooks = re.compile(r"import (gc|atexit|signal)\b|register_\w*hook|currentframe|_getframe|sys\.exit =")
+    files = [*root.glob("peer/train/script/**/*.py"), root / "murmuration/callbacks.py"]
+    assert {path.parent.name for path in files if hooks.search(path.read_text())} == {"observer"}
