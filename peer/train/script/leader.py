@@ -29,8 +29,7 @@ from peer.train.client.requests import TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import describe_error, describe_exit
 from peer.train.script.lifecycle import NEXT, NO_STEP, Event, Lifecycle, Phase
-from peer.train.script.observer.exits import SignalWatch, at_exit, with_exit_code
-from peer.train.script.observer.watches import LoopWatch
+from peer.train.script.observer.interpreter import SignalWatch, at_exit, with_exit_code
 from peer.train.script.process import (
     RankCommand,
     ScriptProcess,
@@ -41,6 +40,7 @@ from peer.train.script.script import Script
 from peer.train.script.session import RoundsOver, ScriptSession
 from peer.train.script.stand_in import handover_of
 from peer.train.script.trainer import ScriptTrainer
+from peer.train.script.watches import LoopWatch
 from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand, leave
 
 

@@ -24,7 +24,7 @@ from peer.train.oracles.base import ignore
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.master_weights import MasterWeights
 from peer.train.script.observer.batches import SampleCounter
-from peer.train.script.observer.exits import at_exit
+from peer.train.script.observer.interpreter import at_exit
 from peer.train.script.observer.optimizers import ScriptOptimizers
 from peer.train.script.process import (
     LoopState,

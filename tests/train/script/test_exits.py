@@ -11,7 +11,7 @@ from peer.train.script.lifecycle import Event, Lifecycle, Phase
 
 PROGRAM = """
 import atexit, os, signal, sys, tempfile, multiprocessing
-from peer.train.script.observer.exits import SignalWatch, at_exit, with_exit_code
+from peer.train.script.observer.interpreter import SignalWatch, at_exit, with_exit_code
 
 def main(code):
     at_exit(lambda: with_exit_code(lambda seen, _: print(seen, os.path.exists(temporary.name), signals.take())))

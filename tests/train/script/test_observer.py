@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader
 
 from peer.train.script.master_weights import MasterWeights
 from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.observer.watches import IterateWatch
 from peer.train.script.script import Script
+from peer.train.script.watches import IterateWatch
 from tests.train.script.sites import Site, new_swarm, play
 from tests.train.script.test_fitted import epochs, network, site
 

@@ -16,7 +16,7 @@ from peer.train.script.master_weights import MasterWeights
 from peer.train.script.observer.batches import SampleCounter
 from peer.train.script.observer.loaders import running_epochs
 from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.observer.watches import LocalAverageWatch, UnmixedWatch
+from peer.train.script.watches import LocalAverageWatch, UnmixedWatch
 
 
 class OnlyEval(nn.Linear):

@@ -1,4 +1,4 @@
-"""Observes how a script's interpreter ends, and replaces none of its functions or signal handlers."""
+"""Observes a script's signals, variables and end. It replaces none of Python's functions or handlers."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ import atexit
 import contextlib
 import ctypes
 import gc
+import inspect
 import io
 import os
 import signal
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import ModuleType
+from typing import Any
 
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 COPY_LIMIT_S = 60
@@ -38,6 +40,13 @@ class SignalWatch:
             numbers = os.read(self._pipe, 1 << 16)
             return next((one.name for one in ENDING if one in numbers), "")
         return ""
+
+
+def running_variables() -> Iterator[tuple[str, Any]]:
+    """Yield the variables of all running functions. The outermost function comes last."""
+    frame = inspect.currentframe()
+    while (frame := frame and frame.f_back) is not None:
+        yield from list(frame.f_locals.items())
 
 
 def at_exit(handler: Callable[[], None]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -17,6 +16,7 @@ from peer.train.models.layout import is_quantized
 from peer.train.models.watch import OverwriteMonitor, fingerprint_of, named
 from peer.train.script.master_weights import MasterWeights
 from peer.train.script.moving_average import MovingAverage, is_copy_of, is_named_average, weights_in
+from peer.train.script.observer.interpreter import running_variables
 from peer.train.script.observer.optimizers import live_optimizers
 from peer.train.script.process import LoopState
 
@@ -86,8 +86,8 @@ class LocalAverageWatch:
     """
 
     def __init__(self, model: nn.Module, kept: Sequence[object], followed: Sequence[MovingAverage]) -> None:
-        names = {id(value): name for name, value in _variables()}
-        alike = [value for name, value in _variables() if is_named_average(name, value)]
+        names = {id(value): name for name, value in running_variables()}
+        alike = [value for name, value in running_variables() if is_named_average(name, value)]
         copies = [one for one in (*kept, *alike) if is_copy_of(one, model)]
         known = {one for found in live_optimizers() for group in found.param_groups for one in group["params"]}
         known.update(one for average in followed for one in weights_in(average.copy, model))
@@ -146,16 +146,9 @@ class IterateWatch:
 
 def _names_in_script() -> Iterator[tuple[Tensor, str]]:
     """Yield the parameters in the script's variables."""
-    for name, value in _variables():
+    for name, value in running_variables():
         if issubclass(type(value), nn.Module):
             with Attempt():  # its `__init__` may still be running
                 yield from ((parameter, path) for path, parameter in value.named_parameters(prefix=name))
         elif type(value) is nn.Parameter:
             yield value, name
-
-
-def _variables() -> Iterator[tuple[str, Any]]:
-    """Yield the variables of all running functions. The outermost function comes last."""
-    frame = inspect.currentframe()
-    while (frame := frame and frame.f_back) is not None:
-        yield from list(frame.f_locals.items())
