@@ -259,18 +259,25 @@ class TrainerSupervisor:
         """How the last lines of a script have ended."""
         return getattr(self.executor, "outcome", ScriptOutcome())
 
-    async def end_script(self, *, has_judged: bool = False) -> None:
-        """Let a training script run its last lines, and log its output. Other calls may overlap.
+    async def end_script(self) -> None:
+        """Let a training script run its last lines, and log its output. Other calls may overlap."""
+        if not self.script_awaits_version:
+            self.script_released.set()
+            await self.release_script(has_judged=False)
+            await self.executor.over()
 
-        With `has_judged`, no version needs the script's figures, so its process may end.
-        """
-        if self.script_awaits_version:
-            return
-        self.script_released.set()
-        if isinstance(self.executor, ScriptExecutor) and self.executor.is_release_due(has_judged=has_judged):
-            await self.retry_until_done(self.executor.release)
+    async def release_script(self, *, has_judged: bool = True) -> None:
+        """Let a script's process end if the swarm's edition allows that, and log its output until then."""
+        executor = self.executor
+        if isinstance(executor, ScriptExecutor) and executor.is_release_due(has_judged=has_judged):
+            await self.retry_until_done(partial(self._release, executor))
             self.reset_backoff()
-        await self.executor.over()
+            await executor.over()
+
+    async def _release(self, executor: ScriptExecutor) -> None:
+        self._is_open = False  # as in a pause; the next call opens the stand-in
+        self.progress.num_breaks += 1
+        await executor.release()
 
     def has_worked(self) -> bool:
         """Return whether a sound trainer is busy, and has shown progress since the previous call."""

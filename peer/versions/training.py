@@ -137,6 +137,8 @@ class VersionedTraining:
         opened = await self._learning.supervisor.open()
         self._note_round(opened.round)
         nursery.start_soon(self._repeat, self._take_part, self._board.changed)
+        if self._swarm.task.name == SCRIPT_TASK:
+            nursery.start_soon(self._release_script)
         await self._catch_up()
         if self._board.survey().current is not None:
             await self._files.release(FIRST_WEIGHTS)
@@ -149,18 +151,26 @@ class VersionedTraining:
                 self._show_waiting(version)
                 if ends_script and version is None:
                     ends_script = False
-                    resting.start_soon(self._end_script_at_rest)
+                    resting.start_soon(self._learning.supervisor.end_script)
                 await self._board.changed()
                 await self._catch_up()  # news may arrive before a missed rollback, and the old model must not spread
             resting.cancel_scope.cancel()
         self._learning.progress.enter("starting")
 
-    async def _end_script_at_rest(self) -> None:
-        """End the script as soon as it has judged the newest version, which it may have missed."""
+    async def _release_script(self) -> None:
+        """Let the process of a script end when the swarm needs no further version, and it has judged the newest."""
+        await self._learning.supervisor.script_released.wait()
+        while (survey := self._board.survey()).has_news and not survey.is_resting:
+            await self._board.changed()
         with trio.move_on_after(CATCH_UP_S):
-            while self.merge.unevaluated(survey := self._board.survey()) or self._review.is_due(survey):  # noqa: ASYNC110  # a review raises no event
+            while self._must_judge:  # noqa: ASYNC110  # a review raises no event
                 await trio.sleep(ROUND_LOOK_S)
-        await self._learning.supervisor.end_script(has_judged=True)
+        await self._learning.supervisor.release_script()
+
+    @property
+    def _must_judge(self) -> bool:
+        survey = self._board.survey()
+        return bool(self._version_to_restore() or self.merge.unevaluated(survey) or self._review.is_due(survey))
 
     async def _catch_up(self) -> None:
         with trio.move_on_after(CATCH_UP_S):

@@ -23,7 +23,7 @@ from peer.train.client import protocol
 from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.process import ProcessExecutor
-from peer.train.client.requests import A, TrainerAck, TrainerOpened, TrainerRequest
+from peer.train.client.requests import TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.client.worker_process import WorkerProcess
 from peer.train.failures import describe_script_end
@@ -66,7 +66,8 @@ class ScriptExecutor(ProcessExecutor):
 
     def is_release_due(self, *, has_judged: bool) -> bool:
         """Return whether `release` must come before `over`. `has_judged`: no version needs this site's figures."""
-        return self._ends_process and (has_judged or not self._config.has_versions)
+        is_released = self._has_ended and self._serving is None
+        return self._ends_process and not is_released and (has_judged or not self._config.has_versions)
 
     async def open(self) -> TrainerOpened:
         await self._complete_release()
@@ -81,14 +82,8 @@ class ScriptExecutor(ProcessExecutor):
                     raise
         return await super().open()
 
-    async def do(self, request: TrainerRequest[A]) -> A:
-        await self._complete_release()
-        if self._has_ended and self.state in ("stopped", "starting"):
-            await super().open()
-        return await super().do(request)
-
     async def release(self) -> None:
-        """Let the script save and end. No other call may overlap. Raises `StoreError` or `TrainerError`."""
+        """Let the script save and end. `open` then starts the stand-in. Raises `StoreError` or `TrainerError`."""
         if (script := self._serving) is not None:
             self._note_last_round()
             self._release = self._release or protocol.Release(script.next_id())

@@ -44,6 +44,7 @@ async def test_a_stand_in_mixes_as_the_script_would_and_keeps_its_local_tensors(
         before = local_tensors(tmp_path / "ended")
         slot = slot_of(opened, await late.do(Train(2)), 2)
         mixed = []
+        await ended.open()
         for device in (ended, serving):
             await device.do(Mix(2, 3, 1, (slot,)))
             mixed.append(await device.do(Train(3)))
