@@ -91,7 +91,7 @@ class Device:
         task = _task_in(options)
         with as_file(test, "test", task) as test_file, saved_in(path, data, task) as data_file:
             keywords = {"data": data_file, "test": test_file, **options}
-            words = options_for(new, keywords, reserved=("--run", "--template"))
+            words = options_for(new, keywords, reserved=("--run", "--until-done", "--template"))
             call = SetupCall(path, words)
             if not call.has_device:
                 run_command("swarm", "new", str(path), "-y", *words)
@@ -111,7 +111,7 @@ class Device:
         """
         path = Path(folder).expanduser().absolute()
         with saved_in(path, data) as data_file:
-            words = options_for(join, {"data": data_file, **options}, reserved=("--no-run",))
+            words = options_for(join, {"data": data_file, **options}, reserved=("--no-run", "--until-done"))
             call = SetupCall(path, [ticket_in(ticket).swarm.hex(), *words])
             if not (call.is_repeated and running_process(peer_file_in(path))):  # a running daemon uses the key
                 run_command("join", "-", str(path), "-y", "--no-run", *words, given=ticket)  # hidden from other users

@@ -54,7 +54,7 @@ class LocalRun(NamedTuple):
     awaits_start: bool = False  # too few members have been online for the first round
     is_idle: bool = False  # it has no local steps to do
     version: RunEnd | None = None  # the judgement of the version with which its training has ended
-    runs_last_lines: bool = False  # of its script
+    is_script_running: bool = False  # without a version, its process may never end
     script_failure: str = ""  # a sentence
 
 
@@ -85,7 +85,7 @@ class Completion:
             return None
         if before is None or before.wait_s != outlook.wait_s:
             self._due_at = max(now + outlook.wait_s, self._started_at + MEETING_S)
-        if now < self._due_at or local.runs_last_lines:
+        if now < self._due_at or (local.version is not None and local.is_script_running):
             return None
         if local.script_failure:
             return RunEnd("failure", f"{local.script_failure} {outlook.end.says}")

@@ -68,15 +68,13 @@ class UntilDone:
             return LocalRun(has_versions=False)
         has_stopped = run.has_stopped_training and not status.held_back
         version = status.version.resting if has_stopped else None
-        script = run.supervisor if self._is_script else None
-        is_released = script is not None and (version is not None or script.script_released.is_set())
-        has_ended = script is not None and (script.script_outcome.has_finished or bool(run.script_failure))
+        script = run.supervisor.script_outcome if run.supervisor and self._is_script else None
         return LocalRun(
             obstacle=self._obstacle(status),
             awaits_start=status.wait_reason == Wait.MEMBERS,
             is_idle=has_stopped or status.wait_reason in IDLE_WAITS,
             version=judgement(version, is_default=status.version.default is None) if version else None,
-            runs_last_lines=is_released and not has_ended,
+            is_script_running=script is not None and not (script.has_finished or script.failure),
             script_failure=run.script_failure,
         )
 

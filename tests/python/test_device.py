@@ -91,7 +91,7 @@ def test_predictions_keep_the_index_and_the_type_of_classes(classes: list[str], 
 )
 def test_each_option_is_a_typed_keyword(command: click.Command, typed: type) -> None:
     options = {name[2:].replace("-", "_") for one in command.params for name in one.opts if name.startswith("--")}
-    options -= {"data", "test", "uses", "output", "version", "yes", "run", "no_run", "template", "qr"}
+    options -= {"data", "test", "uses", "output", "version", "yes", "run", "no_run", "until_done", "template", "qr"}
     of_task = {"target", "classes", "model"} if command is new else set()
     assert {name.rstrip("_") for name in typed.__annotations__} - of_task == options
 

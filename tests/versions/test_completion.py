@@ -63,10 +63,10 @@ def test_an_older_member_shows_the_version_by_its_evaluation():
 @pytest.mark.parametrize(
     ("local", "end"),
     [
-        (READY._replace(runs_last_lines=True), None),
+        (READY._replace(is_script_running=True), None),
         (READY._replace(script_failure="It has failed."), (OFFLINE_WAIT_S, "failure")),
         (LocalRun(), None),
-        (LocalRun(is_idle=True), (OFFLINE_WAIT_S, "failure")),
+        (LocalRun(is_idle=True, is_script_running=True), (OFFLINE_WAIT_S, "failure")),
         (LocalRun(awaits_start=True), None),
         (LocalRun(has_versions=False), (MEETING_S, "unfit")),
         (LocalRun(obstacle=RunEnd("failure", "")), (0.0, "failure")),
