@@ -130,6 +130,7 @@ class LocalDaemon:
     num_starts: int = 0
     prefix: tuple[str, ...] = ()  # goes before the command, e.g. to enter a namespace
     script: tuple[str, ...] = ()  # a command that trains
+    options: tuple[str, ...] = ()  # of `run`
     log_path: Path = field(init=False)
 
     def __post_init__(self) -> None:
@@ -142,7 +143,8 @@ class LocalDaemon:
     @property
     def command(self) -> tuple[str, ...]:
         trained_by = ("--", *self.script) if self.script else ()
-        return (*self.prefix, sys.executable, "-P", "-m", "peer.cli.main", "run", str(self.folder), *trained_by)
+        run = ("run", str(self.folder), *self.options, *trained_by)
+        return (*self.prefix, sys.executable, "-P", "-m", "peer.cli.main", *run)
 
     def start(self) -> None:
         """Start the daemon; its log is appended to."""

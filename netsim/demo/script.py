@@ -44,7 +44,7 @@ from peer.evaluation.metrics import format_metric
 from peer.planning.plan import SwarmPlan, SwarmRequest, plan_swarm
 from peer.quoting import escape_unprintable, listed
 from peer.status.device import Notice, Status
-from peer.status.versions import HASH_DIGITS, VersionRow
+from peer.status.versions import VersionRow
 from peer.system.atomic import atomic_write
 
 SITE = "{site}"
@@ -145,6 +145,7 @@ def local_swarm(swarm: SwarmFile, options: ScriptOptions) -> LocalSwarm:
     )
     for site, daemon in zip(options.sites, local.daemons, strict=True):
         daemon.script = options.command_of(site)
+        daemon.options = ("--ends-script",)
     return local
 
 
@@ -280,8 +281,7 @@ def _conclude(results: ScriptResults, options: ScriptOptions, console: Console) 
         say(console, f"\nThis method has no common model, so the export is that of site {options.sites[0]}.")
     else:
         write_version_report(Path(founder), None, out / REPORT_FILE)
-        facts = "; ".join(filter(None, [version.attendance, version.figure, f"hash {version.hash[:HASH_DIGITS]}"]))
-        say(console, f"\n{version.outcome}: {facts}.{version.unlearned_note}{version.advice}")
+        say(console, f"\n{version.outcome}: {version.facts}.{version.unlearned_note}{version.advice}")
         say(console, f"Report: {out / REPORT_FILE}")
     atomic_write(out / "results.json", msgspec.json.format(msgspec.json.encode(results)) + b"\n")
     say(console, f"Export: {out / EXPORT}\nResults: {out / 'results.json'}")

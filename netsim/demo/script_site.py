@@ -45,6 +45,8 @@ class ScriptSite:
                     lines.append(plain_line(f"Notice at site {self.name}: {says} {do}"))
                 case {"event": "trainer_failed", "error": error}:
                     self._fail(error.partition(": ")[2] if error.startswith("trainer ") else error)
+                case {"event": "script_failed", "error": error}:
+                    self._fail(f"after its loop: {error}")
                 case _ if raw.startswith(b"murmuration: "):  # the daemon's last words
                     self._fail(raw.decode(errors="replace").removeprefix("murmuration: "))
         if exit_code and not is_down:
@@ -53,26 +55,18 @@ class ScriptSite:
 
     @property
     def has_finished(self) -> bool:
-        """Whether the script has run its last lines without an error. Its process stays, to serve the model."""
-        return any(end.has_exited for end in self._ends())
+        """Whether the script has run its last lines without an error."""
+        folder = self.daemon.folder / StoreSettings().folder / "snapshots" / FOLDER
+        return any(end.has_exited for path in folder.glob("*.end") if (end := read_record(path, ScriptEndRecord)))
 
     def watch_last_lines(self, pid: int, now_s: float) -> None:
-        """Note a failure if the script's last lines have failed, or if they hang.
-
-        A daemon reports no failure after the loop, because the process still serves the model.
-        """
+        """Note a failure if the script's last lines hang. A daemon gives them any time."""
         usage = usage_of(pid)
         since_s, before = self._busy or (now_s, usage)
-        if any(end.has_failed for end in self._ends()):
-            self._fail("after its loop, it has exited with an error")
-        elif self._busy is None or (now_s > since_s and usage.is_busy_since(before, now_s - since_s)):
+        if self._busy is None or (now_s > since_s and usage.is_busy_since(before, now_s - since_s)):
             self._busy = now_s, usage
         elif now_s > since_s + IDLE_S:
             self._fail(f"after its loop, it has been idle for {IDLE_S:.0f} s")
-
-    def _ends(self) -> list[ScriptEndRecord]:
-        folder = self.daemon.folder / StoreSettings().folder / "snapshots" / FOLDER
-        return [end for path in folder.glob("*.end") if (end := read_record(path, ScriptEndRecord))]
 
     def _fail(self, cause: str) -> None:
         self.failure = self.failure or plain_line(cause.strip())

@@ -87,8 +87,16 @@ _MAX_PAUSE_S = 365 * 86_400
 @until_done_option
 @click.option("--invites", type=click.IntRange(min=0), default=0, hidden=True)  # for `swarm new --run`
 @click.option("--background", is_flag=True, hidden=True)  # for `murmuration.Device`: the log goes to the state folder
+@click.option("--ends-script", is_flag=True, hidden=True)  # for the demo, which has no later members
 def run(
-    script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool, until_done: bool
+    script: tuple[str, ...],
+    folder: Path,
+    trust: str,
+    shows_log: bool,
+    invites: int,
+    background: bool,
+    until_done: bool,
+    ends_script: bool,
 ) -> None:
     """Run the daemon of the device in DIR (default: here) until Ctrl-C. A second Ctrl-C ends it without saving.
 
@@ -101,7 +109,7 @@ def run(
     minutes for sites that have gone offline. Three failures without progress end it too.
     """
     try:
-        _run_device(script, folder, trust, shows_log, invites, background, until_done)
+        _run_device(script, folder, trust, shows_log, invites, background, until_done, ends_script or until_done)
     except* UnavailableError as group:  # exit code 1, because a service manager does not restart after code 2
         error = first_error(group)
         if isinstance(error, LockedError) and error.path.name == "daemon.lock":
@@ -121,7 +129,14 @@ def _advising_update() -> Iterator[None]:
 
 
 def _run_device(
-    script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool, until_done: bool
+    script: tuple[str, ...],
+    folder: Path,
+    trust: str,
+    shows_log: bool,
+    invites: int,
+    background: bool,
+    until_done: bool,
+    ends_script: bool,
 ) -> None:
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
     from peer.config.components import check_script, check_site_privacy, has_flower_app
@@ -162,7 +177,8 @@ def _run_device(
         if invites:
             _invite_when_started(peer, folder, invites, show)
         on_done = ends.append if until_done else None
-        trio.run(until_interrupted, partial(run_daemon, peer, swarm, identity, script, prewarmed, on_done), on_stop)
+        daemon = partial(run_daemon, peer, swarm, identity, script, prewarmed, on_done, ends_script)
+        trio.run(until_interrupted, daemon, on_stop)
 
     log_file = peer.log.file or peer.store.folder / LOG_FILE
     if shows_log or background or not _has_view(peer.log):

@@ -22,7 +22,7 @@ Table = Mapping[str, Any]
 class Edition:
     """The behaviours of an edition, and its values for `[method]`. The defaults are those of a file without the key."""
 
-    ends_process: bool = False  # a script's process ends once it has judged the version
+    ends_process: bool = False  # of a script, once it has judged the version; only with --until-done or in a demo
     loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
     lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
     of_scripts: Table = field(default_factory=dict)

@@ -10,7 +10,7 @@ from peer.train.client.notices import NoticeHook
 MAX_LINE_BYTES = 2000
 LINES_PER_S = 20.0
 BURST_LINES = 200.0
-KEPT_LINES = 200  # enough for a traceback through a large model, and torchrun's summary after it
+KEPT_LINES = 2000  # enough for the tracebacks of eight ranks under Lightning, because the first one has the cause
 
 
 class OutputSplitter:

@@ -4,7 +4,8 @@
     release    it has judged the version, so it saves, runs its last lines and ends as in plain Python
     later      our own worker stands in, because a restart of the script could overwrite its files
 
-Without `Edition.ends_process`, the last lines run at once, and the process then answers until the daemon stops.
+That needs `Edition.ends_process` and `may_end`, because later versions are worse without the script's figures.
+Otherwise the last lines run at once, and the process then answers until the daemon stops.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ log = structlog.get_logger()
 class ScriptExecutor(ProcessExecutor):
     """`script` is a command that calls `murmuration.join`. `ProcessExecutor` describes the `options`."""
 
-    def __init__(self, config: TrainConfig, script: Sequence[str], **options: Any) -> None:
+    def __init__(self, config: TrainConfig, script: Sequence[str], *, may_end: bool = False, **options: Any) -> None:
         super().__init__(config, **options)
         self._command = tuple(script)
         self._script: WorkerProcess | None = None  # after its release, this is no longer the worker
@@ -46,7 +47,7 @@ class ScriptExecutor(ProcessExecutor):
         self._release: protocol.Release | None = None  # until its answer
         self._is_over = False  # the script was told that the model is final
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
-        self._ends_process = edition_of(config).ends_process
+        self._ends_process = may_end and edition_of(config).ends_process
 
     @property
     def pid(self) -> int | None:
@@ -173,10 +174,12 @@ class ScriptExecutor(ProcessExecutor):
         report = self._report
         if returncode is None or not report.has_begun_last_lines or report.end.has_failed:
             return
-        if report.end.has_exited and not (self._ends_process and 0 < returncode < BY_SIGNAL):
+        if report.end.has_exited and not 0 < returncode < BY_SIGNAL:
             return
         end = replace(report.end, has_exited=not returncode, has_failed=bool(returncode))
         self._take_report(replace(report, end=end, failure=self._describe_exit(returncode) if returncode else ""))
+        if report.end.has_exited and not self._ends_process:  # torchrun also has the code 1 after a later SIGTERM
+            return
         try:
             write_record(report.end_file, end)
         except StoreError as error:

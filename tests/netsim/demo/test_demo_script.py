@@ -119,6 +119,7 @@ def test_output_is_shown_once_and_as_plain_text(site: ScriptSite) -> None:
     [
         (json.dumps({"event": "trainer_failed", "error": "trainer open: KeyError: 'a'"}), "KeyError: 'a'"),
         (json.dumps({"event": "notice", "topic": TOPIC, "says": "It differs."}), "It differs. All sites need"),
+        (json.dumps({"event": "script_failed", "error": "KeyError: 'a'"}), "after its loop: KeyError: 'a'"),
         ("murmuration: add unfreezes=True", "add unfreezes=True"),
     ],
 )
@@ -136,19 +137,11 @@ def test_a_script_has_finished_only_after_its_last_lines(site: ScriptSite) -> No
 
 
 @pytest.mark.parametrize(
-    ("has_failed", "load", "seconds", "cause"),
-    [
-        (True, 0.0, 1, "exited with an error"),
-        (False, 0.5, 2 * IDLE_S, ""),
-        (False, 0.0, IDLE_S / 2, ""),
-        (False, 0.0, 2 * IDLE_S, "idle"),
-    ],
+    ("load", "seconds", "cause"), [(0.5, 2 * IDLE_S, ""), (0.0, IDLE_S / 2, ""), (0.0, 2 * IDLE_S, "idle")]
 )
-def test_last_lines_may_fail_or_hang(
-    site: ScriptSite, has_failed: bool, load: float, seconds: float, cause: str, monkeypatch: pytest.MonkeyPatch
+def test_last_lines_may_hang(
+    site: ScriptSite, load: float, seconds: float, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (folder := Path("state/snapshots")).mkdir(parents=True)
-    ScriptFiles(folder, bytes(32)).write_end(ScriptEndRecord(has_loop_ended=True, has_failed=has_failed))
     for now_s in range(int(seconds)):
         monkeypatch.setattr(script_site, "usage_of", lambda _, now_s=now_s: ResourceUsage(load * now_s, 0))
         site.watch_last_lines(1, now_s)

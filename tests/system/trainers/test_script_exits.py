@@ -34,7 +34,7 @@ def _in_own_folder(tmp_path, monkeypatch):
 
 def device_for(launcher, style, ending, edition=1):
     command = [*LAUNCHERS[launcher], str(SCRIPTS / "endings.py"), style, ending]
-    return aclosing(ScriptExecutor(config(Path("state").absolute(), edition=edition), command))
+    return aclosing(ScriptExecutor(config(Path("state").absolute(), edition=edition), command, may_end=True))
 
 
 async def train(device, until=3):

@@ -11,7 +11,7 @@ from peer.train.client import script_executor
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Mix, Save, Train
 from peer.train.client.version_requests import EvaluateModel, RestoreModel, WriteModel
-from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture
+from tests.system.trainers.test_script import Device, _fork, config  # noqa: F401  a fixture
 from tests.train.samples import slot_of
 from topology.registry import ComponentSpec
 
@@ -103,3 +103,8 @@ async def test_a_finished_script_gets_a_new_trainer_without_a_restart(tmp_path):
         await device.last_line()
         assert (await device.open()).accuracy == before.accuracy
         assert device.num_starts == 1
+
+
+def test_a_daemon_that_keeps_running_keeps_its_script_for_later_versions(tmp_path):
+    device = script_executor.ScriptExecutor(config(tmp_path, edition=1), ["python"])
+    assert not device.is_release_due(has_judged=True)
