@@ -155,7 +155,7 @@ def test_until_done_ends_with_the_cause_and_its_exit_code(
 ) -> None:
     async def run_daemon(*args: Any) -> None:
         if result:
-            args[-1](RunEnd(result, "The cause."))
+            args[5](RunEnd(result, "The cause."))
         signal.raise_signal(signal.SIGTERM)
         await trio.sleep_forever()
 
@@ -167,7 +167,7 @@ def test_until_done_ends_with_the_cause_and_its_exit_code(
 
 def test_the_daemon_gets_what_the_files_say(device: Path, started: Started) -> None:
     assert exit_code_of(["run", str(device)]) == 0
-    ((peer, swarm, identity, script, _, _),) = started
+    ((peer, swarm, identity, script, *_),) = started
     assert peer.store.folder == device / "state"
     assert (swarm.name, script) == ("digits", ())
     assert identity.peer_id.startswith("12D3KooW")
