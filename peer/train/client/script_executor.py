@@ -176,8 +176,9 @@ class ScriptExecutor(ProcessExecutor):
             return
         if report.end.has_exited and not 0 < returncode < BY_SIGNAL:
             return
-        end = replace(report.end, has_exited=not returncode, has_failed=bool(returncode))
-        self._take_report(replace(report, end=end, failure=self._describe_exit(returncode) if returncode else ""))
+        failure = self._describe_exit(returncode) if returncode else report.failure
+        end = replace(report.end, has_exited=not failure, has_failed=bool(failure))
+        self._take_report(replace(report, end=end, failure=failure))
         if report.end.has_exited and not self._ends_process:  # torchrun also has the code 1 after a later SIGTERM
             return
         try:

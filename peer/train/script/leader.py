@@ -272,13 +272,16 @@ class LeaderSession(ScriptSession):
         return True
 
     def _at_exit(self) -> None:
+        if self._life.has_begun_last_lines and (name := self._signals.take()):  # a handler may exit with code 0
+            self._failure = f"{name} has interrupted the script's last lines"
+            self._report()
         if self._life.phase in NEXT:  # otherwise the daemon has no further commands
             with_exit_code(self._exit)
 
     def _exit(self, code: int, error: BaseException | None) -> None:
         """Judge the script's end. Keep answering unless the loop has failed, because a version needs its figures."""
         command, is_in_loop = self._pending, not self._life.has_begun_last_lines
-        failure = self._interruption()
+        failure = self._failure or self._interruption()
         if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
             failure = describe_error(error)
         elif code and not is_in_loop:

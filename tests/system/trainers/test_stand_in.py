@@ -16,6 +16,7 @@ from tests.train.samples import slot_of
 from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
+QUIET_SIGTERM = "import signal; signal.signal(15, lambda *_: sys.exit()); signal.raise_signal(15)"  # as in Lightning
 
 
 async def end(device):
@@ -84,13 +85,16 @@ async def test_the_last_lines_do_not_wait_for_a_late_version(tmp_path, monkeypat
         assert device.outcome.has_finished
 
 
-@pytest.mark.parametrize(("last", "cause"), [("1 / 0", "ZeroDivisionError"), ("os._exit(4)", "code 4")])
-async def test_only_the_next_daemon_repeats_last_lines_that_have_failed(tmp_path, monkeypatch, last, cause):
+@pytest.mark.parametrize(
+    ("last", "cause"), [("1 / 0", "ZeroDivisionError"), ("os._exit(4)", "code 4"), (QUIET_SIGTERM, "SIGTERM")]
+)
+@pytest.mark.parametrize("edition", [0, 1])
+async def test_only_the_next_daemon_repeats_last_lines_that_have_failed(tmp_path, monkeypatch, edition, last, cause):
     for line, failure in ((last, cause), ("", "")):
         monkeypatch.setenv("LAST", line)
-        async with aclosing(Device(tmp_path, "finite.py", edition=1)) as device:
+        async with aclosing(Device(tmp_path, "finite.py", edition=edition)) as device:
             await device.rounds((await device.open()).round, 4)
-            await end(device)
+            await (end(device) if edition else device.last_line())
             await device.open()
             assert failure in device.outcome.failure
             assert (device.outcome.has_finished, device.num_starts) == (not failure, 1)
