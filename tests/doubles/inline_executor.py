@@ -37,7 +37,7 @@ class InlineExecutor:
                 return await self._run(lambda: trainer.reconfigure(self._config))
             await self.aclose()
         opening = await self._run(
-            lambda: new_trainer(self._config, on_notice=lambda event, detail: log.warning(event, detail=detail))
+            lambda: new_trainer(self._config, on_notice=lambda event, detail: log.warning(str(event), detail=detail))
         )
         opened = await self._run(opening.open)
         self._trainer, self._trainer_config = opening, self._config

@@ -14,7 +14,7 @@ import torch
 from peer.errors import TrainerError
 from peer.monitoring.notice_texts import note_report
 from peer.train.hardware import drivers
-from peer.train.hardware.devices import CPU, choose_device
+from peer.train.hardware.devices import CPU, choose_device, with_gpu_notice
 from peer.train.hardware.precision import converted, has_bfloat16, uses_bfloat16
 from tests.gpu import nvidia_driver
 from tests.train.team import opened, team
@@ -146,7 +146,7 @@ def test_status_names_the_torch_for_a_gpu_that_is_not_found(tmp_path, monkeypatc
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     said = []
     notices = SimpleNamespace(say=lambda topic, says, do: said.append(says))
-    assert choose_device("auto", partial(note_report, notices)).type == "cpu"
+    assert choose_device("auto", with_gpu_notice(partial(note_report, notices))).type == "cpu"
     assert re.search(remedy, said[0])
     with pytest.raises(TrainerError, match=remedy):
         choose_device("cuda")

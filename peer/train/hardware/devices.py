@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from peer.errors import TrainerError
-from peer.train.client.notices import GPU_NOT_USED, NoticeHook
+from peer.train.client.notices import GPU_NOT_USED, NoticeHook, Topic
 from peer.train.failures import describe_error
 from peer.train.hardware.drivers import remedy, unused_gpu
 
@@ -30,15 +30,20 @@ def choose_device(name: str, on_notice: NoticeHook = _ignore) -> torch.device:
         try:
             return _tried(gpu)
         except TrainerError as error:
-            _skip(on_notice, str(error))
+            on_notice("gpu_not_used", str(error))
     if not names and (unused := unused_gpu()) is not None:
-        _skip(on_notice, f"{unused.says}. {unused.do}")
+        on_notice("gpu_not_used", f"{unused.says}. {unused.do}")
     return CPU
 
 
-def _skip(on_notice: NoticeHook, reason: str) -> None:
-    on_notice("gpu_not_used", reason)
-    on_notice(GPU_NOT_USED, f"Training skips a GPU, because {reason.removesuffix('.')}.")
+def with_gpu_notice(on_notice: NoticeHook) -> NoticeHook:
+    """Return a hook for `choose_device` and `device_for` that also tells the operator."""
+
+    def report(event: Topic | str, reason: str) -> None:
+        on_notice(event, reason)
+        on_notice(GPU_NOT_USED, f"Training skips a GPU, because {reason.removesuffix('.')}.")
+
+    return report
 
 
 def num_gpus(kind: str) -> int:
@@ -82,7 +87,7 @@ def device_for(
     reason = f"the model has tensors in float64, which {device} lacks"
     if name != "auto":
         raise TrainerError(f'{reason}; set train.device = "cpu"')
-    _skip(on_notice, reason)
+    on_notice("gpu_not_used", reason)
     return CPU
 
 

@@ -26,7 +26,7 @@ from peer.train.client.notices import NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import own_share, public_numbers
 from peer.train.data.splits import split_data
-from peer.train.hardware.devices import choose_device, device_for
+from peer.train.hardware.devices import choose_device, device_for, with_gpu_notice
 from peer.train.local_task import LocalTask
 from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
@@ -78,7 +78,7 @@ class Setup:
 def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notice: NoticeHook = ignore) -> Setup:
     """Build the task of `config` and its initial model, and move the model to the torch device."""
     torch.set_num_threads(config.train.threads)
-    device = choose_device(config.train.device, on_notice)
+    device = choose_device(config.train.device, with_gpu_notice(on_notice))
     load_extensions(config, on_notice)
     task = tasks.build(config.task.name, config.task.params)
     if isinstance(task, LocalTask):
@@ -92,7 +92,7 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notic
     if config.privacy.epsilon and task_traits(config.task.name).keeps_records_apart:
         _zero_single_layer(model)
     space = space_of(model, config)
-    device = device_for(model, device, config.train.device, on_notice)
+    device = device_for(model, device, config.train.device, with_gpu_notice(on_notice))
     model.to(device)
     space.lend_to(model)
     return Setup(device, task, method, attacker, model, space, load_task_data)
