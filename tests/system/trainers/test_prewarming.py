@@ -14,10 +14,11 @@ import pytest
 from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError, TrainerError
 from peer.train.client.prewarming import PrewarmedTrainer, environment_for
-from peer.train.client.process import ProcessExecutor, _for_script
+from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Train
 from peer.train.client.settings import TrainConfig
 from peer.train.client.trial import prewarm_trial, run_trial
+from peer.train.client.worker_process import _for_script
 from tests.train.forked import fork_trainers
 from tests.train.samples import digits
 from topology.registry import ComponentSpec
@@ -73,9 +74,9 @@ async def test_a_pause_before_the_first_round_ends_the_spare(tmp_path: Path) -> 
 def test_waiting_threads_spin_briefly_unless_the_user_chooses(chosen: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GOMP_SPINCOUNT", raising=False)
     monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
-    assert environment_for(2)["GOMP_SPINCOUNT"] == _for_script()["GOMP_SPINCOUNT"] == "1000"
+    assert environment_for(2)["GOMP_SPINCOUNT"] == _for_script(Path())["GOMP_SPINCOUNT"] == "1000"
     monkeypatch.setenv(chosen, "0")
-    assert "GOMP_SPINCOUNT" not in environment_for(2) | _for_script()
+    assert "GOMP_SPINCOUNT" not in environment_for(2) | _for_script(Path())
 
 
 def test_a_spare_that_dies_before_its_trial_is_reported(tmp_path: Path) -> None:
