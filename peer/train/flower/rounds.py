@@ -34,9 +34,9 @@ from peer.train.flower.project import run_config_of
 from peer.train.flower.state import PastModels, SiteState, SiteStates, server_step
 from peer.train.flower.trial import check_strategy, read_start
 from peer.train.flower.wire import END, EVALUATE, TRAIN, Arrays, ClientResult, Proceed, RunClient
-from peer.train.script.flower.client import ClientModel, ClientSession, checked_arrays, client_evaluation, join_as
+from peer.train.script.flower.client import ClientModel, checked_arrays, client_evaluation, join_as
 from peer.train.script.flower.steps import FlowerClient
-from peer.train.script.session import RoundsOver
+from peer.train.script.session import RoundsOver, ScriptSession
 
 LOSS = "loss"
 ACCURACY = "acc|accuracy"
@@ -74,7 +74,6 @@ class AppRounds:
     def run(self) -> None:
         """Return when the ServerApp has ended, and the swarm's model is final."""
         with join_as(self._client, self._model, self._examples, [self._states]) as swarm:
-            assert isinstance(swarm, ClientSession), "only a daemon starts an app"
             try:
                 while not self._advance(swarm, swarm.round).has_ended:
                     swarm.step(self._train(swarm))
@@ -82,7 +81,7 @@ class AppRounds:
                 self._advance(swarm, swarm.round)
                 self._advance(swarm, sys.maxsize)
 
-    def _advance(self, swarm: ClientSession, round: int, *, waits: bool = False) -> AppState:
+    def _advance(self, swarm: ScriptSession, round: int, *, waits: bool = False) -> AppState:
         """Answer the ServerApp until the end of `round`. With `waits`, stop at a turn that lacks the sites' reports."""
         while (kind := self._app.instruction.kind) != END:
             last = self._answered
@@ -118,7 +117,7 @@ class AppRounds:
             momentum = [(old - new) / strategy.learning_rate for old, new in zip(before, self._mixed, strict=True)]
             self._state = self._state._replace(momentum=momentum)
 
-    def _train(self, swarm: ClientSession) -> float:
+    def _train(self, swarm: ScriptSession) -> float:
         """Put this site's result into the model, and return its loss. A failure leaves the model unchanged."""
         turn = Turn(self._answered.round + 1, 0)
         start = self._model.arrays()
@@ -144,14 +143,14 @@ class AppRounds:
             return ClientResult({}, 0, {}, self._state.context, error=str(error))
         return result
 
-    def _evaluate(self, swarm: ClientSession, turn: Turn) -> None:
+    def _evaluate(self, swarm: ScriptSession, turn: Turn) -> None:
         """Evaluate for the ServerApp. Rounds that this site skips repeat its last reply."""
         result = self._app.run_client(RunClient(EVALUATE, self._mixed, self._state.context))
         self._note_result(swarm, turn, result)
         self._state = self._state._replace(context=result.state)
         self._has_evaluated = True
 
-    def _note_result(self, swarm: ClientSession, turn: Turn, result: ClientResult) -> None:
+    def _note_result(self, swarm: ScriptSession, turn: Turn, result: ClientResult) -> None:
         """Keep the report that may leave this device, and show a failure."""
         report = result.report if Disclosure().allows(Source.APP_METRICS, result.examples) else ""
         if self._shares_metrics and len(report) > MAX_REPORT:

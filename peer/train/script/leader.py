@@ -23,7 +23,7 @@ from torch import Tensor
 from peer.config.protocols import traits_of
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.train.client import protocol
-from peer.train.client.notices import Topic
+from peer.train.client.notices import MISSED, Topic
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig, can_reconfigure
@@ -116,6 +116,9 @@ class LeaderSession(ScriptSession):
     def notice(self, topic: Topic, says: str) -> None:
         """Show a notice in `status`."""
         self._channel.notice(topic, says)
+
+    def note_missed(self, what: str, error: str) -> None:
+        self.notice(MISSED, f"This site has missed {what}: {error}.")
 
     def _showing_shared(self) -> AbstractContextManager[None]:
         return contextlib.nullcontext() if self._pending is None else self._site.showing(self._trainer.show)

@@ -114,6 +114,12 @@ class ScriptSession:
     def finish(self) -> None:
         """End the loop, and return when the model is final. The end of a `with` block calls this."""
 
+    def count_as(self, examples: int) -> None:
+        """For Flower: set the weight of this round's model."""
+
+    def note_missed(self, what: str, error: str) -> None:
+        """For Flower: show in `status` that a client has failed."""
+
     def __enter__(self) -> Self:
         return self
 

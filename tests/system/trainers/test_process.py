@@ -68,7 +68,9 @@ async def new(mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     """Makes executors, and surely ends their processes. Time can be made to jump, and else runs as it does."""
     fork_trainers(monkeypatch)
     mock_clock.rate = 1.0
-    monkeypatch.setattr("peer.train.client.process._REAP_S", math.inf)  # a limit can leave a killed process unreaped
+    monkeypatch.setattr(
+        "peer.train.client.worker_process._REAP_S", math.inf
+    )  # a limit can leave a killed process unreaped
     made: list[Watched] = []
 
     def new(config: TrainConfig, **settings: float) -> Watched:
@@ -207,7 +209,7 @@ async def test_who_is_busy_may_be_silent_for_long_but_not_for_ever(
     await executor.open()
     seconds = itertools.count()
     monkeypatch.setattr(
-        "peer.train.client.process.usage_of", lambda pid: ResourceUsage(4.0 * next(seconds), moved_bytes=0)
+        "peer.train.client.worker_process.usage_of", lambda *_: ResourceUsage(4.0 * next(seconds), moved_bytes=0)
     )
     for least_s in (3000, 30_000):  # its successor gets more time: the step may have been an honest one
         async with trio.open_nursery() as nursery:
@@ -322,7 +324,8 @@ async def test_closing_waits_as_long_as_there_is_work_and_says_so(
 ) -> None:
     seconds = itertools.count()
     monkeypatch.setattr(
-        "peer.train.client.process.usage_of", lambda pid: work or ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
+        "peer.train.client.worker_process.usage_of",
+        lambda *_: work or ResourceUsage(1000.0 * next(seconds), moved_bytes=0),
     )
     gate = tmp_path / "gate"
     config = msgspec.structs.replace(rogue(tmp_path / "state", f"wait for {gate}", after=0), local_steps=1)
@@ -349,7 +352,7 @@ async def test_closing_waits_for_the_end_of_a_long_step(
     """As long as steps were known to take; then it saves what was there."""
     seconds = itertools.count()
     monkeypatch.setattr(
-        "peer.train.client.process.usage_of", lambda pid: ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
+        "peer.train.client.worker_process.usage_of", lambda *_: ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
     )
     gate = tmp_path / "gate"
     task = rogue(tmp_path / "state", f"wait for {gate}", after=0)

@@ -23,7 +23,6 @@ from torch import nn
 from peer.errors import TrainerError
 from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
 from peer.train.client.app_requests import AppState
-from peer.train.client.notices import MISSED
 from peer.train.evaluation.measuring import DEFAULT_METRICS
 from peer.train.failures import describe_error
 from peer.train.models.statistics import bounds_in_arrays
@@ -96,11 +95,7 @@ class ClientSession(LeaderSession):
         super().__init__(script, site, connection, partial(ClientTrainer, client=client, advance_app=self._advance_app))
 
     def count_as(self, examples: int) -> None:
-        """Set the weight of this round's model."""
         cast(ClientTrainer, self._trainer).count_as(examples)
-
-    def note_missed(self, what: str, error: str) -> None:
-        self.notice(MISSED, f"This site has missed {what}: {error}.")
 
     def _new_watch(self) -> None:
         """A client trains another model than ours, and a whole `fit` may well lead back to its last one."""
@@ -139,8 +134,7 @@ class FlowerScript:
             while (done := _rounds_done(swarm)) < _last_round(swarm, rounds):
                 fitted = first if is_at_start and not done else self._fit_or_miss(swarm, done + 1)
                 is_at_start = False
-                if isinstance(swarm, ClientSession):
-                    swarm.count_as(fitted.examples)
+                swarm.count_as(fitted.examples)
                 self._model.load(fitted.arrays)
                 self._round = done + 1
                 swarm.step(fitted.loss)
