@@ -71,6 +71,7 @@ nav:
       - Your model:
           - training/tasks.md
           - training/scripts.md
+          - training/runs.md
           - training/python-files.md
           - training/tables.md
           - training/pretrained.md

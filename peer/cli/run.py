@@ -85,6 +85,7 @@ _MAX_PAUSE_S = 365 * 86_400
 @trust_option
 @click.option("--log", "shows_log", is_flag=True, help="Print the log instead of the view.")
 @until_done_option
+@click.option("--new-run", is_flag=True, help="Train again with an unchanged script, from the saved model.")
 @click.option("--invites", type=click.IntRange(min=0), default=0, hidden=True)  # for `swarm new --run`
 @click.option("--background", is_flag=True, hidden=True)  # for `murmuration.Device`: the log goes to the state folder
 @click.option("--ends-script", is_flag=True, hidden=True)  # for the demo, which has no later members
@@ -97,6 +98,7 @@ def run(
     background: bool,
     until_done: bool,
     ends_script: bool,
+    new_run: bool,
 ) -> None:
     """Run the daemon of the device in DIR (default: here) until Ctrl-C. A second Ctrl-C ends it without saving.
 
@@ -108,8 +110,11 @@ def run(
     With --until-done, the command ends when the version exists and the online members have it. It waits up to 10
     minutes for sites that have gone offline. Three failures without progress end it too.
     """
+    if new_run and not script:
+        raise click.UsageError("--new-run needs a script: `murmuration run DIR --new-run -- python train.py`")
+    ends_script |= until_done
     try:
-        _run_device(script, folder, trust, shows_log, invites, background, until_done, ends_script or until_done)
+        _run_device(script, folder, trust, shows_log, invites, background, until_done, ends_script, new_run)
     except* UnavailableError as group:  # exit code 1, because a service manager does not restart after code 2
         error = first_error(group)
         if isinstance(error, LockedError) and error.path.name == "daemon.lock":
@@ -137,6 +142,7 @@ def _run_device(
     background: bool,
     until_done: bool,
     ends_script: bool,
+    new_run: bool,
 ) -> None:
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
     from peer.config.components import check_script, check_site_privacy, has_flower_app
@@ -161,6 +167,8 @@ def _run_device(
     if peer.train.enabled and has_flower_app(swarm):
         script = trainer_command(peer.flower, folder / PEER_FILE)
     identity = Identity.load(peer.identity.key, passphrase_for(peer.identity.key))
+    if new_run:
+        _forget_script(peer)
     prewarmed = (
         _prewarm_trainer(peer) if peer.train.enabled and not script and not consent_needed(peer, swarm) else None
     )
@@ -198,6 +206,15 @@ def _run_device(
         _report_end(ends[0], folder, peer)
     elif until_done:
         raise MurmurationError(f"Stopped before the end. Continue: {again}")
+
+
+def _forget_script(peer: PeerFile) -> None:
+    """Delete the script's steps and optimizer. Raises `LockedError` if its daemon is running."""
+    from peer.store.ownership import only_one_daemon
+    from peer.train.script.files import forget_script
+
+    with only_one_daemon(peer.store.folder / "daemon.lock", "store.folder"):
+        forget_script(peer.store.folder / "snapshots")
 
 
 def _report_end(end: RunEnd, folder: Path, peer: PeerFile) -> None:

@@ -23,6 +23,7 @@ class Edition:
     """The behaviours of an edition, and its values for `[method]`. The defaults are those of a file without the key."""
 
     ends_process: bool = False  # of a script, once it has judged the version; only with --until-done or in a demo
+    shares_runs: bool = False  # a changed script joins the others' run, or waits for them to begin a new one
     loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
     lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
     of_scripts: Table = field(default_factory=dict)
@@ -35,6 +36,7 @@ EDITIONS: Mapping[int, Edition] = {
     0: Edition(),
     1: Edition(
         ends_process=True,
+        shares_runs=True,
         loader_gives_epochs=True,
         lean_checkpoints=True,
         of_scripts={

@@ -174,6 +174,7 @@ class TrainerSupervisor:
         self._heartbeat: object = None  # the trainer's last one at the previous `has_worked`
         self.script_awaits_version = False  # only the next version gives a script the model of all members
         self.script_released = trio.Event()  # by `end_script`
+        self.on_open: Callable[[], None] = lambda: None  # before a new trainer gets its first request
         self.hands_over = False  # the next learning loop takes over the running trainer
 
     async def open(self) -> TrainerOpened:
@@ -253,6 +254,16 @@ class TrainerSupervisor:
     def has_script_ended(self) -> bool:
         """Whether the trainer is a script whose loop has ended, so that rounds have no local steps."""
         return bool(getattr(self.executor, "has_loop_ended", False))  # only `ScriptExecutor` runs scripts
+
+    @property
+    def is_script_in_loop(self) -> bool:
+        """Whether the trainer is a script that has steps left."""
+        return bool(getattr(self.executor, "is_in_loop", False))
+
+    @property
+    def script_attempt(self) -> bytes:
+        """The `ScriptFiles.attempt` of an open script."""
+        return getattr(self.executor, "attempt", b"")
 
     @property
     def script_outcome(self) -> ScriptOutcome:
@@ -392,6 +403,7 @@ class TrainerSupervisor:
             round=opened.round,
             resumed=opened.resumed,
         )
+        self.on_open()
         return opened
 
     def _note_crash(self, error: TrainerError) -> None:

@@ -70,7 +70,9 @@ _TRAINING = {
     "script_failed": "The training script has failed after its loop. The next start repeats its last lines.",
     "script_fitted": "The rounds follow the training script.",
     "script_turns_off": "This script does not get a feature that the swarm has asked for.",
-    "script_changed": "The training script has changed, so it begins at step 0 with the saved model.",
+    "script_changed": "The training script has changed, so it has a new optimizer and the saved model.",
+    "run_begun": "The script trains in a new run, which leads to a new version.",
+    "run_rejoined": "Other sites are in the middle of a run, so the changed script continues at their position.",
     "script_not_resumed": "The saved state of the training script is unusable, so the script begins at step 0.",
 }
 

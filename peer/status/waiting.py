@@ -19,6 +19,7 @@ class Wait(StrEnum):
     MEMORY = "memory"
     TRAINER_RESTART = "trainer_restart"
     MEMBERS = "members"
+    NEW_RUN = "new_run"
     APP_NODES = "app_nodes"
     FIRST_NEIGHBOUR = "first_neighbour"
     NEWEST_MODEL = "newest_model"
@@ -43,6 +44,7 @@ SENTENCES = {
     Wait.MEMORY: "memory, for an hour or until a restart: {}",
     Wait.TRAINER_RESTART: "the trainer, which starts again in {}",
     Wait.MEMBERS: "members: {}",
+    Wait.NEW_RUN: "the other sites to begin the new run: {}",
     Wait.APP_NODES: "the sites that the Flower app needs: {} (rounds.start_members can lower that)",
     Wait.FIRST_NEIGHBOUR: "other devices to join, and trains slowly until then",
     Wait.NEWEST_MODEL: "the swarm's newest model",

@@ -28,6 +28,7 @@ from peer.core.versions.choice import (
 from peer.core.versions.log import Contributor, LogEntry, Version
 from peer.core.versions.planning import VersionPlanner
 from peer.core.versions.posts import Approval, Candidates, ModelOffer, mark_of, marks_of
+from peer.core.versions.runs import is_superseded
 from peer.core.versions.survey import Survey
 from peer.core.versions.trust import deserves_approval, is_approved
 from peer.errors import InvalidModelError, NetError
@@ -209,7 +210,7 @@ class VersionMerge:
     async def _stored_parent(self, survey: Survey) -> Version | None:
         """Return the version to beat, unless a banned member has a share in it, or no online member has its model."""
         parent = survey.log.parent_for(survey.offers)
-        if parent is None or survey.banned & parent.learned_from:
+        if parent is None or survey.banned & parent.learned_from or is_superseded(survey, parent):
             return None
         try:
             await self._fetch(parent.model, sorted(survey.online))

@@ -33,6 +33,7 @@ from peer.core.versions.posts import (
     MemberPosts,
     ModelOffer,
     RunState,
+    ScriptRun,
     SetAside,
     SiteState,
     VoterOrder,
@@ -47,6 +48,7 @@ from peer.state.schema import MAX_PACKED_LENGTH, POST_PREFIX, Entries, as_text, 
 from peer.state.shared_state import SharedState
 
 VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "order"
+SCRIPT_RUN = "script-run"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
 ROLLBACK, SET_ASIDE, START, RUN = "rollback", "set-aside", "start", "run"
 PARENT_EVALUATION = "evaluation/parent"
@@ -181,6 +183,7 @@ class PostBoard:
             voter_order=_post(entries, VOTER_ORDER, VoterOrder),
             rollback=_post(entries, ROLLBACK, FounderOrder),
             set_aside=_post(entries, SET_ASIDE, SetAside),
+            script_run=_post(entries, SCRIPT_RUN, ScriptRun),
             start=_post(entries, START, FirstWeights),
             run=_post(entries, RUN, RunState),
             curve=_post(entries, CURVE, LossCurve),

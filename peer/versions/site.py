@@ -17,6 +17,7 @@ from peer.core.sources import Source
 from peer.core.versions.log import stamp_of
 from peer.core.versions.planning import FORGED_ROWS
 from peer.core.versions.posts import SiteStage, SiteState, mark_of
+from peer.core.versions.runs import left_behind, run_of
 from peer.core.versions.survey import Survey
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import round_of_secret_mean
@@ -39,6 +40,7 @@ class SiteReporter:
     def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile) -> None:
         self.training_era: tuple[int, ...] | None = None  # the `VersionLog.era` in which the rounds began
         self.data_since_round = 0  # the round in which the present data was loaded
+        self.attempt = b""  # of a script; a new one counts as new data, so all releases make a version for it
         self._secret = parts.identity.secret_for("data stamp")
         self._board = parts.board
         self._files = parts.files
@@ -81,7 +83,9 @@ class SiteReporter:
         return 0 < self._swarm.rounds.total <= self._learning.round
 
     def _blinded(self, text: str) -> bytes:
-        return stamp_of(hmac.digest(self._secret, f"{text}/{self._learning.progress.samples}".encode(), "sha256"))
+        attempt = self.attempt or run_of(self._board.survey(), self._board.own_id).attempt
+        message = f"{text}/{self._learning.progress.samples}".encode() + attempt
+        return stamp_of(hmac.digest(self._secret, message, "sha256"))
 
     def _files_version(self) -> str:
         opened = self._learning.progress.opened
@@ -159,7 +163,7 @@ class SiteReporter:
             self.data_since_round = self._learning.round
         stage, settled = self._stage(survey)
         trained = published.trained if published else b""
-        if self._learning.round > self.data_since_round or stage == "done":
+        if (self._learning.round > self.data_since_round and not self._runs_ahead(survey)) or stage == "done":
             trained = data
         verdicts = self._verdicts(survey)
         return SiteState(
@@ -178,6 +182,10 @@ class SiteReporter:
             sound=frozenset(mark for mark, is_broken in verdicts.items() if not is_broken),
             left_out=self._left_out(survey),
         )
+
+    def _runs_ahead(self, survey: Survey) -> bool:
+        """Return whether sites of an earlier run could take a break of this script for the end of its new run."""
+        return bool(self.attempt and left_behind(survey)) and not survey.has_finish_order
 
     def _verdicts(self, survey: Survey) -> dict[int, bool]:
         """Return whether each member that this site has judged is broken, by its mark. A restart forgets no verdict."""

@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from peer.config.components import SCRIPT_TASK
+from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.sources import Source
@@ -25,7 +25,7 @@ from peer.errors import StoreError
 from peer.learning.shell import LearningLoop
 from peer.status.waiting import Wait
 from peer.store.content_index import FIRST_WEIGHTS
-from peer.train.client.version_requests import RestoreModel, SetResult
+from peer.train.client.version_requests import RestoreModel, SetResult, WriteModel
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY
@@ -33,6 +33,7 @@ from peer.versions.ledger import CATCH_UP_ROUNDS
 from peer.versions.merging import MemberParts, VersionMerge
 from peer.versions.posts import CURVE
 from peer.versions.retries import Retries
+from peer.versions.runs import RunMember
 from peer.versions.site import SiteReporter
 from peer.versions.start import CommonStart
 
@@ -56,6 +57,7 @@ class VersionedTraining:
         self._review = parts.review
         self._board = parts.board
         self._files = parts.files
+        self._notices = parts.node.notices
         self._learning = learning
         self._swarm = swarm
         self._repeat = retries.repeat
@@ -136,10 +138,13 @@ class VersionedTraining:
         """Return when the trainer has the current version, and there is something to learn."""
         opened = await self._learning.supervisor.open()
         self._note_round(opened.round)
+        run = self._follow_runs(nursery)
         nursery.start_soon(self._repeat, self._take_part, self._board.changed)
         if self._swarm.task.name == SCRIPT_TASK:
             nursery.start_soon(self._release_script)
         await self._catch_up()
+        if run is not None:
+            await self._until_done(partial(run.enter, self._forget_run))
         if self._board.survey().current is not None:
             await self._files.release(FIRST_WEIGHTS)
         elif opened.needs_start:
@@ -156,6 +161,30 @@ class VersionedTraining:
                 await self._catch_up()  # news may arrive before a missed rollback, and the old model must not spread
             resting.cancel_scope.cancel()
         self._learning.progress.enter("starting")
+
+    def _follow_runs(self, nursery: trio.Nursery) -> RunMember | None:
+        """Return a script's part in the runs. The loop ends if the script has changed after a crash or a pause."""
+        if self._swarm.task.name != SCRIPT_TASK or has_flower_app(self._swarm):
+            return None
+        supervisor = self._learning.supervisor
+        run = RunMember(self._board, self._notices, self._learning, self._swarm)
+
+        def end_if_changed() -> None:
+            if supervisor.script_attempt not in (b"", run.attempt):
+                supervisor.hands_over = True
+                nursery.cancel_scope.cancel()
+
+        supervisor.on_open = end_if_changed
+        self._site.attempt = run.attempt
+        nursery.start_soon(self._repeat, run.answer, self._board.changed)
+        return run
+
+    async def _forget_run(self, round: int) -> None:
+        """Keep only the model, without momentum, shared squares, unsent steps and the traces of an early end."""
+        if traits_of(self._swarm.protocol.name).mixes_in_rounds:
+            written = await self._learning.supervisor.call(WriteModel())
+            await self._load(written.path, round)
+            await trio.Path(written.path).unlink(missing_ok=True)
 
     async def _release_script(self) -> None:
         """Let the process of a script end when the swarm needs no further version, and it has judged the newest."""

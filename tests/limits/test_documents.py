@@ -105,6 +105,7 @@ def largest_posts(rng, num_members):
     ]
     given = {
         **dict.fromkeys(stamps, bytes(8)),
+        "ScriptRun.attempt": bytes(8),
         "SiteState.broken": frozenset(),
         "SiteState.sound": marks(site.MAX_VERDICTS),
         "SiteState.left_out": tuple((mark, cause) for mark in marks(site.MAX_LEFT_OUT)),

@@ -20,6 +20,7 @@ from collections.abc import Collection
 from peer.core.messages import PeerId
 from peer.core.versions.bans import ban_entry, new_bans, version_before_bans
 from peer.core.versions.log import MAX_VOTERS, FinishReason, LogEntry, SignedEvaluation, Version
+from peer.core.versions.runs import left_behind
 from peer.core.versions.survey import Survey
 
 FLAT_SHARE = 0.66  # of the sites' weight. All judge the same curves, but slow or hostile ones may not follow.
@@ -53,14 +54,15 @@ class VersionPlanner:
             self._voters = survey.log.voters
             self._voters_since = now
         self._seen_at = {peer: self._seen_at.get(peer, now) for peer in self._voters if peer not in survey.online}
+        done = survey.members_at("done")
         steps = {
-            "done": survey.members_at("done"),
+            "done": list(set(done) - left_behind(survey)),  # a site in a new run is no straggler
             "offers": list(survey.offers),
             "evaluations": list(survey.evaluators(survey.candidates)) if survey.candidates else [],
         }
         reached = [step for step, members in steps.items() if survey.is_quorum(members)]
         self._quorum_since = {step: self._quorum_since.get(step, now) for step in reached}
-        self.reason = self._reason(survey, steps["done"])
+        self.reason = self._reason(survey, done)
 
     def _reason(self, survey: Survey, done: Collection[PeerId]) -> FinishReason | None:
         sites = survey.participants

@@ -128,6 +128,19 @@ class RunState(msgspec.Struct, frozen=True, array_like=True):
     has_script_failed: Annotated[bool, Source.PUBLIC] = False  # in the lines after its loop
 
 
+class ScriptRun(msgspec.Struct, frozen=True, array_like=True):
+    """The run of a member's script (`peer.core.versions.runs`)."""
+
+    attempt: Annotated[Stamp, Source.PUBLIC] = b""  # random; empty for the member's first script
+    number: Annotated[Count, Source.PUBLIC] = 0  # of the run that this attempt belongs to
+    first_version: Annotated[Count, Source.PUBLIC] = 0  # versions with lower numbers are from earlier runs
+    is_waiting: Annotated[bool, Source.PUBLIC] = False  # a later attempt has no run yet
+    asked_at: Annotated[Count, Source.PUBLIC] = 0  # the start of that wait
+    round: Annotated[Count, Source.PUBLIC] = 0  # at that time
+    answered_at: Annotated[Count, Source.PUBLIC] = 0  # the newest `asked_at` of all members
+    is_in_loop: Annotated[bool, Source.PUBLIC] = False  # its answer
+
+
 class MemberPosts(NamedTuple):
     """The parts of one member's document that concern versions."""
 
@@ -144,5 +157,6 @@ class MemberPosts(NamedTuple):
     voter_order: VoterOrder | None = None
     rollback: FounderOrder | None = None  # the newest order of that kind, because `order` may have replaced it
     set_aside: SetAside | None = None
+    script_run: ScriptRun | None = None
     start: FirstWeights | None = None
     run: RunState | None = None  # None: version 0.8.0 or older

@@ -104,6 +104,7 @@ class ScriptReport(WorkerMessage, frozen=True, tag=True):
     has_begun_last_lines: bool = False
     failure: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)] = ""
     handover: bytes = b""  # for `OpenTrainer`
+    attempt: bytes = b""  # as in `ScriptFiles`
 
 
 class CommandDone(WorkerMessage, frozen=True, tag=True):

@@ -59,6 +59,14 @@ class ScriptExecutor(ProcessExecutor):
         return self._report.end.has_loop_ended
 
     @property
+    def is_in_loop(self) -> bool:
+        return not (self.has_loop_ended or self._is_over or self._report.has_begun_last_lines)
+
+    @property
+    def attempt(self) -> bytes:
+        return self._report.attempt
+
+    @property
     def outcome(self) -> ScriptOutcome:
         report = self._report
         awaits_exit_code = self._ends_process and self._script is not None

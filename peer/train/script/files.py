@@ -2,9 +2,10 @@
 
     state   the script's number of steps, optimizer and schedule; one entry for each process that has a shard
     end     how far the script has ended (`ScriptEndRecord`)
+    run     the name of this attempt, if an earlier one has trained the model (`peer.core.versions.runs`)
     layout  the names and shapes of the exchanged tensors, for `export`
 
-The first two belong to one script with its arguments. A changed script starts at step 0, from the current model.
+The first three belong to one script with its arguments. A changed script keeps only the current model.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from peer.train.client.outcome import ScriptEndRecord
 
 FOLDER = "script"  # inside the trainer's folder
 LAYOUT = "layout"
+ATTEMPT_BYTES = 8
 
 ArrayTypes = tuple[tuple[str, str], ...]
 """The name and the NumPy type that a Flower app has for each tensor."""
@@ -51,6 +53,18 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     keeps_layers: bool = False  # `keep` has a module, which is personal
 
 
+class _Attempt(msgspec.Struct, frozen=True, array_like=True):
+    name: bytes = b""
+
+
+def forget_script(trainer_folder: Path) -> None:
+    """Make the next script begin a new run, even if it is unchanged. Raises `StoreError`."""
+    with as_store_errors(trainer_folder / FOLDER):
+        for path in list((trainer_folder / FOLDER).glob("*")):
+            if path.name != LAYOUT:
+                path.unlink()
+
+
 def read_layout(trainer_folder: Path) -> ScriptLayout | None:
     """Return the layout of the script that has run last, or None if none has. Raises `StoreError`."""
     return read_record(trainer_folder / FOLDER / LAYOUT, ScriptLayout)
@@ -71,16 +85,27 @@ class ScriptFiles:
         self.folder = trainer_folder / FOLDER
         name = script.hex()[:16]
         self._state, self.end = self.folder / f"{name}.state", self.folder / f"{name}.end"
+        self._run = self.folder / f"{name}.run"
+        self.attempt = b""  # changes each time that a script starts anew with a trained model
 
     def open(self, *, has_checkpoint: bool) -> bool:
         """Remove the files of other scripts, and return whether there were any. Without a checkpoint, remove all."""
-        kept = (self.folder / LAYOUT, *((self._state, self.end) if has_checkpoint else ()))
+        kept = (self.folder / LAYOUT, *((self._state, self.end, self._run) if has_checkpoint else ()))
         with as_store_errors(self.folder):
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             removed = [path for path in self.folder.iterdir() if path not in kept]
             for path in removed:
                 path.unlink()
         return any(path.stem != self._state.stem and not is_temporary(path.name) for path in removed)
+
+    def name_attempt(self, *, is_trained: bool) -> None:
+        """Read `attempt`, or draw a new one. The files of version 0.8.0 belong to the first attempt."""
+        if (saved := read_record(self._run, _Attempt)) is not None:
+            self.attempt = saved.name
+            return
+        if is_trained and not (self._state.exists() or self.end.exists()):
+            self.attempt = os.urandom(ATTEMPT_BYTES)
+        write_record(self._run, _Attempt(self.attempt))
 
     def read_states(self) -> list[bytes]:
         """Return the saved states, or an empty list. A damaged file may raise any exception."""

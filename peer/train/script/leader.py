@@ -314,8 +314,10 @@ class LeaderSession(ScriptSession):
         if self._service.trainer is None or self._saved is None:
             return
         handover = handover_of(self._script, self._trainer.learner, self._saved.opened)
-        end_file, has_begun = self._saved.files.end, self._life.has_begun_last_lines
-        self._channel.send(protocol.ScriptReport(self._end, end_file, has_begun, self._failure, handover))
+        files, has_begun = self._saved.files, self._life.has_begun_last_lines
+        self._channel.send(
+            protocol.ScriptReport(self._end, files.end, has_begun, self._failure, handover, files.attempt)
+        )
 
     @property
     def _end(self) -> ScriptEndRecord:

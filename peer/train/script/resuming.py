@@ -28,9 +28,10 @@ class SavedLoop:
         self._site, self._notice, self._heartbeat = site, notice, trainer.learner.heartbeat
         self.files = files = ScriptFiles(config.folder, script_hash())
         if files.open(has_checkpoint=opened.resumed):
-            says = "the script or its arguments have changed; it starts at step 0 with the saved model"
+            says = "the script or its arguments have changed; it has a new optimizer and the saved model"
             notice("script_changed", says)
         try:
+            files.name_attempt(is_trained=bool(opened.steps or opened.round))
             keeps_layers = any(isinstance(part, nn.Module) for part in site.state.parts)
             files.write_layout(replace(trainer.layout, keeps_layers=keeps_layers))
         except StoreError as error:
@@ -44,7 +45,7 @@ class SavedLoop:
         self._steps, self.end = site.state.steps, files.read_end(config.total_rounds)
         if self.end.has_exited:
             site.state.steps = self.end.steps  # the saved state may be older
-            sys.stdout.write(f"This script has finished before. To run it again, change it or delete {files.folder}\n")
+            sys.stdout.write("This script has finished before. To train again, change it or use `run --new-run`.\n")
 
     def copy(self, end: ScriptEndRecord, *, with_state: bool) -> Callable[[], None]:
         """Copy the script's state for a checkpoint of the model. Return the function that writes it, in any thread."""

@@ -246,7 +246,7 @@ async def test_the_last_lines_run_once(tmp_path: Path, monkeypatch: pytest.Monke
         (again,) = await device.rounds(4, 5)
         await device.aclose()
     assert (again.sha256, again.steps, again.accuracy) == (last.sha256, steps, last.accuracy)
-    assert device.lines == [f"This script has finished before. To run it again, change it or delete {tmp_path}/script"]
+    assert device.lines == ["This script has finished before. To train again, change it or use `run --new-run`."]
     assert device.notices == []
 
 
