@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from peer.errors import ConfigError, MurmurationError
     from peer.release import VERSION as __version__  # noqa: N811
     from peer.train.script.flower.client import Arrays, ClientConfig
-    from peer.train.script.process import Stateful
     from peer.train.script.session import ScriptSession
+    from peer.train.script.state import Stateful
 
 __all__ = [
     "ConfigError",

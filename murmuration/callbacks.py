@@ -18,9 +18,11 @@ from peer.train.oracles.base import ignore
 from peer.train.script.joining import join_swarm
 from peer.train.script.moving_average import averages_of, is_copy_of, is_named_average
 from peer.train.script.observer.batches import TrainerLosses
-from peer.train.script.process import Stateful, swapped
+from peer.train.script.position.cursor import length_of
+from peer.train.script.process import swapped
 from peer.train.script.script import Evaluate
 from peer.train.script.session import RoundsOver, ScriptSession
+from peer.train.script.state import Stateful
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -70,7 +72,7 @@ class SwarmCallback:
                 model,
                 _count_samples(loop.loader()) if options.samples is None else options.samples,
                 options.evaluate,
-                [_Saved(part, loop.is_resumed) for part in loop.keep],
+                loop.keep,
                 by_epochs=loop.by_epochs,
                 unfreezes=options.unfreezes,
                 batch_size=loop.batch_size,
@@ -114,26 +116,6 @@ class SwarmCallback:
             swarm.finish()
 
 
-class _Saved:
-    """Saves the state of `part`. It loads nothing if the script `is_resumed` from a checkpoint of its library."""
-
-    def __init__(self, part: Stateful, is_resumed: bool) -> None:
-        self._part, self._is_resumed = part, is_resumed
-
-    def state_dict(self) -> Any:
-        return self._part.state_dict()
-
-    def load_state_dict(self, state: Any) -> None:
-        if not self._is_resumed:
-            self._part.load_state_dict(state)
-
-
-def _length_of(loader: Any) -> float:
-    with Attempt():
-        return len(loader)
-    return math.inf
-
-
 def _epoch_steps(num_batches: float, accumulated: int) -> int | None:
     return math.ceil(num_batches / accumulated) if 0 < num_batches < math.inf else None
 
@@ -150,16 +132,16 @@ class _ScheduleAndBest:
     KEY = "murmuration.best"
 
     def __init__(self, schedule: Stateful, state: Any) -> None:
-        self._schedule, self._state = schedule, state
+        self.scheduler, self._state = schedule, state
 
     def state_dict(self) -> Any:
         state = self._state
         best = state.best_model_checkpoint, state.best_metric, getattr(state, "best_global_step", None)
-        return {**self._schedule.state_dict(), self.KEY: best}
+        return {**self.scheduler.state_dict(), self.KEY: best}
 
     def load_state_dict(self, saved: Any) -> None:
         folder, metric, step = saved.pop(self.KEY, (None, None, None))
-        self._schedule.load_state_dict(saved)
+        self.scheduler.load_state_dict(saved)
         if folder is not None and Path(folder).is_dir():  # a better one may have replaced it
             state = self._state
             state.best_model_checkpoint, state.best_metric, state.best_global_step = folder, metric, step
@@ -181,12 +163,12 @@ class TransformersSwarm(SwarmCallback):
             is_resumed,
             by_epochs=args.max_steps <= 0,
             batch_size=args.train_batch_size * accumulated * args.world_size,
-            epoch_steps=_epoch_steps(_length_of(loader), accumulated),
+            epoch_steps=_epoch_steps(length_of(loader), accumulated),
         )
         swarm = self._join(model, loop)
         self._loads_best = args.load_best_model_at_end and swarm.is_fitted
-        if not is_resumed:
-            state.global_step = swarm.steps  # the Trainer stops when this reaches `max_steps`, also with epochs
+        # The Trainer stops when this reaches `max_steps`, also with epochs.
+        state.global_step = swarm.skip_missed(resumed_steps=state.global_step)
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._show_local()
@@ -245,7 +227,12 @@ class LightningSwarm(SwarmCallback):
             epoch_steps=_epoch_steps(trainer.num_training_batches, accumulated),
             averages=self._new_averages(trainer, module),
         )
-        self._join(module, loop)
+        swarm = self._join(module, loop)
+        saved_steps = swarm.steps
+        if not loop.is_resumed and (loop.epoch_steps or not loop.by_epochs):  # Lightning loads its checkpoint later
+            steps = swarm.skip_missed(loop.epoch_steps if loop.by_epochs else None)
+            if steps > saved_steps:
+                _move_fit_loop(trainer, steps, loop.epoch_steps)
 
     def _new_averages(self, trainer: Any, module: nn.Module) -> list[object]:
         """Return the moving averages that other callbacks have made since the last call.
@@ -299,6 +286,21 @@ class LightningSwarm(SwarmCallback):
 
     def on_fit_end(self, *_: Any) -> None:
         self._finish()  # Lightning skips `on_train_end` if a resumed loop has no steps left
+
+
+def _move_fit_loop(trainer: Any, steps: int, epoch_steps: int | None) -> None:
+    """Let Lightning begin a new epoch after `steps`. Its `global_step` counts those of each optimizer."""
+    fit, epoch = trainer.fit_loop, trainer.fit_loop.epoch_loop
+    epochs = steps // epoch_steps if epoch_steps else trainer.current_epoch
+    for counter, number in (
+        (fit.epoch_progress.total, epochs),
+        (fit.epoch_progress.current, epochs),
+        (epoch.automatic_optimization.optim_progress.optimizer.step.total, steps),
+        (epoch.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers)),
+    ):
+        counter.load_state_dict(dict.fromkeys(counter.state_dict(), number))
+    epoch.batch_progress.reset_on_run()
+    fit.restarting = False
 
 
 def lightning_base() -> type:

@@ -26,6 +26,7 @@ class Edition:
     shares_runs: bool = False  # a changed script joins the others' run, or waits for them to begin a new one
     loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
     lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
+    shares_position: bool = False  # a script that has missed rounds skips their steps
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
 
@@ -39,6 +40,7 @@ EDITIONS: Mapping[int, Edition] = {
         shares_runs=True,
         loader_gives_epochs=True,
         lean_checkpoints=True,
+        shares_position=True,
         of_scripts={
             "selector": {"name": "trained"},
             "layout": "canonical",

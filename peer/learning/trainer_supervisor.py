@@ -407,6 +407,9 @@ class TrainerSupervisor:
         return opened
 
     def _note_crash(self, error: TrainerError) -> None:
+        if isinstance(self.executor, ScriptExecutor) and self.executor.is_restarting:
+            self.progress.num_breaks += 1
+            return
         self.progress.num_failures += 1
         self.progress.num_crashes += 1
         self.progress.last_error = str(error)

@@ -68,6 +68,7 @@ _TRAINING = {
     "start_kept": "The script keeps its first weights, which seem to be trained. Other sites may have different ones.",
     "start_not_fetched": "No member has sent the swarm's first weights, so the script begins with its own.",
     "script_failed": "The training script has failed after its loop. The next start repeats its last lines.",
+    "script_restarts": "The training script is far behind the swarm, and starts again at the swarm's position.",
     "script_fitted": "The rounds follow the training script.",
     "script_turns_off": "This script does not get a feature that the swarm has asked for.",
     "script_changed": "The training script has changed, so it has a new optimizer and the saved model.",

@@ -25,6 +25,7 @@ from peer.core.messages import PeerId, PublicKey
 from peer.core.progress import LossCurve
 from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog, stamp_of
 from peer.core.versions.paxos import Vote
+from peer.core.versions.position import Position
 from peer.core.versions.posts import (
     Approval,
     Candidates,
@@ -51,6 +52,7 @@ VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "o
 SCRIPT_RUN = "script-run"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
 ROLLBACK, SET_ASIDE, START, RUN = "rollback", "set-aside", "start", "run"
+POSITION = "position"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1")  # of the two candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
@@ -186,6 +188,7 @@ class PostBoard:
             script_run=_post(entries, SCRIPT_RUN, ScriptRun),
             start=_post(entries, START, FirstWeights),
             run=_post(entries, RUN, RunState),
+            position=_post(entries, POSITION, Position),
             curve=_post(entries, CURVE, LossCurve),
             approval=_post(entries, APPROVAL, Approval),
             provisional=_post(entries, PROVISIONAL, ProvisionalId),

@@ -35,6 +35,7 @@ from peer.versions.ledger import SavedVersions
 from peer.versions.left_out import note_left_out
 from peer.versions.member_log import MemberLog
 from peer.versions.merging import MemberParts
+from peer.versions.position import PositionRelay
 from peer.versions.posts import ORDER, ROLLBACK, VOTER_ORDER, PostBoard
 from peer.versions.provisional import ProvisionalVersions
 from peer.versions.retries import Retries
@@ -82,6 +83,7 @@ class VersionService:
         self._rows: tuple[object, dict[Version, VersionRow]] = (None, {})
         self._member_log = MemberLog(self._files, self._board.own_id)
         self._shared_state = state
+        self._position = PositionRelay(self._board)
         self._run = RunReporter(self._board, device.notices, self.status)
 
     @property
@@ -100,6 +102,7 @@ class VersionService:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run.watch_failures)
             nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
+            nursery.start_soon(self._retries.repeat, self._position.publish, self._board.changed, PUBLISHING)
             await self._until_on()
             for step in (
                 self._vote,
@@ -122,6 +125,7 @@ class VersionService:
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
         self._learning = learning
+        self._position.follow(learning.supervisor.executor)
         self._run.follow(learning.supervisor)
         if not swarm.rounds.versions:
             await learning.run()

@@ -15,6 +15,7 @@ from peer.core.progress import LossCurve
 from peer.core.sources import Source
 from peer.core.versions.log import ProvisionalId, SignedEvaluation, Stamp, stamp_of
 from peer.core.versions.paxos import Vote
+from peer.core.versions.position import Position
 
 MAX_SET_ASIDE = 8  # versions in one post
 
@@ -160,3 +161,4 @@ class MemberPosts(NamedTuple):
     script_run: ScriptRun | None = None
     start: FirstWeights | None = None
     run: RunState | None = None  # None: version 0.8.0 or older
+    position: Position | None = None

@@ -57,6 +57,11 @@ RISKY_MOMENTUM = Topic(
     "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",
 )
 RISKY_GROWTH = Topic("long rounds", "To mix after each epoch, use `murmuration swarm set method.max_growth 0`.")
+BEHIND = Topic("behind", "Write the loop as `for epoch in swarm.epochs(N)`, which skips the epochs that it has missed.")
+BEHIND_IN_OLD_SWARM = Topic(
+    "behind", "A new swarm lets it skip them: `murmuration swarm new NEW_DIR --from DIR --newest-edition`."
+)
+SCHEDULE_BEHIND = Topic("schedule", "List each scheduler in `keep`, and step it after each step or after each epoch.")
 SMALL_DISK = Topic("small disk", "Make room on it, or lower store.keep in peer.toml.")
 SWINGS = Topic("swing", SCRIPT_FLAWS["swings"].remedy)
 FAR_WORSE = Topic("worse than own", SCRIPT_FLAWS["far worse"].remedy)

@@ -17,6 +17,7 @@ import msgspec
 import structlog
 import trio
 
+from peer.core.versions.position import Position
 from peer.errors import StoreError, TrainerError, UnfitDataError
 from peer.train.client import protocol
 from peer.train.client.liveness import SilenceTimeout
@@ -63,6 +64,7 @@ class ProcessExecutor:
         self.state: State = "stopped"
         self.num_starts = 0
         self.last_error = ""
+        self.swarm_position: Callable[[], Position | None] = lambda: None
         self.output = OutputSplitter(on_line, on_notice)
         self._config = self._worker_config = config
         self._prewarmed = prewarmed
@@ -120,9 +122,8 @@ class ProcessExecutor:
     async def do(self, request: TrainerRequest[A]) -> A:
         if self._worker is None:
             raise TrainerError(self.last_error or "the trainer is not open")
-        answer: A = await self._call(
-            self._worker, protocol.RunRequest(self._worker.next_id(), request), request.answer_type()
-        )
+        command = protocol.RunRequest(self._worker.next_id(), request, self.swarm_position())
+        answer: A = await self._call(self._worker, command, request.answer_type())
         return answer
 
     def hurry(self) -> None:

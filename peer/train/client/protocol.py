@@ -3,7 +3,7 @@
     frame = 4 bytes length (big-endian) + MessagePack;   at most MAX_FRAME_BYTES
 
     daemon:  OpenTrainer | RunRequest | Release | Close   one at a time, by `id`; Hurry, EndTraining at any time
-    worker:  CommandProgress* WorkerNotice*               a script may also send ScriptReport
+    worker:  CommandProgress* WorkerNotice*               a script may also send ScriptNews
              then CommandDone | CommandFailed             with the `id` of the command
 
 Messages name model files and never contain models. The worker runs a team's code, so the daemon treats its frames like
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 
 import msgspec
 
+from peer.core.versions.position import Position
 from peer.errors import TrainerError
 from peer.train.client import app_requests, data_requests, event_requests, merge_requests, version_requests  # noqa: F401  they define requests
 from peer.train.client.notices import Topic
@@ -54,6 +55,7 @@ class RunRequest(Command, frozen=True, tag=True):
     """Run `request`."""
 
     request: KnownRequest
+    position: Position | None = None  # of the other members' scripts
 
 
 class Hurry(Command, frozen=True, tag=True):
@@ -107,6 +109,16 @@ class ScriptReport(WorkerMessage, frozen=True, tag=True):
     attempt: bytes = b""  # as in `ScriptFiles`
 
 
+class PositionReport(WorkerMessage, frozen=True, tag=True):
+    """The position of a script's loop. None: it has not begun."""
+
+    position: Position | None
+
+
+class ScriptRestart(WorkerMessage, frozen=True, tag=True):
+    """The script has saved and ends, because its loop can skip missed epochs only at its start."""
+
+
 class CommandDone(WorkerMessage, frozen=True, tag=True):
     """The answer to command `id`. `result` is encoded separately."""
 
@@ -124,7 +136,8 @@ class CommandFailed(WorkerMessage, frozen=True, tag=True):
     is_unfit: bool = False  # the operator has to correct a local file
 
 
-AnyReport = CommandProgress | WorkerNotice | ScriptReport | CommandDone | CommandFailed
+ScriptNews = ScriptReport | PositionReport | ScriptRestart
+AnyReport = CommandProgress | WorkerNotice | ScriptNews | CommandDone | CommandFailed
 
 
 def _from_path(value: Any) -> Any:

@@ -41,6 +41,8 @@ class ScriptExecutor(ProcessExecutor):
 
     def __init__(self, config: TrainConfig, script: Sequence[str], *, may_end: bool = False, **options: Any) -> None:
         super().__init__(config, **options)
+        self.position: protocol.PositionReport | None = None
+        self.is_restarting = False  # the script has ended in order to skip epochs, which is no failure
         self._command = tuple(script)
         self._script: WorkerProcess | None = None  # after its release, this is no longer the worker
         self._report = protocol.ScriptReport()
@@ -132,10 +134,11 @@ class ScriptExecutor(ProcessExecutor):
         if self._has_ended:
             return await WorkerProcess.start(self.output, STAND_IN)
         self.num_starts += 1
+        self.is_restarting = False
         self.output.kept.clear()
         self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
         self._script = await WorkerProcess.start_script(
-            self.output, self._command, self._config.memory, self._take_report
+            self.output, self._command, self._config.memory, self._take_news
         )
         return self._script
 
@@ -169,6 +172,15 @@ class ScriptExecutor(ProcessExecutor):
             if not self._has_ended:
                 raise
         self._release, self._worker, self.state = None, None, "stopped"
+
+    def _take_news(self, news: protocol.ScriptNews) -> None:
+        if isinstance(news, protocol.PositionReport):
+            self.position = news
+        elif isinstance(news, protocol.ScriptRestart):
+            self.is_restarting = True
+            log.info("script_restarts")
+        else:
+            self._take_report(news)
 
     def _take_report(self, report: protocol.ScriptReport) -> None:
         before, self._report = self._report.end, report

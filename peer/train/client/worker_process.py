@@ -93,7 +93,7 @@ class WorkerProcess:
         process: trio.Process | _AdoptedProcess,
         connection: socket.socket | ScriptSocket,
         output: OutputSplitter,
-        on_report: Callable[[protocol.ScriptReport], None] = lambda _: None,
+        on_report: Callable[[protocol.ScriptNews], None] = lambda _: None,
     ) -> None:
         self.pid = process.pid
         self.progress: protocol.CommandProgress | None = None
@@ -124,7 +124,7 @@ class WorkerProcess:
         output: OutputSplitter,
         script: Sequence[str],
         folder: Path | None,
-        on_report: Callable[[protocol.ScriptReport], None],
+        on_report: Callable[[protocol.ScriptNews], None],
     ) -> WorkerProcess:
         """Start a script, whose socket may be in `folder`. Raises `TrainerError`."""
         with _starting() as undo:
@@ -288,7 +288,7 @@ class WorkerProcess:
                 self.progress = report
             elif isinstance(report, protocol.WorkerNotice):
                 self._output.notice(report.event, report.detail)
-            elif isinstance(report, protocol.ScriptReport):
+            elif isinstance(report, protocol.ScriptNews):
                 self._on_report(report)
             else:
                 self._answer = report

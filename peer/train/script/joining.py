@@ -21,18 +21,12 @@ from peer.train.script.adapters import adapter_of
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.leader import LeaderSession
 from peer.train.script.moving_average import averages_of
-from peer.train.script.process import (
-    LoopState,
-    Modules,
-    ScriptProcess,
-    Stateful,
-    as_one_module,
-    is_distributed,
-)
+from peer.train.script.process import Modules, ScriptProcess, as_one_module, is_distributed
 from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.scores import function_name
 from peer.train.script.script import Evaluate, Script
 from peer.train.script.session import FollowerSession, ScriptSession
+from peer.train.script.state import LoopState, Stateful
 from peer.train.trainer.worker import end_with_daemon
 
 SECOND_JOIN = "A later call of murmuration.join trains alone, because a device has only one model."
@@ -61,14 +55,14 @@ def join_swarm(
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
     if statistics not in ("shared", "local"):
         raise TrainerError(f'murmuration.join: `statistics` is "shared" or "local", not {statistics!r}')
-    averages = [] if average is None else averages_of(average, as_one_module(model), is_resumed=is_resumed)
+    averages = [] if average is None else averages_of(average, as_one_module(model))
     address = _address_of_leader(take_socket_path()) if is_distributed() else take_socket_path()
     if not address:
         _warn_of_training_alone()
         return ScriptSession(LoopState(keep))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_distributed():
         raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
-    state = LoopState(keep, averages)
+    state = LoopState(keep, averages, is_resumed=is_resumed)
     model = as_one_module(model)
     trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
     if is_distributed() and dist.get_rank() > 0:  # it ends when its connection to rank 0 does

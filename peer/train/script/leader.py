@@ -21,6 +21,7 @@ from typing import NoReturn
 from torch import Tensor
 
 from peer.config.protocols import traits_of
+from peer.core.versions.position import Position
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.train.client import protocol
 from peer.train.client.notices import MISSED, Topic
@@ -70,7 +71,6 @@ class LeaderSession(ScriptSession):
         self._life, self._signals = Lifecycle(ScriptEndRecord()), SignalWatch()
         self._pending: protocol.Command | None = None  # the command that waits for the current local steps
         self._is_ahead = False  # with pieces: all processes continue their steps, unless `_collect` interrupts them
-        self._counts_rounds = False  # the script has read a `round` above 0
         self._final: Tensor | None = None  # the model [D] for the last lines, which a version does not replace
         self._failure = ""
         self._config: TrainConfig | None = None
@@ -84,11 +84,6 @@ class LeaderSession(ScriptSession):
             self._site.broadcast(RankCommand.START)  # the script runs one step, and that `step` call ends it
         self._may_unwind = True
         at_exit(self._at_exit)
-
-    @property
-    def round(self) -> int:
-        self._counts_rounds = self._state.round > 0
-        return self._state.round
 
     def step(self, loss: Tensor | float = math.nan) -> None:
         if self._pending is not None:
@@ -129,13 +124,14 @@ class LeaderSession(ScriptSession):
 
     @property
     def _has_no_steps(self) -> bool:
-        return not self.steps and not self._counts_rounds  # a loop over rounds may be over before a late site joins
+        """A loop over rounds may be over before a late site joins."""
+        return not self._state.steps and not self._state.counts_rounds
 
     def _interruption(self) -> str:
         """Note new signals, and return why the loop is unfinished if it ends now, or ""."""
         if name := self._signals.take():
-            self._life.note_signal(name, self.steps, self._trainer.epoch_steps)
-        return self._life.interruption(self.steps)
+            self._life.note_signal(name, self._state.steps, self._trainer.epoch_steps)
+        return self._life.interruption(self._state.steps)
 
     def _count(self, command: protocol.Command, loss: Tensor | float) -> None:
         trainer = self._trainer
@@ -175,6 +171,7 @@ class LeaderSession(ScriptSession):
         assert isinstance(command, protocol.RunRequest), "no other command waits for local steps"
         trainer, self._pending = self._trainer, None
         self._is_ahead = False
+        self._site.broadcast(RankCommand.ACCEPT_STEPS)
         self._skip_steps()
         if is_current and trainer.has_new_steps:
             trainer.keep()
@@ -246,10 +243,23 @@ class LeaderSession(ScriptSession):
 
     def _begin(self, command: protocol.RunRequest) -> bool:
         """Return True if the script must run before the answer to `command`. Otherwise answer it."""
+        self._trainer.following.swarm = command.position
         begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
         if begins is False:  # None: the daemon has got an error
             self._service.answer(command)
+        if begins and self._trainer.following.needs_restart:
+            self._restart()
+            return True
         return bool(begins) and self._start_steps(command)
+
+    def _restart(self) -> None:
+        """End the script as the daemon's stop does. The next process gets the unanswered command."""
+        self._pending = None
+        self._trainer.drop()
+        self._service.close()
+        self._channel.send(protocol.ScriptRestart())
+        self._note(Event.STOP)
+        self._site.broadcast(RankCommand.LEAVE)
 
     def _start_steps(self, command: protocol.Command) -> bool:
         """Give all processes of the script the model that the trainer has loaded. Return False if that fails."""
@@ -321,7 +331,7 @@ class LeaderSession(ScriptSession):
 
     @property
     def _end(self) -> ScriptEndRecord:
-        return self._life.record(self.steps, self._trainer.learner.config.total_rounds)
+        return self._life.record(self._state.steps, self._trainer.learner.config.total_rounds)
 
     def _open(self, command: protocol.OpenTrainer) -> None:
         if self._config is not None and not can_reconfigure(self._config, command.config):
@@ -334,6 +344,8 @@ class LeaderSession(ScriptSession):
         if self._saved is None:
             self._saved = SavedLoop(self._trainer, self._site, opened)
             self._life = Lifecycle(self._saved.end)
+            if not self._state.steps:
+                self._post(None)
         if self._life.phase is Phase.WAITING:
             self._skip_steps()
         elif self._life.phase is Phase.SERVING:
@@ -368,9 +380,14 @@ class LeaderSession(ScriptSession):
             on_checkpoint=self._copy_state,
             is_hurried=channel.is_hurried,
         )
+        trainer.following.on_post = self._post
         if self._life.phase is Phase.SERVING:
             trainer.note_exit(can_evaluate=not self._has_ranks)
         return trainer
+
+    def _post(self, position: Position | None) -> None:
+        if not self._script.is_client:  # its loop counts the swarm's rounds
+            self._channel.send(protocol.PositionReport(position))
 
 
 def _raise(error: BaseException) -> NoReturn:

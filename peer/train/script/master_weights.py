@@ -35,7 +35,7 @@ class MasterWeights:
 
     def note_trained(self) -> None:
         """Search again after the first round, when optimizers have their state and mere twins have diverged."""
-        if not self._is_settled:
+        if not self._is_settled and all(sample_of(copy.parameter).isfinite().all() for copy in self._copies):
             self._copies, self._is_settled = list(self._found()), True
 
     @torch.no_grad()
@@ -46,7 +46,8 @@ class MasterWeights:
             self._copies = [copy for copy, first in pairs if torch.equal(sample_of(copy.master), first)]
             self._first = None
         for master, parameter in self._copies:
-            rest = master - master.to(parameter.dtype)
+            self._is_settled &= bool(sample_of(master).isfinite().all())  # after NaN, an optimizer makes new copies
+            rest = (master - master.to(parameter.dtype)).nan_to_num_()
             master.copy_(rest.add_(parameter.to(master.device).reshape(master.shape)))
 
     def has(self, tensor: Tensor) -> bool:

@@ -45,12 +45,11 @@ class _Sample(NamedTuple):
 
 
 class MovingAverage:
-    """The average `copy` of `model`, or of one of its modules. With `is_resumed`, a library has loaded its state."""
+    """The average `copy` of `model`, or of one of its modules."""
 
-    def __init__(self, copy: Any, model: nn.Module, *, is_resumed: bool = False) -> None:
+    def __init__(self, copy: Any, model: nn.Module) -> None:
         self.copy = copy
         self._model = model
-        self._is_resumed = is_resumed
         self._source = min(_sources_for(copy, model), key=self._distance_to)
         self._is_new = not self._distance_to(self._source)  # it has the first weights, which the swarm may replace
         self._watched: list[_Pair] = []
@@ -73,7 +72,10 @@ class MovingAverage:
         """Replace the local models in the average with the model's present weights."""
         self._read_rates()
         left, pairs = 0.0 if self._is_new else self._left, self._pairs(self._source)
-        if left < 1 and not self._was_replaced and len(pairs) == len(self._earlier):
+        has_nan = not all(local_part(pair.averaged).sum(dtype=torch.float32).isfinite() for pair in pairs)
+        if has_nan:  # the trainer undoes these steps
+            left = 1.0
+        if (has_nan or (left < 1 and not self._was_replaced)) and len(pairs) == len(self._earlier):
             for (averaged, source), earlier in zip(pairs, self._earlier, strict=True):
                 local_part(averaged).copy_(earlier.lerp_(local_part(source).to(earlier), 1 - left))
         self._left, self._was_replaced = 1.0, False
@@ -94,10 +96,9 @@ class MovingAverage:
         return self.copy.state_dict(), self._earlier, self._left, self._was_replaced
 
     def load_state_dict(self, state: Any) -> None:
-        if not self._is_resumed:
-            own, self._earlier, self._left, self._was_replaced = state
-            self.copy.load_state_dict(own)
-            self._is_new = False
+        own, self._earlier, self._left, self._was_replaced = state
+        self.copy.load_state_dict(own)
+        self._is_new = False
 
     def _read_rates(self) -> None:
         """Fit r to each step. The script may update before or after `swarm.step`, so either model may be its x."""
@@ -151,7 +152,7 @@ def following(
             average.restart_samples()
 
 
-def averages_of(given: object, model: nn.Module, *, is_resumed: bool = False) -> list[MovingAverage]:
+def averages_of(given: object, model: nn.Module) -> list[MovingAverage]:
     """Return the averages for the argument `average` of `join`. Raises `TrainerError`."""
     copies = given if isinstance(given, list | tuple) else [given]
     for copy in copies:
@@ -160,7 +161,7 @@ def averages_of(given: object, model: nn.Module, *, is_resumed: bool = False) ->
                 "murmuration.join: `average` is a copy of the model or of one of its modules, such as torch's "
                 f"AveragedModel, or it has `shadow_params`; this {type(copy).__name__} is neither"
             )
-    return [MovingAverage(copy, model, is_resumed=is_resumed) for copy in copies]
+    return [MovingAverage(copy, model) for copy in copies]
 
 
 def is_copy_of(value: object, model: nn.Module) -> bool:

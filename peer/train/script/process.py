@@ -1,14 +1,11 @@
-"""The process of a training script: its model, and the state that it needs to resume. Imports torch."""
+"""The process of a training script, and its model. Imports torch."""
 
 from __future__ import annotations
 
-import io
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
-from typing import Any, Protocol, runtime_checkable
 
-import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -19,11 +16,12 @@ from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import local_part, unwrapped
 from peer.train.models.modes import evaluating, rewriting
 from peer.train.models.watch import trained_parameters
-from peer.train.script.moving_average import MovingAverage
 from peer.train.script.observer.batches import SampleCounter
 from peer.train.script.observer.optimizers import ScriptOptimizers
+from peer.train.script.position.cursor import Guidance
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
+from peer.train.script.state import LoopState
 
 Modules = nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module]
 
@@ -44,40 +42,10 @@ class RankCommand(IntEnum):
     SHOW = 10  # keep the model for `shared`, because it differs from that of the next START
     LOAD = 11  # receive the model from rank 0
     VERIFY = 12  # send hashes of the model to rank 0
-
-
-@runtime_checkable
-class Stateful(Protocol):
-    """An optimizer, a schedule, or another object that saves its state as they do."""
-
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state: Any, /) -> Any: ...
-
-
-class LoopState:
-    """What one process of a script needs to resume, besides the model: its number of steps, and `parts`."""
-
-    def __init__(self, parts: Sequence[Stateful] = (), averages: Sequence[MovingAverage] = ()) -> None:
-        self.parts = [*parts, *averages]
-        self.averages = list(averages)
-        self.steps = 0
-        self.round = 0  # finished rounds, or cycles with pieces; the trainer saves it
-        self.is_fitted = False  # `method.script_fit` is on
-
-    def dump(self) -> bytes:
-        file = io.BytesIO()
-        with script_defaults():
-            torch.save((self.steps, [part.state_dict() for part in self.parts]), file)
-        return file.getvalue()
-
-    def load(self, dumped: bytes) -> None:
-        # Schedules save more than tensors. This device has written the bytes itself.
-        steps, states = torch.load(io.BytesIO(dumped), map_location="cpu", weights_only=False)
-        num_saved = max(len(states), len(self.parts) - len(self.averages))  # releases before 0.8.0 saved no averages
-        for part, state in zip(self.parts[:num_saved], states, strict=True):
-            part.load_state_dict(state)
-        self.steps = steps
+    GUIDE = 13  # receive a `Guidance` from rank 0
+    BEGIN_STEPS = 14  # as in `LoopState`
+    ACCEPT_STEPS = 15
+    RECOVER = 16  # clear the optimizers of NaN
 
 
 class ScriptProcess:
@@ -101,6 +69,10 @@ class ScriptProcess:
 
     def note_exchanged(self, space: ParamSpace) -> None:
         """Note the tensors that the trainer mixes. Some selectors include frozen parameters."""
+
+    def guide(self, guidance: Guidance) -> None:
+        """Tell all processes where the swarm is."""
+        self.state.cursor.guidance = guidance
 
     def spread_squares(self) -> None:
         """Give the other processes the squares of this one's Adam."""
@@ -139,7 +111,20 @@ class ScriptProcess:
         return evaluator
 
     def broadcast(self, command: RankCommand) -> None:
-        """Make all processes of the script run a command. A single process has nothing to do."""
+        """Make all processes of the script run a command."""
+        run_locally(command, self.state, self.optimizers)
+
+
+def run_locally(command: RankCommand, state: LoopState, optimizers: ScriptOptimizers) -> bool:
+    """Run a command that needs no other process. Return whether it is one."""
+    action = {
+        RankCommand.BEGIN_STEPS: state.begin_steps,
+        RankCommand.ACCEPT_STEPS: state.accept_steps,
+        RankCommand.RECOVER: optimizers.recover,
+    }.get(command)
+    if action is not None:
+        action()
+    return action is not None
 
 
 def sharpened(model: nn.Module, present: SecondGradient | None, ball: Ball | None) -> SecondGradient | None:

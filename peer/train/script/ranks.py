@@ -26,17 +26,19 @@ from peer.train.script.master_weights import MasterWeights
 from peer.train.script.observer.batches import SampleCounter
 from peer.train.script.observer.interpreter import at_exit
 from peer.train.script.observer.optimizers import ScriptOptimizers
+from peer.train.script.position.cursor import Guidance
 from peer.train.script.process import (
-    LoopState,
     RankCommand,
     SavedWeights,
     ScriptProcess,
+    run_locally,
     sharpened,
     swapped,
     unwrap_model,
 )
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
+from peer.train.script.state import LoopState
 
 T = TypeVar("T")
 
@@ -65,6 +67,11 @@ class LeaderRank(ScriptProcess):
     def alone(self) -> ScriptProcess:
         return ScriptProcess(self.model, self.state)
 
+    def guide(self, guidance: Guidance) -> None:
+        super().guide(guidance)
+        self._group.send(RankCommand.GUIDE)
+        self._group.spread(guidance)
+
     def spread_squares(self) -> None:
         self._group.send(RankCommand.SQUARES)
         self._group.spread_squares(self.optimizers)
@@ -89,6 +96,7 @@ class LeaderRank(ScriptProcess):
             self._load_on_ranks()
             self._verify_ranks()
         self._group.send(command, self.state.round, self.state.is_fitted)
+        super().broadcast(command)
         if gives_model:
             self._group.keep_mixed()
         elif command is RankCommand.GATHER:
@@ -173,6 +181,8 @@ class FollowerRank:
                 self._group.gather_states(self.state)
             elif command is RankCommand.RESUME:
                 self.state.load(self._group.scatter_states(None))
+            elif command is RankCommand.GUIDE:
+                self.state.cursor.guidance = self._group.spread(None)
             elif command is RankCommand.SQUARES:
                 self._group.spread_squares(self._optimizers)
             elif command is RankCommand.SHARPEN:
@@ -187,7 +197,7 @@ class FollowerRank:
             elif command is RankCommand.EVALUATE:
                 if self._evaluate is not None:
                     self._group.evaluate_on_ranks(self._evaluate)
-            else:
+            elif not run_locally(command, self.state, self._optimizers):
                 if command in (RankCommand.START, RankCommand.OVER):
                     self._group.keep_mixed()
                     self._masters.follow()

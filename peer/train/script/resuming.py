@@ -44,7 +44,7 @@ class SavedLoop:
             notice("script_not_resumed", f"{files.folder}: {describe_error(error)}; the script starts at step 0")
         self._steps, self.end = site.state.steps, files.read_end(config.total_rounds)
         if self.end.has_exited:
-            site.state.steps = self.end.steps  # the saved state may be older
+            site.state.cursor.place.steps = self.end.steps  # the saved state may be older
             sys.stdout.write("This script has finished before. To train again, change it or use `run --new-run`.\n")
 
     def copy(self, end: ScriptEndRecord, *, with_state: bool) -> Callable[[], None]:

@@ -20,6 +20,7 @@ from peer.train.script.plan import why_not_counted
 from peer.train.script.script import Script
 from peer.train.trainer.learner import Learner
 
+CATCH_UP = 2  # the most by which the rounds of a loop that is behind are longer
 NOTICEABLE = 2  # the factor between the real and the assumed batches from which a notice names it
 
 
@@ -30,6 +31,7 @@ class RoundLength:
 
     def __init__(self, learner: Learner, script: Script, counter: SampleCounter) -> None:
         self.some_have_ended = False  # the script of a neighbour
+        self.counts_epochs = False  # the loop has shown that
         self._learner = learner
         self._script = script
         self._counter = counter
@@ -38,19 +40,32 @@ class RoundLength:
         is_stated = script.batch_size or script.epoch_steps
         asks_loader = edition_of(learner.config).loader_gives_epochs and not is_stated
         self._loaders = LoaderWatch(script.samples, counter.num_processes) if asks_loader else None
-        self._total = 0  # steps of this process
+        self._num_counted = 0  # steps of this process
+        self._total = 0  # steps of the loop
+        self._catches_up = False
         self._first = 0  # `_total` at the start of the round, or with pieces of the cycle
-        self._turn = -1  # the rounds of this cycle before the current one
+        self.turn = -1  # the rounds of this cycle before the current one
         self._first_of_turn = 0
 
     def begin(self) -> None:
         """Start a round."""
-        self._turn = (self._turn + 1) % self._learner.turns.count
-        self._first_of_turn = self._total
-        if not self._turn:
+        self.turn = (self.turn + 1) % self._learner.turns.count
+        self._first_of_turn, self._catches_up = self._total, False
+        if not self.turn:
             self._first = self._total
-        if not self._total and self.batch_size is None and self.has_batches:
+        if not self._num_counted and self.batch_size is None and self.has_batches:
             self._counter.start()
+
+    def move_to(self, steps: int) -> None:
+        """Note that the loop is at `steps`, because it may have resumed or skipped some."""
+        shift = steps - self._total
+        self._total += shift
+        self._first_of_turn += shift
+        self._first += 0 if self._catches_up else shift
+
+    def catch_up(self, first: int, turn: int) -> None:
+        """End this round where the swarm's does, whose cycle has begun at the step `first`."""
+        self._first, self.turn, self._catches_up = first, turn, True
 
     def end(self) -> None:
         """Note that the script takes no more steps."""
@@ -59,15 +74,16 @@ class RoundLength:
     def count(self, *, passes: int = 1) -> None:
         """Count a step, which has computed `passes` gradients of each batch."""
         self._total += 1
+        self._num_counted += 1
         if not self.has_batches:
             return
         counted = self._counter.stop()
         seen = counted.samples // passes
-        shown = self._loaders and self._loaders.after_step(self._total, counted.batches // passes)
-        if self._total == 1:
+        shown = self._loaders and self._loaders.after_step(self._num_counted, self._total, counted.batches // passes)
+        if self._num_counted == 1:
             by_epoch = self._epoch_steps and math.ceil(self._script.samples / self._epoch_steps)
             self.batch_size = self.batch_size or seen or by_epoch or None
-        is_news = self._total == 1 or (shown and shown.batch_size != self.batch_size)
+        is_news = self._num_counted == 1 or (shown and shown.batch_size != self.batch_size)
         if shown:
             self.batch_size, self._epoch_steps = shown
         if is_news:
@@ -78,21 +94,39 @@ class RoundLength:
     @property
     def steps_of_turn(self) -> int:
         """The steps of this round."""
-        due = -(-self.steps * (self._turn + 1) // self._learner.turns.count)
-        return max(0, self._first + due - self._first_of_turn)
+        due = -(-self.steps * (self.turn + 1) // self._learner.turns.count)
+        steps = max(0, self._first + due - self._first_of_turn)
+        return min(steps, CATCH_UP * self.steps) if self._catches_up else steps
+
+    @property
+    def parts(self) -> int:
+        """The equal parts of an epoch at which rounds end, or 0 if they ignore epochs."""
+        return math.ceil(self._typical_epoch / self._common_steps) if self._is_counted and self.follows_rows else 0
+
+    @property
+    def pace(self) -> float:
+        """The mean of `steps`."""
+        if not self.parts:
+            return self.steps
+        return self.own_epoch * max(1, self._common_steps // self._typical_epoch) / self.parts
+
+    @property
+    def known_epoch(self) -> int:
+        """The real steps of an epoch, even if rounds ignore them, or 0."""
+        return self._epoch_steps or (math.ceil(self._script.samples / self.batch_size) if self.batch_size else 0)
 
     @property
     def steps(self) -> int:
         """The steps between two mixes of a weight."""
         common = self._common_steps
-        if not self._follows_rows:
+        if not self.follows_rows:
             return common
         if not self._is_counted:
             return self._learner.site.share_of(common, self._script.samples)
         own, typical = self.own_epoch, self._typical_epoch
         if common >= typical:
             return (self._first // own + common // typical) * own - self._first
-        parts = math.ceil(typical / common)
+        parts = self.parts
         part = self._first * parts // own + 1
         return -(-part * own // parts) - self._first
 
@@ -101,7 +135,7 @@ class RoundLength:
         """The factor of this round's progress. It makes up for the fewer steps of a small site."""
         site = self._learner.site
         fewer = self._common_steps / max(1, self.steps)
-        if self._is_counted and self._follows_rows:
+        if self._is_counted and self.follows_rows:
             fewer = self._typical_epoch / self.own_epoch
         return max(1.0, min(site.smallness, fewer))
 
@@ -147,13 +181,14 @@ class RoundLength:
         return usual if rule is None else rule.steps(usual, 1.0, 0.0)
 
     @property
-    def _follows_rows(self) -> bool:
+    def follows_rows(self) -> bool:
         """Steps follow the rows, unless the loop is known to count steps. So a small site never ends first."""
         config, script = self._learner.config, self._script
         if script.by_epochs is not None:
             return script.by_epochs
         is_fixed = config.local_steps or config.site_weights == "equal"
-        return not (is_fixed or self.some_have_ended or traits_of(config.protocol).is_asynchronous)
+        may_count_steps = self.some_have_ended and not self.counts_epochs
+        return not (is_fixed or may_count_steps or traits_of(config.protocol).is_asynchronous)
 
     def _look_for_last_batch(self, seen: int, num_batches: int) -> None:
         """Find out whether an epoch ends with a smaller batch, or leaves those samples out.
@@ -165,7 +200,7 @@ class RoundLength:
         if not (rest and full):
             return
         local_samples = self._script.samples // self._counter.num_processes
-        if self._total == 1 and full * num_batches in running_epochs(local_samples):
+        if self._num_counted == 1 and full * num_batches in running_epochs(local_samples):
             self._epoch_steps = full
         elif self._total == full:
             self._counter.start()

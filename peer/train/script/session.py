@@ -8,21 +8,23 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import NoReturn, Self
+from typing import NoReturn, Self, TypeVar
 
 from torch import Tensor
 
 from peer.errors import TrainerError
 from peer.train.script.moving_average import MovingAverage, following
-from peer.train.script.process import (
-    LoopState,
-    RankCommand,
-)
+from peer.train.script.observer.source import loop_start
+from peer.train.script.position.cursor import Moves
+from peer.train.script.process import RankCommand
 from peer.train.script.ranks import FollowerRank
+from peer.train.script.state import LoopState
 from peer.train.trainer.worker import leave
+
+T = TypeVar("T")
 
 
 class RoundsOver(SystemExit):
@@ -39,8 +41,31 @@ class ScriptSession:
 
     @property
     def steps(self) -> int:
-        """The number of calls of `step` so far. After a restart it continues from the newest checkpoint."""
+        """The number of calls of `step` so far, also before a restart. A loop that begins here skips missed steps."""
+        cursor = self._state.cursor
+        may_move = cursor.guidance is not None and cursor.moves is Moves.NEVER and not cursor.has_stepped
+        if may_move and (loop := loop_start(depth=1)) is not None:
+            cursor.start(loop.epoch_steps, repeats_epoch=True)
         return self._state.steps
+
+    def epochs(self, number: int) -> Iterator[int]:
+        """Count like `range(number)`, without the epochs that are done, or that this site has missed."""
+        if not hasattr(number, "__index__") or number < 0:
+            raise TrainerError(f"swarm.epochs needs the number of epochs, not {number!r}")
+        return self._state.cursor.epochs(int(number))
+
+    def batches(self, loader: Iterable[T]) -> Iterator[T]:
+        """Yield the training batches of an epoch of `epochs`, without those that are done or missed."""
+        return self._state.cursor.batches(loader)
+
+    def skip_missed(self, epoch_steps: int | None = None, resumed_steps: int = 0) -> int:
+        """For the callbacks: skip the missed steps, or whole epochs of them, and return the steps of the loop."""
+        cursor = self._state.cursor
+        if cursor.guidance is None or cursor.has_stepped:
+            return resumed_steps or cursor.place.steps
+        cursor.place.steps = resumed_steps or cursor.place.steps
+        cursor.start(epoch_steps, repeats_epoch=False)
+        return cursor.place.steps
 
     @property
     def round(self) -> int:
@@ -48,13 +73,14 @@ class ScriptSession:
 
         With `method.pieces` it counts cycles, which have the steps of a usual round.
         """
+        self._state.counts_rounds = self._state.round > 0
         return self._state.round
 
     def step(self, loss: Tensor | float = math.nan) -> None:  # noqa: ARG002  subclasses report it
         """Call this after each step of the optimizer and its schedule, with the loss of the batch."""
         if self._shows_shared:
             raise TrainerError("swarm.step was called inside `with swarm.shared()`, whose end would undo the step")
-        self._state.steps += 1
+        self._state.cursor.step()
         self._observe_averages()
 
     @property

@@ -14,28 +14,30 @@ from typing import cast
 
 import msgspec
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from aggregation.steps.sam import SAM
 from aggregation.store import ITERATE, Store
-from peer.errors import ConfigError
+from peer.errors import ConfigError, TrainerError
 from peer.status.site_figures import MISSING_IDEAS
 from peer.train.client.notices import Topic
 from peer.train.client.requests import Handlers, SavedCheckpoint, SnapshotWritten, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import SetResult
-from peer.train.models.layout import space_of, unfreezable_parameters, with_huge_tensors
+from peer.train.models.layout import local_part, space_of, unfreezable_parameters, with_huge_tensors
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.plan import ScriptFacts, ScriptPlan, plan_of
-from peer.train.script.process import ScriptProcess
+from peer.train.script.position.following import Following
+from peer.train.script.process import RankCommand, ScriptProcess
 from peer.train.script.reach import ScriptReach
 from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.sharpness import Ball
 from peer.train.script.squares import ScriptSquares
+from peer.train.tensors import norm
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.local_steps import keep_changed, watch_on
@@ -81,6 +83,7 @@ class ScriptSteps(LocalSteps):
     ) -> None:
         self.loop = cast(ScriptLoop, learner.oracle)
         self.length = length
+        self.following = Following(learner, process, length)
         self.squares = ScriptSquares(learner, process)
         self.optimizers = process.optimizers.facts()  # after the newest round with steps
         self.has_loop_ended = False
@@ -137,11 +140,14 @@ class ScriptSteps(LocalSteps):
         self.loop.load(store.get(ITERATE, store["x"])[0])
         self.squares.write(self._learner.state.store, self._learner.space)
         self._begin_steps()
+        self._process.broadcast(RankCommand.BEGIN_STEPS)
         return True
 
     def _begin_steps(self) -> None:
         self.loop.begin_round_of_script()
         self.length.begin()
+        is_ahead = self._learner.turns.has_pieces and self._learner.state.trained
+        self.following.begin(self._learner.round + is_ahead)
         second, ball = self._process.second_gradient, _ball_of(self._learner.config)
         if ball != (second and second.ball):
             self._process.sharpen(ball)
@@ -163,6 +169,7 @@ class ScriptSteps(LocalSteps):
         # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
         loop.sum_of_losses = loop.sum_of_losses + (loss.detach() if isinstance(loss, Tensor) else loss)
         self.length.count(passes=2 if second is not None and second.was_used else 1)
+        self.following.note_step(is_first=loop.num_steps == 1)
         self._learner.on_step("training", loop.num_steps, self.length.steps_of_turn)
 
     def handlers(self) -> Handlers:
@@ -201,8 +208,13 @@ class ScriptSteps(LocalSteps):
             self._note_round(store, float(loss[0]))
         if not self.loop.has_exited:  # the script's last lines may do anything
             self._check_model()
-            if math.isfinite(learner.norm):  # otherwise the steps are undone, but not the squares
+            x_norm = learner.norm if self.slices is None else norm(store.get(ITERATE, store["x"])[0])
+            if math.isfinite(x_norm):  # otherwise the steps are undone, but not the squares
                 self.squares.read(store, num_steps, learner.space, self._plan)
+            else:
+                self._recover()
+        if not self.has_loop_ended:
+            self._process.broadcast(RankCommand.ACCEPT_STEPS)
         learner.on_step("training", num_steps, num_steps)
         return StepsDone(float(loss[0]), num_steps)
 
@@ -244,6 +256,18 @@ class ScriptSteps(LocalSteps):
         learner.state.steps = before.steps
         learner.init_method(before.gossip_step)
         return True
+
+    def _recover(self) -> None:
+        """Remove NaN from the script's state. Raises `TrainerError` if only the checkpoint can do that."""
+        if self.has_loop_ended:
+            return
+        self._process.broadcast(RankCommand.RECOVER)
+        state = self._process.state
+        followed = [average.copy for average in state.averages]
+        modules = [one for one in state.parts if isinstance(one, nn.Module) and one not in followed]
+        mixed = {parameter for _, parameter in self._process.named_parameters()}
+        if any(local_part(one).isnan().any() for module in modules for one in set(module.parameters()) - mixed):
+            raise TrainerError("a module in `keep` has NaN, so the script resumes from its checkpoint")
 
     def _follow_plan(self) -> ScriptPlan:
         """Give the method the features of the present plan, and log each unexpected loss of one once."""

@@ -59,9 +59,10 @@ from peer.train.script.parts.result_check import ResultCheck
 from peer.train.script.parts.risks import RiskWatch
 from peer.train.script.parts.statistics_watch import StatisticsWatch
 from peer.train.script.plan import ScriptFacts, plan_of
-from peer.train.script.process import LoopState, ScriptProcess
+from peer.train.script.process import ScriptProcess
 from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
+from peer.train.script.state import LoopState
 from peer.train.script.steps import FIRST_SCORE, CopyState, ScriptSteps
 from peer.train.trainer.kinds import STREAM, trainer_kind
 from peer.train.trainer.learner import Learner
@@ -116,6 +117,7 @@ class ScriptTrainer:
         self.learner = self.trainer.learner
         self._steps = self.trainer.part(ScriptSteps)
         self._loop = self._steps.loop
+        self.following = self._steps.following
         self._is_hurried = is_hurried
         self._background = Background()
         self._slice_ends_at: float | None = None  # None: the script runs until the round's steps are done
@@ -254,7 +256,7 @@ class ScriptTrainer:
         learner = self.learner
         if not (learner.turns.has_pieces and self._needs_only_store(request) and has_own_dtype()):
             return False
-        if isinstance(request, Train) and not learner.is_over(request.round + 1):
+        if isinstance(request, Train) and not (learner.is_over(request.round + 1) or self.following.sits_out()):
             self._steps.begin_at(learner.state.store)
         if self._steps.runs_ahead:
             self._background.start(request, self._answer)
@@ -308,6 +310,7 @@ class ScriptTrainer:
         self._background.wait()
         self._steps.has_loop_ended = True
         self._steps.length.end()
+        self.following.note_end()
 
     def note_exit(self, *, can_evaluate: bool) -> None:
         """Note that the script has run its last lines. Errors of its `evaluate` no longer count."""
@@ -338,6 +341,8 @@ class ScriptTrainer:
             if not state.trained:
                 self._wait_for_checkpoint()
                 self.trainer.part(EarlyEnd).replace_steps(is_sampled=is_sampled)
+            state.begin(state.gossip_step, trained=True)
+        if not state.trained and self.following.sits_out():
             state.begin(state.gossip_step, trained=True)
         if state.trained:
             return False

@@ -18,7 +18,7 @@ from peer.train.script.master_weights import MasterWeights
 from peer.train.script.moving_average import MovingAverage, is_copy_of, is_named_average, weights_in
 from peer.train.script.observer.interpreter import running_variables
 from peer.train.script.observer.optimizers import live_optimizers
-from peer.train.script.process import LoopState
+from peer.train.script.state import LoopState
 
 NEAR = 0.5  # of a weight's norm; momenta and squares are much further away from it
 NUM_LOOKS, NUM_TENSORS, MIN_ENTRIES = 3, 4, 32

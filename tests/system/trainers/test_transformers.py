@@ -11,8 +11,8 @@ from torch import nn
 import murmuration
 from murmuration import callbacks
 from peer.train.client.requests import Mix, Train
-from peer.train.script.process import LoopState
 from peer.train.script.session import ScriptSession
+from peer.train.script.state import LoopState
 from tests.system.trainers.test_script import Device
 from tests.train.forked import fork_trainers
 from tests.train.samples import values

@@ -10,8 +10,9 @@ from peer.planning.fitting import draft_settings, fit_settings
 from peer.train.client.requests import Mix, Slot, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.profiles import PROFILES, Kind
-from peer.train.script.process import LoopState, ScriptProcess
+from peer.train.script.process import ScriptProcess
 from peer.train.script.script import Script
+from peer.train.script.state import LoopState
 from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM, manifest_of
 from topology.registry import ComponentSpec

@@ -29,9 +29,10 @@ from peer.train.models.statistics import bounds_in_arrays
 from peer.train.script.flower.steps import ClientTrainer, FlowerClient
 from peer.train.script.joining import join_swarm
 from peer.train.script.leader import LeaderSession
-from peer.train.script.process import ScriptProcess, Stateful
+from peer.train.script.process import ScriptProcess
 from peer.train.script.script import Script
 from peer.train.script.session import ScriptSession
+from peer.train.script.state import Stateful
 
 Arrays = list[NDArray[Any]]
 ClientConfig = Mapping[str, Any] | Callable[[int], Mapping[str, Any]]

@@ -41,7 +41,7 @@ class OneStep(RoundLength):
 
     has_batches = False
     _common_steps = 1
-    _follows_rows = False
+    follows_rows = False
 
 
 class ClientLoop(ScriptLoop):

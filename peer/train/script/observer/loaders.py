@@ -45,10 +45,11 @@ class LoaderWatch:
         self._loaders: list[_Loader] = []
         self._most = self._accumulated = 1  # batches of a step
 
-    def after_step(self, step: int, num_calls: int) -> Epoch | None:
+    def after_step(self, step: int, total: int, num_calls: int) -> Epoch | None:
         """Return the epoch if this step shows it. The first step has trained on `num_calls` of the model; 0: unknown.
 
         A loop may fetch ahead, or call its model twice for a batch. So the second step corrects the first one.
+        `total` also counts the steps before this process.
         """
         if step == 1:
             self._loaders = list(filter(None, map(self._as_training_loader, _running())))
@@ -62,7 +63,7 @@ class LoaderWatch:
             return None
         loader = self._loaders[0]
         steps = math.ceil(loader.length / self._accumulated)
-        if step == steps and loader.length % self._accumulated and loader.given != loader.length:
+        if total == steps and loader.length % self._accumulated and loader.given != loader.length:
             steps = max(1, steps - 1)  # the last batches of the epoch have had no step of their own
         elif step > 2:
             return None

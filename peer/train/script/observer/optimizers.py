@@ -20,7 +20,8 @@ from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 from peer.train.failures import Attempt
-from peer.train.models.layout import is_quantized
+from peer.train.models.layout import is_quantized, local_part
+from peer.train.script.state import tensors_in
 
 SQUARES = "exp_avg_sq"
 RATES = ("lr", "initial_lr", "max_lr")  # the keys of a group of parameters; schedulers add the last two
@@ -64,11 +65,25 @@ class ScriptOptimizers:
         _watch_steps()
         for optimizer in _search():
             _steps.setdefault(optimizer, (0, 0))
+        self._eager = {type(one) for one in live_optimizers() if one.state}  # their steps may not build a state
+
+    @torch.no_grad()
+    def recover(self) -> None:
+        """Start the optimizers anew after NaN, which would stay in their state for good."""
+        for optimizer in live_optimizers():
+            tensors = [local_part(one) for one in tensors_in(optimizer.state)]
+            if type(optimizer) not in self._eager:
+                optimizer.state.clear()
+            elif not all(one.isfinite().all() for one in tensors):
+                for tensor in tensors:
+                    tensor.zero_()
 
     def facts(self) -> OptimizerFacts:
         working = self.working()
         groups = [group for one in working for group in one.param_groups]
-        trained = [parameters for one in (*working, *self._kept) if (parameters := _parameters_of(one))]
+        trained = [
+            parameters for one in (*working, *self._kept, *self._waiting()) if (parameters := _parameters_of(one))
+        ]
         is_sharded = any(hasattr(one, "device_mesh") and one.device_mesh.size() > 1 for one in self._model.parameters())
         return OptimizerFacts(
             are_several=any(one.isdisjoint(other) for one, other in combinations(trained, 2)),
@@ -88,6 +103,11 @@ class ScriptOptimizers:
         found = sorted(self._all(), key=lambda one: (_steps[one][1], one in self._kept))
         stepping = [one for one in found if _steps[one][0]]
         return [one for one in stepping if not any(_has_replaced(other, one) for other in stepping)] or found
+
+    def _waiting(self) -> list[Optimizer]:
+        """Return those without a step so far. A GAN may train its discriminator only after a warm-up."""
+        trained = {one for optimizer in self.working() for one in _parameters_of(optimizer)}
+        return [one for one in self._all() if not _steps[one][0] and trained.isdisjoint(_parameters_of(one))]
 
     def _all(self) -> list[Optimizer]:
         own = set(self._model.parameters())

@@ -138,6 +138,7 @@ class ScriptInPieces(ScriptSteps):
         if not (is_finite := math.isfinite(norm(local_C))):
             learner.note_divergence(gossip_step, local_C, piece.space)
             loop.has_local_model = False
+            self._recover()
         self._sent = _Sent(piece, local_C, store["x"][0, piece.span].clone())
         self._turns.take_arrival(store, piece)
         loop.stretch = self.length.stretch

@@ -1,0 +1,77 @@
+"""The position of the members' scripts in their loops.
+
+A post describes a line: the steps at one round, and those that each further round adds. So it rarely changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from peer.core.messages import Count
+from peer.core.sources import Source
+
+MAX_STEPS = 10**10
+COMMON_PASS = 1000  # the steps of a pass when sites are compared
+DRIFT = 0.02  # of the steps, by which a post without a pace may be outdated
+
+Steps = Annotated[float, msgspec.Meta(ge=0, le=MAX_STEPS)]
+Positive = Annotated[int, msgspec.Meta(ge=1, le=MAX_STEPS)]
+
+
+class Cadence(NamedTuple):
+    """How often a loop steps a scheduler. Both numbers are 0 if that is unknown."""
+
+    per_step: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
+    per_epoch: Annotated[int, msgspec.Meta(ge=0, le=1)] = 0
+
+
+class Position(msgspec.Struct, frozen=True, array_like=True):
+    """A loop at the start of `round`. A *pass* covers the site's samples once, and is usually the loop's epoch."""
+
+    round: Annotated[Count, Source.PUBLIC] = 0
+    steps: Annotated[Steps, Source.SIZE] = 0.0
+    pace: Annotated[Steps, Source.SIZE] = 0.0  # the steps of a cycle; 0 if the members do not train in each round
+    cycle: Annotated[Positive, Source.PUBLIC] = 1  # rounds; above 1 with pieces
+    pass_steps: Annotated[Positive, Source.SIZE] = 1
+    epoch_steps: Annotated[Positive, Source.SIZE] = 1
+    parts: Annotated[Count, Source.PUBLIC] = 0  # above 0: cycles end at so many equal parts of a pass
+    follows_rows: Annotated[bool, Source.PUBLIC] = True  # otherwise all sites take the same steps
+    batch_size: Annotated[Positive, Source.PUBLIC] = 1  # the samples of a step
+    accumulated: Annotated[Positive, Source.PUBLIC] = 1  # its batches
+    cadences: Annotated[tuple[Cadence, ...], Source.PUBLIC] = ()  # of the schedulers in `keep`
+    missed_epochs: Annotated[Steps, Source.PUBLIC] = 0.0
+    has_ended: Annotated[bool, Source.PUBLIC] = False
+
+    def at(self, round: int) -> Position:
+        """Return the position at the start of the cycle that has `round`."""
+        cycles = (round - self.round) // self.cycle
+        return replace(self, round=self.round + cycles * self.cycle, steps=max(0.0, self.steps + cycles * self.pace))
+
+    def steps_for(self, pass_steps: int) -> int:
+        """Return the matching steps of a site with another length of a pass."""
+        if not self.follows_rows:
+            return round(self.steps)
+        passes = self.steps / self.pass_steps
+        if not self.parts:
+            return round(passes * pass_steps)
+        return -(-round(passes * self.parts) * pass_steps // self.parts)
+
+    def predicts(self, later: Position) -> bool:
+        """Return whether this post makes a `later` one needless."""
+        expected = self.at(later.round)
+        error = abs(expected.steps - later.steps)
+        tolerance = self.pace / 4 or DRIFT * self.steps
+        return error <= tolerance and replace(expected, steps=later.steps) == later
+
+
+def swarm_position(posts: Iterable[Position]) -> Position | None:
+    """Return the median of the other members' posts. Loops that have ended count only if all have."""
+    found = list(posts)
+    found = [one for one in found if not one.has_ended] or found
+    latest = max((one.round for one in found), default=0)
+    found.sort(key=lambda one: (one.at(latest).steps_for(COMMON_PASS), one.round))
+    return found[len(found) // 2] if found else None

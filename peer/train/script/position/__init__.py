@@ -1,0 +1,1 @@
+"""Keeps a script's loop and schedules at the swarm's position."""

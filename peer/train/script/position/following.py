@@ -1,0 +1,146 @@
+"""Decides when a script has missed rounds, and describes its position to the other members. Imports torch.
+
+A site compares itself with the swarm only after a start or a gap. So an outdated post never moves an undisturbed site.
+A loop that cannot skip its whole lag takes longer rounds, or restarts if the lag is large.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from peer.config.editions import edition_of
+from peer.config.protocols import traits_of
+from peer.core.versions.position import Position
+from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM, SCHEDULE_BEHIND
+from peer.train.script.position.cursor import Guidance, Moves
+from peer.train.script.process import ScriptProcess
+from peer.train.script.round_length import RoundLength
+from peer.train.trainer.learner import Learner
+
+POST_WAIT_S = 10.0  # after a start or a gap, a post of another member has arrived by then
+STALE_ROUNDS = 2  # no member mixes a model that is older
+FAR_BEHIND = 0.1  # of the swarm's steps; so a site that is always too slow restarts ever more rarely
+SLEEP_S, SLEEP_ROUNDS = 10.0, 10  # without common rounds, a pause that is longer than both is a gap
+
+
+class Following:
+    """Guides the loop in `process`. The caller keeps `swarm` up to date, and `on_post` gets this site's position."""
+
+    def __init__(self, learner: Learner, process: ScriptProcess, length: RoundLength) -> None:
+        self.swarm: Position | None = None
+        self.on_post: Callable[[Position], None] = lambda _: None
+        self._learner, self._process, self._length = learner, process, length
+        self._cursor = process.state.cursor
+        self._has_common_rounds = traits_of(learner.config.protocol).mixes_in_rounds
+        self._may_jump = edition_of(learner.config).shares_position
+        self._round: int | None = None  # of the current steps
+        self._began_at = self._round_s = math.inf
+        self._gap_at: float | None = None  # None: this site is not behind
+        self._goal: Position | None = None
+        self._idle_round: int | None = None
+
+    def sits_out(self) -> bool:
+        """Return whether the first round gets no steps, because the device will drop its model to catch up."""
+        if self._round is not None or not (self._may_jump and self._has_common_rounds):
+            return False
+        swarm, round = self.swarm, self._learner.round
+        if self._idle_round is None and swarm and not swarm.has_ended and swarm.round > round + STALE_ROUNDS:
+            self._idle_round = round
+        return round == self._idle_round
+
+    def begin(self, round: int) -> None:
+        """Prepare the steps of `round`."""
+        cursor, place, swarm = self._cursor, self._cursor.place, self.swarm
+        place.has_company |= round == 0 if swarm is None else not swarm.has_ended
+        if self._is_after_gap(round):
+            self._gap_at = self._began_at
+        self._round, self._goal = round, None
+        if self._gap_at is not None and swarm is not None and place.has_company:
+            self._goal = swarm.at(round)
+        elif self._gap_at is not None and self._began_at > self._gap_at + POST_WAIT_S:
+            self._gap_at = None
+        guidance = Guidance(self._goal if self._may_jump else None, place.pass_steps or self._length.known_epoch)
+        if self._goal is not None and not guidance.pass_steps:
+            guess = math.ceil(self._learner.oracle.num_samples / (self._length.batch_size or self._goal.batch_size))
+            guidance = guidance._replace(pass_steps=guess, is_guess=True)
+        if guidance != cursor.guidance:
+            self._process.guide(guidance)
+
+    @property
+    def needs_restart(self) -> bool:
+        """Whether the loop is far behind, and can move only at its start."""
+        cursor = self._cursor
+        if self._goal is None or cursor.moves is not Moves.AT_START or not cursor.has_stepped:
+            return False
+        lag = cursor.goal_steps - cursor.place.steps
+        return lag > max(cursor.stride, self._length.steps, FAR_BEHIND * cursor.goal_steps)
+
+    def note_step(self, *, is_first: bool) -> None:
+        """Call this after a step, which `is_first` of its round or not. The loop has then made its move."""
+        cursor, length = self._cursor, self._length
+        cursor.place.pass_steps = length.known_epoch or length.own_epoch
+        length.counts_epochs = self._may_jump and cursor.counts_epochs
+        if cursor.moves is not Moves.NEVER:
+            length.move_to(cursor.place.steps)
+        if is_first and self._goal is not None:
+            self._compare(self._goal)
+        if is_first and not length.turn and (self._goal is None or self._gap_at is None):
+            self.on_post(self._position(cursor.place.steps - 1))
+
+    def note_end(self) -> None:
+        self.on_post(replace(self._position(self._cursor.place.steps), pace=0.0, parts=0, has_ended=True))
+
+    def _is_after_gap(self, round: int) -> bool:
+        now, usual_s = self._learner.clock(), self._round_s
+        self._round_s, self._began_at = abs(now - self._began_at), now
+        if self._round is None:
+            return bool(self._cursor.place.steps or self.swarm or (round and self._has_common_rounds))
+        if self._has_common_rounds:
+            return round > self._round + 1
+        return self._round_s > max(SLEEP_S, SLEEP_ROUNDS * usual_s)
+
+    def _compare(self, goal: Position) -> None:
+        cursor, length = self._cursor, self._length
+        goal_steps = goal.steps_for(cursor.place.pass_steps)
+        lag = goal_steps - (cursor.place.steps - 1)
+        if not self._may_jump or cursor.moves is Moves.NEVER:
+            self._gap_at = None
+            self._report_lag(lag)
+            return
+        if goal.pace and lag > -length.steps:
+            length.catch_up(goal_steps, turn=(self._round or 0) - goal.round)
+        if not goal.pace or (lag <= 0 and not length.turn):
+            self._gap_at = None
+        if cursor.place.missed and cursor.schedules.is_one_left_out:
+            self._learner.on_notice(SCHEDULE_BEHIND, "The script has skipped steps, but a scheduler could not follow.")
+
+    def _report_lag(self, lag: int) -> None:
+        cursor = self._cursor
+        ends_with_all = self._learner.config.total_rounds or self._process.state.counts_rounds
+        if lag > self._length.steps and (cursor.schedules.cadences or not ends_with_all):
+            says = (
+                f"The script is {lag / cursor.epoch_steps:,.1f} epochs behind the other sites, so the final model may"
+                " forget their data."
+            )
+            self._learner.on_notice(BEHIND if self._may_jump else BEHIND_IN_OLD_SWARM, says)
+
+    def _position(self, steps: int) -> Position:
+        cursor, length = self._cursor, self._length
+        cursor.schedules.learn(cursor.point)
+        return Position(
+            round=self._round or 0,
+            steps=steps,
+            pace=length.pace if self._has_common_rounds else 0.0,
+            cycle=self._learner.turns.count,
+            pass_steps=cursor.place.pass_steps or cursor.epoch_steps,
+            epoch_steps=cursor.epoch_steps,
+            parts=length.parts,
+            follows_rows=length.follows_rows,
+            batch_size=length.batch_size or self._learner.config.batch_size,
+            accumulated=cursor.place.accumulated or 1,
+            cadences=tuple(cursor.schedules.cadences),
+            missed_epochs=round(cursor.place.missed / cursor.epoch_steps, 2),
+        )
