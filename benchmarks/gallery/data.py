@@ -16,7 +16,7 @@ from benchmarks.gallery.scripts.language import CONTEXT
 from benchmarks.gallery.site import Rows
 from benchmarks.gossip import read_images
 
-Split = Literal["alike", "classes", "home", "cameras", "unequal", "in order"]
+Split = Literal["alike", "classes", "home", "cameras", "unequal", "unequal classes", "in order"]
 
 AT_HOME = 0.8  # of a class, with the split "home"
 CAMERAS = ((1.0, 0.0), (0.4, 0.0), (0.4, 0.6), (1.6, -0.3))  # contrast and brightness
@@ -99,6 +99,8 @@ def divided(rows: Rows, count: int, num_sites: int, split: Split) -> list[Rows]:
         site_of = torch.where(is_at_home, torch.randperm(10)[targets] % num_sites, site_of)
     elif split == "unequal":
         site_of = torch.multinomial(torch.logspace(0, 1, num_sites), len(places), replacement=True)
+    elif split == "unequal classes":  # of three sites, the last has six classes
+        site_of = torch.tensor([0, 0, 1, 1, 2, 2, 2, 2, 2, 2])[torch.randperm(10)][targets]
     elif split == "in order":
         site_of = places * num_sites // len(rows[0])
     return [seen_at(site, (inputs[site_of == site], targets[site_of == site]), split) for site in range(num_sites)]

@@ -43,13 +43,13 @@ class Run:
         self._model = sites[0].new_model(case.module.network)
 
     def with_fedavg(self) -> Figures:
-        return self._figures(self._sites, FedAvg(self._sites).run(self._case.module.train))
+        return self.figures(self._sites, FedAvg(self._sites).run(self._case.module.train))
 
     def in_one_place(self) -> Figures:
         """Run the script on the rows of all sites, for the same epochs."""
         rows, validation = _joined([one.rows for one in self._sites]), _joined([one.validation for one in self._sites])
         site = self._sites[0]._replace(rows=rows, validation=validation)
-        return self._figures([site] * len(self._sites), FedAvg([site]).run(self._case.module.train))
+        return self.figures([site] * len(self._sites), FedAvg([site]).run(self._case.module.train))
 
     def as_swarm(self, settings: Sequence[str]) -> Figures:
         """Run real daemons. Raises `SystemExit` if they give no export."""
@@ -61,16 +61,16 @@ class Run:
         demo += ["--upload-mbit", str(case.upload_mbit_s)] if case.upload_mbit_s else []
         script = [sys.executable, "-m", case.module.__name__, "site-{site}.pt"]
         environment = os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-        began_s = _processor_time_s()
+        began_s = processor_time_s()
         with (folder / "demo.log").open("w") as log:
             subprocess.run([*demo, "--", *script], cwd=folder, env=environment, stdout=log, stderr=log, check=False)
-        self.processor_s = _processor_time_s() - began_s
+        self.processor_s = processor_time_s() - began_s
         export = folder / "demo-output" / "model" / "model.safetensors"
         if not export.exists():
             raise SystemExit(f"the demo has failed:\n{(folder / 'demo.log').read_text()[-2000:]}")
-        return self._figures(self._sites, safetensors.torch.load_file(export))
+        return self.figures(self._sites, safetensors.torch.load_file(export))
 
-    def _figures(self, sites: Sequence[Site], export: dict[str, Tensor]) -> Figures:
+    def figures(self, sites: Sequence[Site], export: dict[str, Tensor]) -> Figures:
         last = self._score([torch.load(site.path_of("last")) for site in sites])
         has_best = sites[0].path_of("best").exists()
         best = self._score([torch.load(site.path_of("best")) for site in sites]) if has_best else None
@@ -92,6 +92,7 @@ def _joined(parts: Sequence[Rows]) -> Rows:
     return torch.cat([inputs for inputs, _ in parts]), torch.cat([targets for _, targets in parts])
 
 
-def _processor_time_s() -> float:
+def processor_time_s() -> float:
+    """Return the time of all child processes that have ended."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,6 +27,7 @@ class Site(NamedTuple):
     batch_size: int
     width: int
     has_own_statistics: bool
+    stops_at: float = math.inf  # the epoch before which a disturbed script leaves its loop
 
     @classmethod
     def of_command(cls) -> Site:
