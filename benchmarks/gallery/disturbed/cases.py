@@ -24,7 +24,9 @@ class Variant(NamedTuple):
 MAIN = {"adam": Variant(ADAM), "sgd": Variant(SGD)}
 VARIANTS = {
     **{name: Variant(SGD, name) for name in ("dfedsam-mgs", "modest", "vc-average", "monna", "dadao")},
-    "pieces": Variant(ADAM._replace(script="averaged"), settings=(("method.pieces", True), ("method.codec", "half"))),
+    "pieces": Variant(
+        ADAM._replace(script="averaged"), settings=(("method.pieces", True), ("method.codec", {"name": "half"}))
+    ),
     "lightning": Variant(ADAM._replace(script="with_lightning"), has_fedavg=False),
     "transformers": Variant(ADAM._replace(script="with_transformers"), has_fedavg=False),
     "unequal": Variant(ADAM._replace(split="unequal classes")),
