@@ -44,6 +44,7 @@ import trio
 from starlette.routing import Route
 
 from peer.admission.settings import check_unchanged, save_file_copy
+from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -101,7 +102,7 @@ from peer.node.net_options import (
     transport_limits,
     websocket_config,
 )
-from peer.node.node import Node, new_membership
+from peer.node.node import DIVERGED, Node, new_membership
 from peer.node.wiring import WiredFamily
 from peer.release import AGENT
 from peer.runner import CurrentLearning
@@ -468,6 +469,7 @@ class Daemon:
             on_incarnation_behind=self._on_incarnation_behind,
             offload=offload,
             notices=self.notices,
+            excused=DIVERGED if swarm.task.name == SCRIPT_TASK else (),
         )
 
     def _make_state(self, wall_clock: WallClock) -> SharedState:

@@ -108,7 +108,8 @@ def run(
     `murmuration run DIR -- python train.py` trains with a script that calls `murmuration.join`.
 
     With --until-done, the command ends when the version exists and the online members have it. It waits up to 10
-    minutes for sites that have gone offline. Three failures without progress end it too.
+    minutes for sites that have gone offline, and up to 6 hours for the starting members. Three failures without
+    progress end it too.
     """
     if new_run and not script:
         raise click.UsageError("--new-run needs a script: `murmuration run DIR --new-run -- python train.py`")

@@ -43,6 +43,7 @@ class Sites:
         self.rule = rule
         self.influence = influence or Influence(node.membership.own_id)
         self.newest = Weighting()  # the last result of `weighting`
+        self.num_given_up = 0  # members whose scripts keep failing, so the first round does not wait for them
         self._node = node
         self._has_one_mean = has_one_mean
         self._has_published_veto = False  # any online member

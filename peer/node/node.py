@@ -47,6 +47,7 @@ from topology.families.base import Family
 from topology.graph import Graph
 
 INVALID_MODEL = ("bad_file", "wrong_shape", "not_finite", "norm_too_large", "negative_variance", "bad_weight")
+DIVERGED = ("not_finite", "norm_too_large")  # an honest script can cause these
 INVALID_S = 600.0  # for so long, an invalid model explains a missing link; its ban and the next dial take less
 
 log = structlog.get_logger()
@@ -105,6 +106,7 @@ class Node:
         uplink: Uplink | None = None,
         offload: Offload = trio.to_thread.run_sync,
         notices: Notices | None = None,
+        excused: tuple[str, ...] = (),
     ) -> None:
         self.notices = notices or Notices()
         self.links = links
@@ -132,6 +134,7 @@ class Node:
         self.view_changed = trio.Event()  # set and replaced each time the neighbours are recomputed
         self.state: SharedState | None = None  # set this before `run`
         self.layouts: LayoutChecker | None = None  # the same
+        self.excused = excused  # faults of members that cost only the model, and not the link
         self.graph: Graph[PeerId] = Graph({})  # of all members that train; not updated while this device does not
         self._invalid_at: dict[PeerId, float] = {}  # when a member's model has last failed the check
         self._shell: ProtocolShell | None = None
@@ -352,15 +355,16 @@ class Node:
         if kind == "wrong_space" and self.layouts is not None:
             self.nursery.start_soon(self.layouts.explain, peer)
             return
-        ban_s = self.links.settings.ban_s
+        is_excused = kind in self.excused and peer in self.membership.known()
+        ban_s = 0.0 if is_excused else self.links.settings.ban_s
         self.faults.note(kind, peer, ban_s=ban_s)
         if kind in INVALID_MODEL and peer in self.membership.known():
             self._invalid_at[peer] = trio.current_time()
-        if self._nursery is not None:
+        if self._nursery is not None and not is_excused:
             self._nursery.start_soon(self.links.drop, peer, kind, ban_s)
 
     def has_sent_invalid_model(self, peer: PeerId) -> bool:
-        """Return whether a member's link was closed lately, because its model failed the check."""
+        """Return whether a member's model has failed the check lately."""
         return trio.current_time() < self._invalid_at.get(peer, -math.inf) + INVALID_S
 
     def leave_out(self, peer: PeerId) -> None:

@@ -13,6 +13,7 @@ from peer.core.versions.log import stamp_of
 from peer.core.versions.planning import MAX_AT_ONCE
 from peer.errors import InvalidModelError, NetError, StoreError
 from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.node.node import DIVERGED
 from peer.store.content_index import MERGED_MODEL, NEXT_VERSION
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
@@ -120,7 +121,7 @@ class ModelAverager:
 
     def _leave_out(self, peer: PeerId, reason: str) -> None:
         log.warning("model_not_in_version", peer=peer, reason=reason)
-        self._cause = reason
+        self._cause = f"a model has diverged: {reason}" if reason in DIVERGED else reason
 
     async def _merge(self, parts: Sequence[tuple[StoredObject, float]]) -> tuple[StoredObject, float]:
         total = sum(weight for _, weight in parts)

@@ -1,6 +1,7 @@
 """Decides when a run with `--until-done` ends, and whether it is a success. It does no I/O.
 
     the device cannot go on                  ─▶ a failure, at once
+    too few members have come for the start  ─▶ wait for them ─▶ a failure
     it is idle, and too few members train    ─▶ wait for them ─▶ a failure
     it has the version, and its script ended ─▶ wait for the members that lack the version ─▶ the version decides
 
@@ -21,22 +22,9 @@ from peer.quoting import listed, short_id
 MAX_FAILURES = 3  # without progress
 OFFLINE_WAIT_S = 600.0  # enough for a restart; the job keeps its GPUs meanwhile
 ONLINE_WAIT_S = 3600.0  # for a download or a member's last rounds, which may never end
+START_WAIT_S = 6 * 3600.0  # the job of another site may still be in its queue
 MEETING_S = 10.0  # a device that has just started has the news of the online members after this time
 SETTLING_S = 2.0  # posts that are under way may still call for another version
-
-
-class FailureCount:
-    """Counts a trainer's failures since it last reached a new step. Repeating lost steps is no progress."""
-
-    def __init__(self) -> None:
-        self.number = 0
-        self._most_steps = 0
-
-    def note(self, steps: int, num_new_failures: int) -> None:
-        if steps > self._most_steps:
-            self._most_steps = steps
-            self.number = 0
-        self.number += num_new_failures
 
 
 class RunEnd(NamedTuple):
@@ -97,6 +85,11 @@ def names_of(survey: Survey, peers: Iterable[PeerId]) -> str:
     return listed(sorted(survey.name_of(peer) or short_id(peer) for peer in peers))
 
 
+def duration(wait_s: float) -> str:
+    """Return one of the waits for a sentence."""
+    return f"{wait_s / 3600:.0f} hours" if wait_s > ONLINE_WAIT_S else f"{wait_s / 60:.0f} minutes"
+
+
 def failing_members(survey: Survey) -> set[PeerId]:
     """Return the members whose trainers fail again and again, or did so when they went offline."""
     return {peer for peer, posts in survey.posts.items() if posts.run and posts.run.keeps_failing} - survey.gone
@@ -108,11 +101,22 @@ def _outlook(survey: Survey, local: LocalRun, own_id: PeerId) -> Outlook | None:
         remedy = turn_on if survey.founders else "`murmuration swarm new` makes a swarm with versions."
         return Outlook(RunEnd("unfit", f"This swarm makes no versions, which --until-done needs. {remedy}"), 0.0)
     if local.version is not None:
-        return _handing_over(survey, local.version, own_id)
+        return _handing_over(survey, _with_failed_starts(survey, local.version), own_id)
+    if local.awaits_start and not failing_members(survey) - {own_id}:
+        says = f"Training has not begun, because too few members have come within {duration(START_WAIT_S)}."
+        end = RunEnd("failure", f"{says} All starting members must run at the same time.")
+        return Outlook(end, START_WAIT_S, "the other starting members")
     if needed := _needed_members(survey, local) - {own_id}:
         awaited = f"{names_of(survey, needed)} (offline, paused or failing)"
         return Outlook(RunEnd("failure", f"No version can be agreed without {awaited}."), OFFLINE_WAIT_S, awaited)
     return None
+
+
+def _with_failed_starts(survey: Survey, end: RunEnd) -> RunEnd:
+    """A version does not list a site that has never loaded its data, so it does not look partial."""
+    if unknown := failing_members(survey) - survey.sites.keys():
+        return RunEnd("failure", f"{end.says} It lacks {names_of(survey, unknown)}, where each start has failed.")
+    return end
 
 
 def _handing_over(survey: Survey, end: RunEnd, own_id: PeerId) -> Outlook:
@@ -140,7 +144,7 @@ def _lacks_version(survey: Survey, peer: PeerId) -> bool:
 
 
 def _needed_members(survey: Survey, local: LocalRun) -> set[PeerId]:
-    """Return the absent members that keep this device waiting. A member that has not begun may still be in a queue."""
+    """Return the absent members that keep this device waiting."""
     failing = failing_members(survey)
     if local.awaits_start:
         return failing

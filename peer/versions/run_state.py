@@ -1,4 +1,4 @@
-"""Publishes how this device's run has ended, and shows the failed scripts and trainers of all members."""
+"""Publishes how this device's run has ended, withdraws a failing script, and shows the failures of all members."""
 
 from __future__ import annotations
 
@@ -7,42 +7,53 @@ from collections.abc import Callable, Collection
 import trio
 from msgspec.structs import replace
 
+from peer.config.components import SCRIPT_TASK
 from peer.core.messages import PeerId
+from peer.core.versions.failures import REPEATED, FailedStarts, FailureCount, Withdrawal
 from peer.core.versions.posts import RunState
+from peer.learning.shell import LearningLoop
+from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.node.node import Node
 from peer.status.notices import Notices
 from peer.status.versions import VersionRow, VersionStatus
 from peer.status.waiting import Wait
-from peer.versions.completion import FailureCount, failing_members, names_of
+from peer.versions.completion import failing_members, names_of
 from peer.versions.posts import LOOK_S, RUN, PostBoard
 
-REPEATED = 2  # failures without progress; a restart often mends a single one
 OWN_FAILURE, FAILING_SITES, FAILED_SCRIPTS = "failure", "failing sites", "failed scripts"  # topics of notices
 
 
 class RunReporter:
     """Reports on one device, over all its learning loops. `status()` is None while versions are off."""
 
-    def __init__(self, board: PostBoard, notices: Notices, status: Callable[[], VersionStatus | None]) -> None:
+    def __init__(
+        self, board: PostBoard, node: Node, notices: Notices, status: Callable[[], VersionStatus | None]
+    ) -> None:
         self.supervisor: TrainerSupervisor | None = None
         self.failures = FailureCount()
         self._board = board
+        self._node = node
+        self._sites: Sites | None = None
+        self._withdrawal = Withdrawal()
+        self._failed_starts = FailedStarts()
         self._notices = notices
         self._status = status
         self._num_counted = 0  # of the crashes under `supervisor`
         self._last_error = ""
         self._outdated = trio.Event()
 
-    def follow(self, supervisor: TrainerSupervisor) -> None:
+    def follow(self, learning: LearningLoop) -> None:
         """Switch to the trainer of a new learning loop."""
-        self.supervisor = supervisor
+        self.supervisor = learning.supervisor
+        self._sites = learning.sites
         self._num_counted = 0
 
     @property
     def has_stopped_training(self) -> bool:
         """Whether this device trains again only after news, or has no running trainer."""
         survey = self._board.survey()
-        if self._board.own_id not in survey.learners:
+        if self._board.own_id not in survey.learners and not self._withdrawal.is_withdrawn:
             return True
         if self.supervisor is None:
             return False
@@ -98,9 +109,23 @@ class RunReporter:
         """Count failures and update the notices, until cancelled. This continues while `publish` waits for members."""
         while True:
             self._show_failures()
+            if self._board.settings.genesis.task.name == SCRIPT_TASK:
+                self._leave_out_failing()
             if self._post() != self._board.own.run:
                 self._outdated.set()
             await trio.sleep(LOOK_S)
+
+    def _leave_out_failing(self) -> None:
+        if self.supervisor is None or self._sites is None:
+            return
+        survey, now = self._board.survey(), trio.current_time()
+        others = failing_members(survey) - survey.learners - {self._board.own_id}
+        self._sites.num_given_up = self._failed_starts.count(others, now)
+        was_withdrawn = self._withdrawal.is_withdrawn
+        self._withdrawal.note(self.failures.number, now, is_up=self.supervisor.is_open)
+        if was_withdrawn or self._withdrawal.is_withdrawn:  # repeated, because the end of a pause also sets it
+            self._node.membership.update_own(trains=not self._withdrawal.is_withdrawn)
+            self._node.flush()
 
     def _show_failures(self) -> None:
         if self.supervisor is not None:

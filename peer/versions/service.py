@@ -84,7 +84,7 @@ class VersionService:
         self._member_log = MemberLog(self._files, self._board.own_id)
         self._shared_state = state
         self._position = PositionRelay(self._board)
-        self._run = RunReporter(self._board, device.notices, self.status)
+        self._run = RunReporter(self._board, device.node, device.notices, self.status)
 
     @property
     def is_on(self) -> bool:
@@ -126,7 +126,7 @@ class VersionService:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
         self._learning = learning
         self._position.follow(learning.supervisor.executor)
-        self._run.follow(learning.supervisor)
+        self._run.follow(learning)
         if not swarm.rounds.versions:
             await learning.run()
             return

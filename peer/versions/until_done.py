@@ -15,7 +15,7 @@ from peer.status.device import Status
 from peer.status.notices import Notices
 from peer.status.versions import VersionRow
 from peer.status.waiting import Wait
-from peer.versions.completion import MAX_FAILURES, Completion, LocalRun, Outlook, RunEnd
+from peer.versions.completion import MAX_FAILURES, Completion, LocalRun, Outlook, RunEnd, duration
 from peer.versions.posts import LOOK_S, PostBoard
 from peer.versions.run_state import RunReporter
 
@@ -91,7 +91,7 @@ class UntilDone:
 
     def _show_wait(self, outlook: Outlook | None) -> None:
         if outlook is not None and outlook.awaited:
-            says = f"This command waits up to {outlook.wait_s / 60:.0f} minutes for {outlook.awaited}."
+            says = f"This command waits up to {duration(outlook.wait_s)} for {outlook.awaited}."
         elif self._is_endless():
             says = (
                 "This training has no last round and no measured progress, so only `murmuration swarm finish` ends it."

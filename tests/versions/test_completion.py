@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
+from peer.core.versions.failures import FailureCount
 from peer.core.versions.log import SignedEvaluation
 from peer.core.versions.posts import RunState
 from peer.status.versions import VersionRow
@@ -12,8 +13,8 @@ from peer.versions.completion import (
     MEETING_S,
     OFFLINE_WAIT_S,
     ONLINE_WAIT_S,
+    START_WAIT_S,
     Completion,
-    FailureCount,
     LocalRun,
     RunEnd,
 )
@@ -27,7 +28,7 @@ STAGES = {"A": "done", "B": "done"}
 def ending(survey, local):
     """Return the time and the result of A's end if nothing changes, or None."""
     completion = Completion("A", 0.0)
-    for now in (0.0, *(at + off for at in (MEETING_S, OFFLINE_WAIT_S, ONLINE_WAIT_S) for off in (-1, 0))):
+    for now in (0.0, *(at + off for at in (MEETING_S, OFFLINE_WAIT_S, ONLINE_WAIT_S, START_WAIT_S) for off in (-1, 0))):
         if end := completion.end(survey, local, now):
             return now, end.result
     return None
@@ -67,7 +68,7 @@ def test_an_older_member_shows_the_version_by_its_evaluation():
         (READY._replace(script_failure="It has failed."), (OFFLINE_WAIT_S, "failure")),
         (LocalRun(), None),
         (LocalRun(is_idle=True, is_script_running=True), (OFFLINE_WAIT_S, "failure")),
-        (LocalRun(awaits_start=True), None),
+        (LocalRun(awaits_start=True), (START_WAIT_S, "failure")),
         (LocalRun(has_versions=False), (MEETING_S, "unfit")),
         (LocalRun(obstacle=RunEnd("failure", "")), (0.0, "failure")),
     ],
@@ -79,8 +80,13 @@ def test_the_end_while_the_other_site_is_offline(local, end):
 @pytest.mark.parametrize("local", [LocalRun(is_idle=True), LocalRun(awaits_start=True)])
 def test_a_site_that_keeps_failing_counts_as_offline(local):
     survey = survey_of(STAGES)
-    assert ending(survey, local) is None
+    assert ending(survey, local) == ((START_WAIT_S, "failure") if local.awaits_start else None)
     assert ending(posting(survey, "B", run=RunState(keeps_failing=True)), local) == (OFFLINE_WAIT_S, "failure")
+
+
+def test_a_version_without_a_site_that_never_started_is_no_success():
+    survey = posting(finished("AB", RunState(1, NEWEST)), "C", run=RunState(keeps_failing=True))
+    assert ending(survey, READY) == (MEETING_S, "failure")
 
 
 def test_the_wait_begins_again_after_a_site_has_reconnected():

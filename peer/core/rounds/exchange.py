@@ -308,8 +308,13 @@ class ExchangeCore:
 
     def gossip_step_of(self, peer: PeerId) -> int:
         """Return the newest gossip step that a neighbour is known to have begun, or -1."""
-        entry = self.newest_of(peer)
-        return -1 if entry is None else entry.manifest.round
+        manifest = self.last_checked(peer)
+        return -1 if manifest is None else manifest.round
+
+    def last_checked(self, peer: PeerId) -> Manifest | None:
+        """Return the manifest of a neighbour's newest snapshot, also if that was rejected."""
+        entry, rejected = self.newest_of(peer), self.stragglers.rejected.get(peer)
+        return rejected if entry is None or (rejected and rejected.seq > entry.manifest.seq) else entry.manifest
 
     def is_awaited(self) -> bool:
         """Return whether another member has begun the current gossip step."""

@@ -13,7 +13,7 @@ reports work, so the whole swarm slows down to its slowest member. A device with
 running downloads, because a large model on a slow line would otherwise always be late.
 
 *Idleness.* A neighbour whose trainer is dead reports nothing. It costs one deadline, and is then *idle*: nothing waits
-for it until it works again.
+for it until it works again. Nothing waits either for a neighbour whose snapshot of this gossip step was rejected.
 
 A check of the quorum costs O(neighbours).
 """
@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from peer.core.messages import PeerId
+from peer.core.messages import Manifest, PeerId
 from peer.core.rounds.delivery import SnapshotDelivery
 from peer.core.rounds.snapshots import MAX_CATCH_UP_STEP, ExchangeConfig
 from topology.families.hops import MAX_GROUP
@@ -48,6 +48,7 @@ class Stragglers:
 
     def __init__(self, config: ExchangeConfig, delivery: SnapshotDelivery) -> None:
         self.reports: dict[PeerId, Report] = {}  # the newest of each linked peer
+        self.rejected: dict[PeerId, Manifest] = {}  # the last such snapshot of each peer that has kept its link
         self.latest = 0  # the highest gossip step that was ever reported
         self.deadline = math.inf  # of the current gathering
         self.are_hops_exact = math.ceil(config.quorum * MAX_MATES) == MAX_MATES  # each group needs all its models
@@ -79,7 +80,13 @@ class Stragglers:
         """Record that this device has waited for a peer in vain."""
         self._idle[peer] = gossip_step
 
+    def note_rejected(self, peer: PeerId, manifest: Manifest) -> None:
+        """Record that a peer has sent its snapshot, although it cannot be mixed."""
+        if peer in self._delivery.linked:
+            self.rejected[peer] = manifest
+
     def link_down(self, peer: PeerId) -> None:
+        self.rejected.pop(peer, None)
         self.reports.pop(peer, None)
         self._idle.pop(peer, None)
 
@@ -101,6 +108,8 @@ class Stragglers:
         inbox = self._delivery.inbox
         fresh = [peer for peer in linked if inbox.is_fresh(peer, gossip_step)]
         late = [peer for peer in linked if not inbox.is_fresh(peer, gossip_step)]
+        if self.rejected:
+            late = self._late(gossip_step)
         if self._idle:
             expected = [peer for peer in late if peer not in self._idle or self._coming_until(peer, gossip_step) > now]
             late = expected if fresh or expected else late
@@ -142,7 +151,8 @@ class Stragglers:
 
     def _late(self, gossip_step: int) -> list[PeerId]:
         inbox = self._delivery.inbox
-        return [peer for peer in self._delivery.linked_neighbours() if not inbox.is_fresh(peer, gossip_step)]
+        late = (peer for peer in self._delivery.linked_neighbours() if not inbox.is_fresh(peer, gossip_step))
+        return [peer for peer in late if peer not in self.rejected or self.rejected[peer].round < gossip_step]
 
     def _coming_until(self, peer: PeerId, gossip_step: int) -> float:
         """Return until when a snapshot of `peer` is coming. A neighbour that is far behind must catch up first."""

@@ -117,8 +117,8 @@ class ScriptEnd(Observer):
         if not self._has_partners:
             self._seen = {peer: seen for peer, seen in self._seen.items() if peer in core.neighbours}
         for peer in core.neighbours:
-            if (entry := core.newest_of(peer)) is not None:
-                round, steps = entry.manifest.round // core.config.gossip_steps, entry.manifest.steps
+            if (manifest := core.last_checked(peer)) is not None:
+                round, steps = manifest.round // core.config.gossip_steps, manifest.steps
                 before = self._seen.get(peer)
                 if before is None or before.round != round:
                     self._seen[peer] = _Seen(round, steps, None if before is None else steps != before.steps)

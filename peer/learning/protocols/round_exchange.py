@@ -162,6 +162,8 @@ class RoundExchange(CoreShell[ExchangeCore]):
         if reason is None:
             self.core.abandon(check.peer, check.manifest, now)
         else:
+            if reason in self.node.excused:
+                self.core.stragglers.note_rejected(check.peer, check.manifest)
             self.core.checked(check.peer, check.manifest, reason, now)
             self.wake_loop()
         self.node.flush()

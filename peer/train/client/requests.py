@@ -102,7 +102,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
 
 
 class SnapshotVerdict(msgspec.Struct, frozen=True):
-    """The result of `CheckSnapshot`. `reason` is empty for a valid model. Otherwise the daemon disconnects the sender.
+    """The result of `CheckSnapshot`. `reason` is empty for a valid model. Otherwise `Node.punish` judges the sender.
 
     Reasons: `bad_file`, `wrong_shape`, `not_finite`, `norm_too_large`, `negative_variance`, `bad_weight`.
     """
