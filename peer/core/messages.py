@@ -27,6 +27,7 @@ PROTOCOL_VERSION = 1
 MAX_ADDRESSES = 8
 MAX_RECORDS = 64  # per message, so a longer list needs several
 MAX_MISSING = 128  # members that a `SumOffer` names
+MAX_RATE = 1e9  # in a `LocalRate`
 MAX_TRANSFER_S = 1e6  # that an `Arrival` reports
 MAX_GRANTS = 4  # longest chain from the founder of a private swarm to a member
 
@@ -174,6 +175,12 @@ class Arrival(Message, frozen=True):
     """Reports how long the receiver's last snapshot took (`rounds.pace`). Unknown before version 0.6.0."""
 
     took_s: Annotated[float, msgspec.Meta(ge=0, le=MAX_TRANSFER_S)]
+
+
+class LocalRate(Message, frozen=True):
+    """The learning rate after a script's newest round. Only swarms with an edition send it."""
+
+    rate: Annotated[float, msgspec.Meta(ge=0, le=MAX_RATE)]
 
 
 SumMessage = SumRequest | SumOffer | NoSum | Arrival

@@ -12,6 +12,7 @@ from peer.core.messages import (
     FileRequest,
     Goodbye,
     Hello,
+    LocalRate,
     Offer,
     OfferAck,
     Queued,
@@ -38,6 +39,7 @@ LinkMessage = (
     | ChangeOffer
     | OfferAck
     | Working
+    | LocalRate
     | SumMessage
     | PairMessage
     | MassMessage

@@ -13,6 +13,7 @@ import trio
 
 from peer.config.components import SCRIPT_TASK, codec_name, has_flower_app
 from peer.config.disclosure import Disclosure
+from peer.config.editions import edition_of
 from peer.config.features import features_of, hops_of, pace_of
 from peer.config.peer_file import store_for
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
@@ -37,6 +38,7 @@ from peer.core.step_throttle import StepThrottle
 from peer.core.timers import Backoff, UnitTime
 from peer.errors import ConfigError
 from peer.identity import is_authentic, peer_id_of, signed
+from peer.learning.parts.attendance import Attendance
 from peer.learning.parts.deltas import ChangeFiles
 from peer.learning.parts.endings import FinalModel, Freeze, GroupMerge, SecretMerge
 from peer.learning.parts.flower_app import AppEnding, AppServer, AppTurn
@@ -56,7 +58,7 @@ from peer.learning.protocols.pairs import GraphFit, PairLearning
 from peer.learning.protocols.pushes import PushLearning
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_partners import RoundPartners, kept_snapshots
-from peer.learning.protocols.round_parts import Ending, RoundParts
+from peer.learning.protocols.round_parts import Ending, Gather, RoundParts
 from peer.learning.protocols.rounds import RoundLearning, RoundOptions
 from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMergeOptions, SecretMergeShell, masked_bytes
 from peer.learning.protocols.snapshot_files import SnapshotWriter, WholeFiles
@@ -327,11 +329,15 @@ class LearningFactory:
         )
         weights = WeightRecord(supervisor.progress, script_end.has_ended_early)
         observers = (weights, app, pause, script_end, RoundLog(supervisor.progress, self._on_round))
+        gather: Gather = Overlap(supervisor, needs_pieces=not config.overlap).gather
+        may_share = Disclosure.for_swarm(swarm).allows(Source.HELD_OUT_SCORE)
+        if swarm.task.name == SCRIPT_TASK and app is None and may_share and edition_of(swarm.method).remembers_sites:
+            gather = Attendance(gather, supervisor.progress).gather
         starts_from_newest = self._peer.swarm.start_from == "newest"
         return RoundParts(
             beginning=NewestModel(supervisor, self._content.newest, adoption) if starts_from_newest else None,
             gate=script_end if app is None else AppTurn(script_end, app),
-            gather=Overlap(supervisor, needs_pieces=not config.overlap).gather,
+            gather=gather,
             observers=[observer for observer in observers if observer is not None],
             ending=self._ending(protocol, final, adoption, app),
         )

@@ -8,7 +8,8 @@ Neighbours also report their sizes in each manifest, which is newer, and works w
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+import statistics
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 
 import trio
 from msgspec.structs import replace
@@ -20,6 +21,9 @@ from peer.identity import public_key_of
 from peer.node.node import Node
 from peer.state.member_report import KNOWS_SITES, NO_MOMENTUM, SAMPLES, capabilities_in, samples_in
 from peer.state.schema import MetricValue, as_text
+
+BeforeMix = Callable[[Set[PeerId], bool], Awaitable[None]]
+"""Gets the sites whose local steps are in the next mix, and whether that mix ends the round."""
 
 
 class Sites:
@@ -44,6 +48,8 @@ class Sites:
         self.influence = influence or Influence(node.membership.own_id)
         self.newest = Weighting()  # the last result of `weighting`
         self.num_given_up = 0  # members whose scripts keep failing, so the first round does not wait for them
+        self.before_mix: BeforeMix | None = None
+        self._rates: dict[PeerId, float] = {}  # of the scripts that have reported one lately
         self._node = node
         self._has_one_mean = has_one_mean
         self._has_published_veto = False  # any online member
@@ -67,6 +73,13 @@ class Sites:
         if state is not None and vetoes_momentum != (NO_MOMENTUM in state.own_entries):
             state.put({NO_MOMENTUM: as_text(MetricValue(0, 1.0)) if vetoes_momentum else None})
 
+    def note_rate(self, peer: PeerId, rate: float) -> None:
+        """Record the learning rate of a script. Forget the sites that have been silent since its last report."""
+        if peer in self._rates:
+            self._rates = dict(list(self._rates.items())[list(self._rates).index(peer) + 1 :])
+        if peer in self._published_rows():
+            self._rates[peer] = rate
+
     def rows(self) -> dict[PeerId, int]:
         """Return the size of each online member that trains, as far as it is known."""
         own = {} if self._own_rows is None else {self._node.membership.own_id: self._own_rows}
@@ -81,6 +94,8 @@ class Sites:
             self.newest = self.rule.weighting(samples, self.rule.sizes(self.rows().values()), is_complete=is_complete)
             if self._has_published_veto:
                 self.newest = replace(self.newest, has_veto=True)
+        if self._rates:
+            self.newest = replace(self.newest, others_rate=statistics.median(self._rates.values()))
         return self.newest
 
     def in_round(self, samples: int, others: Mapping[PeerId, int]) -> Weighting:

@@ -43,6 +43,7 @@ _TRAINING = {
     "learning_done": "All rounds are done. `murmuration export` writes the model.",
     "version_agreed": "The members have agreed on a version. `murmuration report` describes it.",
     "version_provisional": "The online members have made a provisional version, because they are no majority.",
+    "whole_model_not_kept": "The last model that all sites have trained was not saved on this device.",
     "version_serves_badly": "The newest version has not learned this site's data well, so the swarm trains again.",
     "version_rolled_back": "A founder's order or a ban has taken the swarm back to an earlier version.",
     "versions_set_aside": "This device has taken the majority's versions, which contradict those that it had.",

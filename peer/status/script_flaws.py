@@ -30,6 +30,11 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "the training loss has risen to over ten times its first value",
         "Lower the learning rate, and check the data. If such a loss is right, pass `evaluate` to murmuration.join.",
     ),
+    "outgrown": ScriptFlaw(
+        "diverged",
+        "the training has diverged, so other sites have rejected its models",
+        "Lower the learning rate, and check the data.",
+    ),
     "unlearned": ScriptFlaw(
         "diverged", "it is far worse than the first weights", "Lower the learning rate, and check the data."
     ),

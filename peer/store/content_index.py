@@ -41,6 +41,8 @@ PROPOSED_VERSION = "proposed version"
 NEXT_VERSION = "next version"
 MERGED_MODEL = "being merged"
 BEST_MODEL = "best so far"
+WHOLE_MODEL = "last model of all sites"
+OPEN_CANDIDATES = "awaits a lost site"
 FIRST_WEIGHTS = "first weights"
 _OF_PROTOCOLS = (
     POINTED,
@@ -52,6 +54,8 @@ _OF_PROTOCOLS = (
     NEXT_VERSION,
     MERGED_MODEL,
     BEST_MODEL,
+    WHOLE_MODEL,
+    OPEN_CANDIDATES,
     FIRST_WEIGHTS,
 )
 _NEWEST = ": newest"

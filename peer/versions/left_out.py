@@ -14,7 +14,7 @@ CHANGE = "change"
 CHECK = "Check the data and the learning rate of this device."
 CAUSES = {  # the reason and the remedy, in the order of their importance
     WeightLossCause.INVALID.value: (
-        "its models are far too large, not finite or damaged",
+        "its models are far too large, not finite or damaged, as after a divergence",
         f"{CHECK} If large weights are right, a founder can raise `limits.norm_cap_factor`.",
     ),
     CHANGE: (

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from peer.config.swarm_file import SwarmFile, canonical
 from peer.core.messages import PeerId
@@ -27,16 +28,17 @@ from peer.core.versions.choice import (
 )
 from peer.core.versions.log import Contributor, LogEntry, Version
 from peer.core.versions.planning import VersionPlanner
-from peer.core.versions.posts import Approval, Candidates, ModelOffer, mark_of, marks_of
+from peer.core.versions.posts import MAX_AWAITED, Approval, Candidates, ModelOffer, OpenChoice, mark_of, marks_of
 from peer.core.versions.runs import is_superseded
 from peer.core.versions.survey import Survey
 from peer.core.versions.trust import deserves_approval, is_approved
+from peer.core.versions.whole import missing_sites, whole_models
 from peer.errors import InvalidModelError, NetError
 from peer.identity import Identity
 from peer.learning.shell import LearningLoop
 from peer.node.node import Node
 from peer.status.site_figures import SiteFigures, favours_earlier_models
-from peer.store.content_index import NEXT_VERSION
+from peer.store.content_index import NEXT_VERSION, OPEN_CANDIDATES
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
 from peer.versions.averaging import Average, ModelAverager, too_few_models
@@ -44,7 +46,16 @@ from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import figures_in
-from peer.versions.posts import APPROVAL, CANDIDATES, EVALUATIONS, LATE_EVALUATION, OFFER, PARENT_EVALUATION, PostBoard
+from peer.versions.posts import (
+    APPROVAL,
+    CANDIDATES,
+    EVALUATIONS,
+    LATE_EVALUATION,
+    OFFER,
+    OPEN_CHOICE,
+    PARENT_EVALUATION,
+    PostBoard,
+)
 from peer.versions.review import VersionReview
 
 MAX_APPROVED = 12  # models in one post
@@ -108,7 +119,13 @@ class VersionMerge:
             self._attempt = attempt
 
     def _attempt_in(self, survey: Survey) -> object:
-        return survey.log.era, survey.settings, survey.has_majority, self._planner.reason is not None
+        return (
+            survey.log.era,
+            survey.settings,
+            survey.has_majority,
+            self._planner.reason is not None,
+            survey.late_judges,
+        )
 
     async def step(self, *, may_offer: bool, is_late: bool) -> None:
         """Do the work that is due. `is_late` is as in `SiteReporter`."""
@@ -122,7 +139,7 @@ class VersionMerge:
         elif is_due and survey.leader == self._board.own_id and self._merged is None:
             awaits_upkeep = survey.has_majority and self._planner.upkeep_entry(survey) is not None
             if self._planner.has_offers(survey) and not awaits_upkeep:
-                await self._merge(survey)
+                await (self._reopen(survey, survey.open_choice) if survey.open_choice else self._merge(survey))
         elif survey.candidates:
             await self._evaluate_candidates(survey)
         else:
@@ -181,7 +198,7 @@ class VersionMerge:
     # The leader -------------------------------------------------------------------------------------------------------
 
     async def _merge(self, survey: Survey) -> None:
-        """Publish the merge of the newest models, and that of the best ones if these differ."""
+        """Publish the merge of the newest models, that of the best ones if these differ, and that of whole ones."""
         epoch = survey.log.epoch
         newest = await self._average(survey, {peer: offer.newest for peer, offer in survey.offers.items()})
         offers = {peer: offer for peer, offer in survey.offers.items() if peer not in newest.failed}
@@ -193,10 +210,26 @@ class VersionMerge:
             with contextlib.suppress(NetError):
                 best = await self._average(survey, {peer: offer.best for peer, offer in offers.items()})
                 models += [] if best.failed else [best.model]
+        lost: list[PeerId] = []
+        if wholes := whole_models(survey):
+            with contextlib.suppress(NetError):
+                models.append((await self._average(survey, {peer: one.model for peer, one in wholes.items()})).model)
+                lost = sorted(missing_sites(survey) - set(present)) if self._planner.reason == "last round" else []
         hashes = {stored.digest: await self._files.sha256(stored.digest) for stored in models}
         parent = await self._stored_parent(survey)
-        await self._board.publish({CANDIDATES: Candidates(epoch, tuple(hashes), parent.model if parent else None)})
+        candidates = Candidates(epoch, tuple(hashes), parent.model if parent else None, marks_of(lost[:MAX_AWAITED]))
+        await self._board.publish({CANDIDATES: candidates})
         self._merged = MergeResult(hashes, contributors(survey, present), newest.model.root.round, parent)
+
+    async def _reopen(self, survey: Survey, choice: OpenChoice) -> None:
+        """Publish the candidates of the last version again."""
+        epoch = survey.log.epoch
+        holders = [peer for peer in sorted(survey.online & survey.posts.keys()) if survey.posts[peer].open_choice]
+        models = [await self._fetch(model, holders) for model in choice.models]
+        hashes = {model: await self._files.sha256(model) for model in choice.models}
+        present = sorted(survey.evaluators(choice.models).union(survey.offers))
+        await self._board.publish({CANDIDATES: Candidates(epoch, choice.models)})
+        self._merged = MergeResult(hashes, contributors(survey, present), models[0].root.round, None)
 
     async def _average(self, survey: Survey, models: Mapping[PeerId, bytes]) -> Average:
         name = f"version {survey.log.next_number}" if survey.has_majority else "provisional version"
@@ -221,7 +254,11 @@ class VersionMerge:
     # All members ------------------------------------------------------------------------------------------------------
 
     async def _evaluate_candidates(self, survey: Survey) -> None:
-        if self._board.own_id in survey.evaluators(survey.candidates) or not (sources := self._sources(survey)):
+        if self._board.own_id in survey.evaluators(survey.candidates):
+            if survey.open_choice is not None and (earlier := self._board.own.approval) is not None:
+                await self._board.publish({APPROVAL: replace(earlier, epoch=survey.log.epoch)})
+            return
+        if not (sources := self._sources(survey)):
             return
         models = dict(zip(EVALUATIONS, survey.candidates, strict=False))
         if survey.parent is not None:
@@ -231,12 +268,22 @@ class VersionMerge:
             if (found := await self._evaluator.details(await self._fetch(model, sources))) is not None:
                 figures[model] = found
         approval = {APPROVAL: await self._approval(survey, figures)} if survey.is_robust else {}
-        room_bytes = self._board.room_for_evaluations(approval) // len(models)
+        others = {**approval, **await self._keep_open(survey.choice_to_keep)}
+        room_bytes = self._board.room_for_evaluations(others) // len(models)
         valid = {key: model for key, model in models.items() if model in figures}
         signed = {key: self._evaluator.signed(model, figures[model], room_bytes) for key, model in valid.items()}
-        await self._board.publish({**dict.fromkeys([*EVALUATIONS, PARENT_EVALUATION]), **signed, **approval})
+        await self._board.publish({**dict.fromkeys([*EVALUATIONS, PARENT_EVALUATION]), **signed, **others})
         if valid != models:
             raise InvalidModelError("a candidate does not fit this device's model, so it is not evaluated")
+
+    async def _keep_open(self, choice: OpenChoice | None) -> dict[str, OpenChoice]:
+        """Keep the fetched candidates for lost sites, and return the post about them."""
+        if choice is None:
+            return {}
+        for model in choice.models:
+            await self._files.fetch(model, (), OPEN_CANDIDATES, self._size_bytes)
+        await self._files.release(OPEN_CANDIDATES, keep=choice.models)
+        return {OPEN_CHOICE: choice}
 
     def _sources(self, survey: Survey) -> list[PeerId]:
         """Return the members to fetch the candidates from, or nothing to wait. Only a few use the leader's line."""

@@ -33,11 +33,13 @@ from peer.core.versions.posts import (
     FounderOrder,
     MemberPosts,
     ModelOffer,
+    OpenChoice,
     RunState,
     ScriptRun,
     SetAside,
     SiteState,
     VoterOrder,
+    WholeModel,
 )
 from peer.core.versions.survey import Survey
 from peer.identity import peer_id_of, public_key_of, verify
@@ -54,8 +56,9 @@ CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", 
 ROLLBACK, SET_ASIDE, START, RUN = "rollback", "set-aside", "start", "run"
 POSITION = "position"
 PARENT_EVALUATION = "evaluation/parent"
-EVALUATIONS = ("evaluation/0", "evaluation/1")  # of the two candidates
+EVALUATIONS = ("evaluation/0", "evaluation/1", "evaluation/2")  # of the candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
+WHOLE, OPEN_CHOICE = "whole", "open-choice"
 SPARE_BYTES = 256  # that evaluations leave free, because the vote grows after them
 LOOK_S = 1.0  # a survey is repeated after this time, even without a change
 PAUSE_S = 0.05  # between two surveys, so that a burst of changes stays cheap
@@ -181,6 +184,8 @@ class PostBoard:
             offer=_post(entries, OFFER, ModelOffer),
             candidates=_post(entries, CANDIDATES, Candidates),
             evaluations=tuple(one for one in found if one and self._is_signed(one, author)),
+            whole=_post(entries, WHOLE, WholeModel),
+            open_choice=_post(entries, OPEN_CHOICE, OpenChoice),
             order=_post(entries, ORDER, FounderOrder),
             voter_order=_post(entries, VOTER_ORDER, VoterOrder),
             rollback=_post(entries, ROLLBACK, FounderOrder),

@@ -9,6 +9,7 @@ model from before a rollback is left in an exchange.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Set
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +20,7 @@ import trio
 from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
+from peer.core.messages import PeerId
 from peer.core.sources import Source
 from peer.core.versions.log import Version
 from peer.errors import StoreError
@@ -36,8 +38,10 @@ from peer.versions.retries import Retries
 from peer.versions.runs import RunMember
 from peer.versions.site import SiteReporter
 from peer.versions.start import CommonStart
+from peer.versions.whole import WholeKeeper
 
 ROUND_LOOK_S = 0.1
+WINNER_S = 600.0  # the longest wait of a script's last lines for the version after an early end
 CATCH_UP_S = 30.0  # the longest wait for missed entries before the first round
 
 log = structlog.get_logger()
@@ -54,6 +58,7 @@ class VersionedTraining:
         self.merge = VersionMerge(parts, learning, swarm, self._best, self._evaluator)
         self._site = SiteReporter(parts, learning, swarm)
         self._start = CommonStart(parts, learning, self._best, swarm.rounds.start_members)
+        self._whole = WholeKeeper(parts.board, parts.files, learning, self._best)
         self._review = parts.review
         self._board = parts.board
         self._files = parts.files
@@ -102,6 +107,9 @@ class VersionedTraining:
             if self._swarm.task.name == SCRIPT_TASK and not traits_of(self._swarm.protocol.name).mixes_in_rounds:
                 supervisor.script_awaits_version = True
                 nursery.start_soon(self._end_script_at_version)
+            elif self._swarm.task.name == SCRIPT_TASK:
+                self._learning.sites.before_mix = self._before_mix
+                nursery.start_soon(self._end_script_with_winner)
             await self._learning.run()  # in this task, which outlives the loop and so can keep the trainer's lock
 
     async def _end_at_version(self, scope: trio.CancelScope) -> None:
@@ -122,6 +130,25 @@ class VersionedTraining:
         while (survey := self._board.survey()).has_news and survey.current == before:
             await self._board.changed()
         if survey.current is not None and survey.current != before:
+            await self._until_done(partial(self._set_result, survey.current))
+        supervisor.script_awaits_version = False
+        await supervisor.end_script()
+
+    async def _before_mix(self, trainers: Set[PeerId], ends_round: bool) -> None:
+        await self._whole.before_mix(trainers, ends_round)
+        supervisor = self._learning.supervisor
+        if not supervisor.script_released.is_set():
+            has_waited = supervisor.script_awaits_version and not trainers  # the version may come before the last mix
+            supervisor.script_awaits_version = has_waited or self._whole.is_contested
+
+    async def _end_script_with_winner(self) -> None:
+        """Give a script the version instead of the last mix, if a site has ended early."""
+        supervisor = self._learning.supervisor
+        while not (supervisor.script_awaits_version and self._learning.progress.state == "done"):
+            await self._board.changed()
+        with trio.move_on_after(WINNER_S):
+            while (survey := self._board.survey()).has_news or survey.current is None:
+                await self._board.changed()
             await self._until_done(partial(self._set_result, survey.current))
         supervisor.script_awaits_version = False
         await supervisor.end_script()
@@ -278,6 +305,7 @@ class VersionedTraining:
     async def _take_part(self) -> None:
         await self._board.confirmed()
         await self.merge.withdraw_outdated()
+        await self._whole.publish()
         site = await self._site.publish()
         is_training = self._site.training_era is not None and self._version_to_restore() is None
         may_offer = is_training and (site.stage == "done" or self._board.policy.allows(Source.LOCAL_MODEL))

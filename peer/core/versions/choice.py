@@ -64,9 +64,12 @@ def source_of(survey: Survey, member: PeerId) -> PeerId | None:
 
 
 def best_candidate(survey: Survey, models: Sequence[bytes]) -> bytes:
-    """Return the one of two candidates that has the lower loss. The first one wins a tie."""
-    first, last = models[0], models[-1]
-    return last if _typical_gain(survey, _paired_losses(survey, first, last)) > 0 else first
+    """Return the candidate with the lowest loss. The earlier one wins a tie."""
+    best, *others = models
+    for model in others:
+        if _typical_gain(survey, _paired_losses(survey, best, model)) > 0:
+            best = model
+    return best
 
 
 def is_parent_better(survey: Survey, candidate: Version, parent: Version) -> bool:

@@ -89,7 +89,7 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     round: Count  # after which the members merged
     made_s: Count  # Unix time
     reason: FinishReason
-    is_earlier: bool  # the members' best earlier models have beaten their newest ones
+    is_earlier: bool  # the members' earlier models have beaten their newest ones
     contributors: Annotated[tuple[Contributor, ...], msgspec.Meta(max_length=MAX_VOTERS)]
     settings: bytes = b""  # the swarm's settings at that time, in canonical form
     is_robust: bool = False  # sites may be hostile, so all count the same, and its figure is the median site's

@@ -18,6 +18,7 @@ from peer.core.versions.paxos import Vote
 from peer.core.versions.position import Position
 
 MAX_SET_ASIDE = 8  # versions in one post
+MAX_AWAITED = 16  # sites in one post
 
 SiteStage = Literal["improving", "unmeasured", "flat", "done"]
 
@@ -75,11 +76,31 @@ class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Candidates(msgspec.Struct, frozen=True, array_like=True):
-    """The leader's merge of the newest models, and perhaps that of the best ones. They must beat `parent`."""
+    """The leader's merges of the newest models, and perhaps of the best and the whole ones. They must beat `parent`."""
 
     epoch: Annotated[Count, Source.PUBLIC]
-    models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=2), Source.MODEL]
+    models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=3), Source.MODEL]
     parent: Annotated[Digest | None, Source.MODEL] = None
+    awaited: Annotated[Marks, Source.PUBLIC] = frozenset()  # lost sites, for which the members keep these models
+
+
+class WholeModel(msgspec.Struct, frozen=True, array_like=True):
+    """A member's last model that all sites have trained. The rounds from `round` on have lacked the `missing` ones."""
+
+    epoch: Annotated[Count, Source.PUBLIC]
+    data: Annotated[Stamp, Source.PUBLIC]  # as in its `SiteState`
+    round: Annotated[Count, Source.PUBLIC]
+    model: Annotated[Digest, Source.MODEL]
+    missing: Annotated[Marks, Source.PUBLIC] = frozenset()
+
+
+class OpenChoice(msgspec.Struct, frozen=True, array_like=True):
+    """The candidates for the version after `epoch`, which a member keeps until the `awaited` sites have judged them."""
+
+    epoch: Annotated[Count, Source.PUBLIC]
+    inputs: Annotated[Stamp, Source.PUBLIC]  # as in `Survey`
+    models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=3), Source.MODEL]
+    awaited: Annotated[Marks, Source.PUBLIC]
 
 
 class Approval(msgspec.Struct, frozen=True, array_like=True):
@@ -152,6 +173,8 @@ class MemberPosts(NamedTuple):
     offer: ModelOffer | None = None
     candidates: Candidates | None = None
     evaluations: tuple[SignedEvaluation, ...] = ()  # with valid signatures
+    whole: WholeModel | None = None
+    open_choice: OpenChoice | None = None
     approval: Approval | None = None
     provisional: ProvisionalId | None = None
     order: FounderOrder | None = None

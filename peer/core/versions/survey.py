@@ -31,6 +31,7 @@ from peer.core.versions.posts import (
     Marks,
     MemberPosts,
     ModelOffer,
+    OpenChoice,
     SiteStage,
     SiteState,
     mark_of,
@@ -87,6 +88,9 @@ class Survey:
             return name
         sites = (one for version in reversed(self.log.versions.values()) for one in version.contributors)
         return next((one.name for one in sites if one.peer == peer), "")
+
+    def sites_in(self, marks: Marks) -> frozenset[PeerId]:
+        return frozenset(peer for peer in self.sites if mark_of(peer) in marks) if marks else frozenset()
 
     def members_at(self, stage: SiteStage) -> list[PeerId]:
         """Return the participants that have reached `stage` since the newest version and settings."""
@@ -241,7 +245,7 @@ class Survey:
             return True
         if (log.provisional_id and self.has_majority) or not self.banned.isdisjoint(log.coverage.data):
             return True
-        if self.has_finish_order and log.newest != log.default:
+        if self.late_judges or (self.has_finish_order and log.newest != log.default):
             return True
         for peer, site in self.sites.items():
             covered = log.coverage.data.get(peer, b"")
@@ -271,6 +275,39 @@ class Survey:
         found = {founder: self.posts.get(founder, MemberPosts()).order for founder in self.founders}
         return {founder: order for founder, order in found.items() if order}
 
+    # A choice without a lost site (`whole.py`) ------------------------------------------------------------------------
+
+    @cached_property
+    def inputs(self) -> bytes:
+        """A stamp of the settings and of all members' data."""
+        return stamp_of(msgspec.msgpack.encode(self.present_coverage))
+
+    def is_open(self, choice: OpenChoice) -> bool:
+        """Return whether the newest version has one of these models, and a lost site may still prefer another."""
+        newest = {one.model for peer in self.training if (one := self.provisional_of(peer))}
+        if not newest and self.log.newest is not None and not self.log.ends_training:
+            newest = {self.log.newest.model}
+        is_chosen = bool(newest) and newest <= set(choice.models)
+        return is_chosen and choice.inputs == self.inputs and bool(self._awaited_by(choice, self.log.versions.values()))
+
+    def _awaited_by(self, choice: OpenChoice, versions: Iterable[Version]) -> frozenset[PeerId]:
+        judges = (version.present for version in versions if version.model in choice.models)
+        return self.sites_in(choice.awaited).difference(*judges)
+
+    @cached_property
+    def open_choice(self) -> OpenChoice | None:
+        """The candidates of the next version, if an online member has kept those of the last one."""
+        posts = (self.posts[peer].open_choice for peer in self.sites if peer in self.online)
+        return next((choice for choice in posts if choice and self.is_open(choice)), None)
+
+    @cached_property
+    def late_judges(self) -> frozenset[PeerId]:
+        """The lost sites that have reconnected. The next version waits for their evaluations."""
+        if self.open_choice is None:
+            return frozenset()
+        versions = [*self.log.versions.values(), *(one.version for one in self.log.provisionals)]
+        return self._awaited_by(self.open_choice, versions).intersection(self.training)
+
     # The next version -------------------------------------------------------------------------------------------------
 
     @cached_property
@@ -290,6 +327,12 @@ class Survey:
         """The model of the version that the candidates must beat."""
         found = self.posts[self.leader].candidates if self.leader and self.candidates else None
         return found.parent if found else None
+
+    @property
+    def choice_to_keep(self) -> OpenChoice | None:
+        """The present candidates, if they must be kept for lost sites."""
+        found = self.posts[self.leader].candidates if self.leader and self.candidates else None
+        return OpenChoice(found.epoch, self.inputs, found.models, found.awaited) if found and found.awaited else None
 
     def evaluations(self, model: bytes) -> dict[PeerId, SignedEvaluation]:
         """Return the evaluations of a model that are in the members' documents."""

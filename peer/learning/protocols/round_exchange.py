@@ -25,6 +25,7 @@ from peer.core.messages import (
     FileHeader,
     FileRefused,
     FileRequest,
+    LocalRate,
     Manifest,
     Message,
     Offer,
@@ -199,7 +200,9 @@ class RoundExchange(CoreShell[ExchangeCore]):
             return
         if isinstance(message, Offer):
             self._note_start(sender, message.manifest, now)
-        if not isinstance(message, self.side_messages):
+        if isinstance(message, LocalRate):
+            self.sites.note_rate(sender, message.rate)
+        elif not isinstance(message, self.side_messages):
             self.core.receive_message(message, sender, now)
         elif self.side is not None:
             self.side.receive_message(message, sender, now)

@@ -93,6 +93,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     privacy: PrivacyStatus | None = None
     is_alone: bool = False  # the model has learned only from this device's data, and other members can `Measure` it
     learning_rate: float | None = None  # of the last local steps; None: unknown
+    script_rate: float | None = None  # that of a script's optimizer after this round's steps, for the other sites
     gradients: GradientHealth = GradientHealth()
     samples: int | None = None  # the weight of a Flower client's model in this round; 0 if the client has failed
     features: Features | None = None  # of the next mix

@@ -50,6 +50,7 @@ from peer.train.script.files import ScriptLayout
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.parts.background import Background
 from peer.train.script.parts.checkpoints import CheckpointPlan
+from peer.train.script.parts.divergence import Divergence
 from peer.train.script.parts.early_end import EarlyEnd
 from peer.train.script.parts.lean_checkpoints import LeanCheckpoints
 from peer.train.script.parts.median_statistics import MedianStatistics
@@ -110,7 +111,15 @@ class ScriptTrainer:
             setup=setup,
             steps=partial(self._new_steps, process=process, on_checkpoint=on_checkpoint),
             new_format=kind.new_format,
-            parts=[*kind.parts, MedianStatistics, EarlyEnd, CheckpointPlan, LeanCheckpoints, *self._own_parts()],
+            parts=[
+                *kind.parts,
+                MedianStatistics,
+                EarlyEnd,
+                Divergence,
+                CheckpointPlan,
+                LeanCheckpoints,
+                *self._own_parts(),
+            ],
             on_progress=on_progress,
             on_notice=on_notice,
         )

@@ -262,7 +262,7 @@ class VersionPage:
     def _method(self) -> str:
         swarm = self._swarm
         method = swarm.method
-        chosen = "each site's best model so far" if self._version.is_earlier else "the sites' models"
+        chosen = "earlier, better models of the sites" if self._version.is_earlier else "the sites' models"
         step = "the script's own optimizer" if swarm.task.name == SCRIPT_TASK else f"the step {method.step.name}"
         facts = [
             ("SHA-256 of the model", self._row.hash),

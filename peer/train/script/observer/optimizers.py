@@ -40,6 +40,7 @@ class OptimizerFacts(NamedTuple):
     adam_names: tuple[str, ...] = ()  # the classes of those with Adam's squares
     have_momentum: bool = True  # an optimizer that is not torch's may well have it
     rate: float | None = 0.0  # the highest learning rate; None unless all are relatives of Adam
+    present_rate: float = math.inf  # the highest one of the next step; infinite if it is unknown
 
 
 class AdamState(NamedTuple):
@@ -91,6 +92,7 @@ class ScriptOptimizers:
             adam_names=tuple(sorted({type(one).__name__ for one in working if any(_adam_states(one))})),
             have_momentum=not groups or any(group.get("momentum") or any(_betas(group)[:1]) for group in groups),
             rate=_highest_rate(groups) if all("betas" in group for group in groups) else None,
+            present_rate=_highest_rate(groups, RATES[:1]) if groups else math.inf,
         )
 
     def adam_states(self) -> list[AdamState]:
@@ -165,9 +167,9 @@ def _is_whole(optimizer: Optimizer) -> bool:
     return False
 
 
-def _highest_rate(groups: Sequence[dict[str, Any]]) -> float:
+def _highest_rate(groups: Sequence[dict[str, Any]], keys: Sequence[str] = RATES) -> float:
     with Attempt():  # a rate may be a function
-        return max((float(group.get(key) or 0.0) for group in groups for key in RATES), default=0.0)
+        return max((float(group.get(key) or 0.0) for group in groups for key in keys), default=0.0)
     return math.inf
 
 

@@ -18,6 +18,7 @@ from peer.train.client.notices import FAR_WORSE, SWINGS
 from peer.train.client.requests import Handlers, Mixed, SnapshotWritten
 from peer.train.client.version_requests import EvaluateModel, ModelFigures
 from peer.train.script.parts.condition import Condition
+from peer.train.script.parts.divergence import Divergence
 from peer.train.script.steps import ScriptSteps
 from peer.train.trainer.merges.figures import VersionFigures
 from peer.train.trainer.part import Part
@@ -77,7 +78,10 @@ class ResultCheck(Part):
         if self._learner.gradients.were_steps_undone:
             return "diverged"
         direction = self._loop.direction
-        if math.isnan(score) and 0 < EXPLODED * direction.first_loss < direction.last_loss:
+        has_exploded = 0 < EXPLODED * direction.first_loss < direction.last_loss
+        if has_exploded and self._trainer.part(Divergence).was_too_large:
+            return "outgrown"
+        if has_exploded and math.isnan(score):
             return "exploded"
         if self._swings:
             return "swings"

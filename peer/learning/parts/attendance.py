@@ -1,0 +1,59 @@
+"""Reports the script's learning rate to the neighbours, and the training sites to `Sites.before_mix`."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+
+from peer.core.messages import LocalRate, PeerId
+from peer.core.rounds.attendance import StepCounts
+from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.hops import HopCore
+from peer.core.rounds.snapshots import MixSlot, RoundReady
+from peer.learning.protocols.round_exchange import RoundExchange
+from peer.learning.protocols.round_parts import Gather
+from peer.learning.trainer_supervisor import LearningProgress
+
+
+class Attendance:
+    """Its method `gather` is a `Gather` around `inner`."""
+
+    def __init__(self, inner: Gather, progress: LearningProgress) -> None:
+        self._inner = inner
+        self._progress = progress
+        self._counts = StepCounts()
+        self._gossip_step = -1
+        self._met: set[PeerId] = set()  # in the hops of that step, with this device
+
+    async def gather(self, exchange: RoundExchange) -> RoundReady:
+        core, written = exchange.core, self._progress.trained
+        if written is None or not core.schedule.has_local_steps(core.gossip_step):
+            return await self._inner(exchange)
+        steps = {}
+        if self._gossip_step != core.gossip_step:
+            self._gossip_step, self._met = core.gossip_step, set()
+            steps[exchange.node.membership.own_id] = written.steps
+            if written.script_rate is not None:
+                for peer in sorted(core.linked() & exchange.sites.rows().keys()):
+                    exchange.node.links.send(peer, LocalRate(written.script_rate))
+        ready = await self._inner(exchange)
+        steps |= {slot.peer: slot.manifest.steps for slot in ready.slots if _is_of_round(slot, ready)}
+        self._met |= steps.keys()
+        present = exchange.sites.rows().keys() - _absent(core, ready)
+        trainers = self._counts.trainers(present, steps, is_first=not ready.gossip_step)
+        if trainers is not None and exchange.sites.before_mix is not None:
+            has_steps = not trainers.isdisjoint(self._met)  # distant sites only seem to train
+            await exchange.sites.before_mix(trainers if has_steps else set(), not ready.has_more_hops)
+        return ready
+
+
+def _is_of_round(slot: MixSlot, ready: RoundReady) -> bool:
+    """Any other snapshot may be mixed twice, which would look like an ended loop."""
+    return slot.manifest.round == ready.gossip_step
+
+
+def _absent(core: ExchangeCore, ready: RoundReady) -> Set[PeerId]:
+    if core.config.quorum < 1:  # late models are usual
+        return set(core.neighbours) - core.linked()
+    if isinstance(core, HopCore) and core.has_hops:
+        return core.missing
+    return set(core.neighbours) - {slot.peer for slot in ready.slots if not slot.age_rounds}
