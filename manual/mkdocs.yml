@@ -64,6 +64,7 @@ nav:
       - concepts/pieces.md
       - concepts/pace.md
       - concepts/script-rounds.md
+      - concepts/script-position.md
       - concepts/quality.md
       - concepts/versions.md
       - concepts/simulator.md

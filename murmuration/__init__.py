@@ -124,17 +124,19 @@ def join(
     loops over epochs end together. A site whose loop ends early keeps pulling the model towards its data. With
     `by_epochs=False`, all sites do the same steps in a round, which is faster for a loop that counts steps.
 
-    After a crash or a pause, the daemon restarts the script. `model` then gets the newest saved weights, and `steps`
-    has the number of steps until then. The objects in `keep` get their saved `state_dict`. `round` has the number of
-    rounds that the swarm has finished.
+    After a crash or a pause, the daemon restarts the script. `model` then gets the newest saved weights, and the
+    objects in `keep` get their saved `state_dict`. `epochs` and `batches` skip what is done, and what this site has
+    missed. So does a loop that begins at `steps`. The schedulers in `keep` move with the loop. `round` has the number
+    of rounds that the swarm has finished.
 
     The loop may end by itself, or `step` ends the script when all rounds are done. Use `with` if the last lines need
     the swarm's final model. The end of the block waits for the other devices:
 
         with murmuration.join(model, samples=len(train_set), keep=[optimizer, schedule]) as swarm:
-            for step in range(swarm.steps, 1000):
-                ...
-                swarm.step(loss)
+            for epoch in swarm.epochs(30):
+                for batch in swarm.batches(loader):
+                    ...
+                    swarm.step(loss)
         torch.save(model.state_dict(), "model.pt")
 
     A script that has ended without an error does not run again, unless its file or its arguments change.

@@ -1,10 +1,11 @@
-"""A training script of one's own; the three lines that mention `murmuration` or `swarm` make it part of a swarm."""
+"""A training script of one's own; the five lines that mention `murmuration` or `swarm` make it part of a swarm."""
 
 import sys
 
 import pandas as pd
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import murmuration
 
@@ -26,12 +27,13 @@ test_x, test_y = read(sys.argv[2])
 torch.manual_seed(1)
 model = nn.Sequential(nn.BatchNorm1d(13, affine=False), nn.Linear(13, 16), nn.ReLU(), nn.Linear(16, 3))
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+loader = DataLoader(TensorDataset(x, y), batch_size=16, shuffle=True, drop_last=True)
 
-swarm = murmuration.join(model, samples=len(y), evaluate=accuracy)
-while True:
-    chosen = torch.randint(len(y), (16,))
-    loss = nn.functional.cross_entropy(model(x[chosen]), y[chosen])
-    optimizer.zero_grad()
-    loss.backward()
-    optimizer.step()
-    swarm.step(loss)
+with murmuration.join(model, samples=len(y), evaluate=accuracy, keep=[optimizer]) as swarm:
+    for _ in swarm.epochs(1000):  # or until a founder types `murmuration swarm finish`
+        for inputs, kinds in swarm.batches(loader):
+            loss = nn.functional.cross_entropy(model(inputs), kinds)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            swarm.step(loss)

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import murmuration
 
 KINDS = ["Barolo", "Grignolino", "Barbera"]
-STEPS = 120
+EPOCHS = 20
 
 
 def read(path):
@@ -27,11 +27,6 @@ def accuracy(model):
     return float((model(test_x.to(accelerator.device)).argmax(1).cpu() == test_y).float().mean())
 
 
-def endless(loader):
-    while True:
-        yield from loader
-
-
 (x, y), (test_x, test_y) = read(sys.argv[1]), read(sys.argv[2])
 mean, deviation = test_x.mean(0), test_x.std(0)  # the same scale on every device
 x, test_x = (x - mean) / deviation, (test_x - mean) / deviation
@@ -39,18 +34,19 @@ accelerator = Accelerator(step_scheduler_with_optimizer=False)
 torch.manual_seed(1)
 model = nn.Sequential(nn.Linear(13, 16), nn.ReLU(), nn.Linear(16, 3))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
+schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS)
 loader = DataLoader(TensorDataset(x, y), batch_size=8, shuffle=True)
 model, optimizer, schedule, loader = accelerator.prepare(model, optimizer, schedule, loader)
 
 with murmuration.join(model, samples=len(y), evaluate=accuracy, keep=[optimizer, schedule]) as swarm:
-    for _, (inputs, kinds) in zip(range(swarm.steps, STEPS), endless(loader), strict=False):
-        loss = nn.functional.cross_entropy(model(inputs), kinds)
-        optimizer.zero_grad()
-        accelerator.backward(loss)
-        optimizer.step()
+    for _ in swarm.epochs(EPOCHS):
+        for inputs, kinds in swarm.batches(loader):
+            loss = nn.functional.cross_entropy(model(inputs), kinds)
+            optimizer.zero_grad()
+            accelerator.backward(loss)
+            optimizer.step()
+            swarm.step(loss)
         schedule.step()
-        swarm.step(loss)
 accelerator.save_model(model, sys.argv[3])
 accelerator.print(f"accuracy {accuracy(model):.3f}")
 accelerator.end_training()

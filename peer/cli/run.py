@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -89,17 +89,7 @@ _MAX_PAUSE_S = 365 * 86_400
 @click.option("--invites", type=click.IntRange(min=0), default=0, hidden=True)  # for `swarm new --run`
 @click.option("--background", is_flag=True, hidden=True)  # for `murmuration.Device`: the log goes to the state folder
 @click.option("--ends-script", is_flag=True, hidden=True)  # for the demo, which has no later members
-def run(
-    script: tuple[str, ...],
-    folder: Path,
-    trust: str,
-    shows_log: bool,
-    invites: int,
-    background: bool,
-    until_done: bool,
-    ends_script: bool,
-    new_run: bool,
-) -> None:
+def run(folder: Path, **options: Any) -> None:
     """Run the daemon of the device in DIR (default: here) until Ctrl-C. A second Ctrl-C ends it without saving.
 
     A terminal shows the device's progress and problems, and the log goes to DIR/state/log. Without a terminal, the log
@@ -111,11 +101,8 @@ def run(
     minutes for sites that have gone offline, and up to 6 hours for the starting members. Three failures without
     progress end it too.
     """
-    if new_run and not script:
-        raise click.UsageError("--new-run needs a script: `murmuration run DIR --new-run -- python train.py`")
-    ends_script |= until_done
     try:
-        _run_device(script, folder, trust, shows_log, invites, background, until_done, ends_script, new_run)
+        _run_device(folder=folder, **options)
     except* UnavailableError as group:  # exit code 1, because a service manager does not restart after code 2
         error = first_error(group)
         if isinstance(error, LockedError) and error.path.name == "daemon.lock":
@@ -153,6 +140,9 @@ def _run_device(
     from peer.train.flower.project import trainer_command
     from peer.train.team.task_files import check_local_data, consent_needed
 
+    if new_run and not script:
+        raise click.UsageError("--new-run needs a script: `murmuration run DIR --new-run -- python train.py`")
+    ends_script |= until_done
     with _advising_update():
         peer = peer_file_in(folder)
         swarm = read_swarm_file(peer.swarm.file)

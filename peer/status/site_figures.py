@@ -125,6 +125,7 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     missing_idea: Annotated[Word, Source.PUBLIC] = ""  # of the method, which this site's script does not allow
     is_far_worse: Annotated[bool, Source.LOCAL_MODEL] = False  # than the site's last model, before or after mixing
     script_flaw: Annotated[Word, Source.LOCAL_MODEL] = ""  # a key of `SCRIPT_FLAWS`
+    missed_epochs: Annotated[float, Source.PUBLIC] = 0.0  # that its script has skipped in this run
 
     @property
     def main(self) -> SetFigures | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal
 
 import msgspec
@@ -167,6 +168,7 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_resting: bool = False  # there is nothing new to learn, although the state may be "waiting"
     awaited: tuple[str, ...] = ()  # the names of some members whose next step the agreement waits for
     is_stuck: bool = False  # a step keeps failing on this device, and a notice has the cause
+    missed_epochs: tuple[tuple[str, float], ...] = ()  # the name of each site whose script has skipped any in this run
 
     @property
     def resting(self) -> VersionRow | None:
@@ -177,6 +179,9 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     def in_words(self) -> str:
         """Return a few sentences, and the command that comes next."""
+        return " ".join([*missed_notes(self.missed_epochs), self._of_versions()])
+
+    def _of_versions(self) -> str:
         newest = self.provisional or self.current
         if newest is None:
             return self._of_next()
@@ -216,3 +221,9 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
         if not self.patience:
             return f"{version} comes when the training ends, or by a founder's `murmuration swarm finish`."
         return f"{version} comes after {self.patience} rounds without progress ({self.rounds_without_progress} so far)."
+
+
+def missed_notes(epochs_by_site: Iterable[tuple[str, float]]) -> list[str]:
+    """Return a sentence about the sites that have missed epochs, or nothing."""
+    sites = [f"{epochs:g} at {name}" for name, epochs in sorted(epochs_by_site) if epochs]
+    return [f"Missed epochs: {listed(sites)}."] if sites else []

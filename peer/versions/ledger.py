@@ -27,7 +27,7 @@ from peer.status.site_figures import (
     on_common_test,
     pooled,
 )
-from peer.status.versions import FLAWS, SiteRow, VersionFlaw, VersionRow
+from peer.status.versions import FLAWS, SiteRow, VersionFlaw, VersionRow, missed_notes
 from peer.store.content_folder import object_file
 from peer.store.dag import root_cid
 from peer.store.record import read_record
@@ -155,6 +155,7 @@ class SavedVersions:
         for idea, (lacks, _) in MISSING_IDEAS.items():
             if sites := sorted(names[peer] for peer in names.keys() & figures if figures[peer].missing_idea == idea):
                 notes.append(f"The script at {listed(sites)} {lacks}.")
+        notes += missed_notes((names[peer], figures[peer].missed_epochs) for peer in names.keys() & figures)
         if not version.number:
             notes.append("It is provisional, because no majority of the members was online.")
         if absent := sorted(names[peer] for peer in names.keys() - served):

@@ -5,8 +5,10 @@ from __future__ import annotations
 from peer.core.messages import PeerId
 from peer.core.sources import Source
 from peer.core.versions.position import Position, swarm_position
+from peer.core.versions.runs import are_in_one_run, run_of
 from peer.train.client.requests import Executor
 from peer.train.client.script_executor import ScriptExecutor
+from peer.versions.completion import failing_members
 from peer.versions.posts import POSITION, PostBoard
 
 
@@ -26,20 +28,29 @@ class PositionRelay:
 
     async def publish(self) -> None:
         """Update the post if it is wrong. A member that has just come also needs the present round."""
-        if self._script is None or (report := self._script.position) is None:
+        if self._script is None or (own := self._script.position) is None:
             return
-        own, posted, online = report.position, self._board.own.position, self._board.survey().online
-        is_right = own == posted or (own and posted and posted.predicts(own) and online <= self._informed)
-        if not is_right:
+        posted, online = self._board.own.position, self._board.survey().online
+        if own != posted and not (posted and posted.predicts(own) and online <= self._informed):
             await self._board.confirmed()
             await self._board.publish({POSITION: own})
         self._informed = online
 
+    def missed_epochs(self) -> dict[PeerId, float]:
+        """Return the members that have missed any epochs of this run."""
+        return {peer: one.missed_epochs for peer, one in self._of_run().items() if one.missed_epochs}
+
     def _of_swarm(self) -> Position | None:
         survey = self._board.survey()
-        others = [
-            posts for peer, posts in survey.posts.items() if peer in survey.learners and peer != self._board.own_id
-        ]
-        return swarm_position(
-            one.position for one in others if one.position and not (one.run and one.run.keeps_failing)
-        )
+        others = survey.learners.difference(failing_members(survey), [self._board.own_id])
+        return swarm_position(position for peer, position in self._of_run().items() if peer in others)
+
+    def _of_run(self) -> dict[PeerId, Position]:
+        survey = self._board.survey()
+        return {
+            peer: posts.position
+            for peer, posts in survey.posts.items()
+            if posts.position and are_in_one_run(survey, self._board.own_id, peer)
+            if posts.position.attempt == run_of(survey, peer).attempt
+            or not self._board.settings.present.rounds.versions
+        }

@@ -281,6 +281,9 @@ class VersionService:
             default=None if saved.current == saved.newest else self._row(saved, saved.current),
             is_resting=survey.is_resting or not survey.has_news,
             awaited=tuple(sorted(map(self._name, self._awaited(survey)))[:MAX_MISSING]),
+            missed_epochs=tuple(
+                sorted((self._name(peer), one) for peer, one in self._position.missed_epochs().items())
+            ),
             is_stuck=any(notice.topic == VERSION_STEP.topic for notice in self._notices.all()),
         )
 

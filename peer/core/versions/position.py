@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from peer.core.messages import Count
 from peer.core.sources import Source
+from peer.core.versions.log import Stamp
 
-MAX_STEPS = 10**10
+MAX_STEPS, MAX_SCHEDULERS = 10**10, 8
 COMMON_PASS = 1000  # the steps of a pass when sites are compared
 DRIFT = 0.02  # of the steps, by which a post without a pace may be outdated
 
@@ -42,9 +43,12 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     follows_rows: Annotated[bool, Source.PUBLIC] = True  # otherwise all sites take the same steps
     batch_size: Annotated[Positive, Source.PUBLIC] = 1  # the samples of a step
     accumulated: Annotated[Positive, Source.PUBLIC] = 1  # its batches
-    cadences: Annotated[tuple[Cadence, ...], Source.PUBLIC] = ()  # of the schedulers in `keep`
+    cadences: Annotated[
+        tuple[Cadence, ...], msgspec.Meta(max_length=MAX_SCHEDULERS), Source.PUBLIC
+    ] = ()  # of the schedulers in `keep`
     missed_epochs: Annotated[Steps, Source.PUBLIC] = 0.0
     has_ended: Annotated[bool, Source.PUBLIC] = False
+    attempt: Annotated[Stamp, Source.PUBLIC] = b""  # as in `ScriptRun`
 
     def at(self, round: int) -> Position:
         """Return the position at the start of the cycle that has `round`."""

@@ -107,12 +107,13 @@ class ScriptReport(WorkerMessage, frozen=True, tag=True):
     failure: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)] = ""
     handover: bytes = b""  # for `OpenTrainer`
     attempt: bytes = b""  # as in `ScriptFiles`
+    lacks_exit_code: bool = False  # the script is ending, and has finished if the code is 0
 
 
 class PositionReport(WorkerMessage, frozen=True, tag=True):
-    """The position of a script's loop. None: it has not begun."""
+    """The position of a script's loop."""
 
-    position: Position | None
+    position: Position
 
 
 class ScriptRestart(WorkerMessage, frozen=True, tag=True):

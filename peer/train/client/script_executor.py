@@ -18,6 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from peer.config.editions import edition_of
+from peer.core.versions.position import Position
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.store.record import write_record
 from peer.train.client import protocol
@@ -41,7 +42,7 @@ class ScriptExecutor(ProcessExecutor):
 
     def __init__(self, config: TrainConfig, script: Sequence[str], *, may_end: bool = False, **options: Any) -> None:
         super().__init__(config, **options)
-        self.position: protocol.PositionReport | None = None
+        self.position: Position | None = None
         self.is_restarting = False  # the script has ended in order to skip epochs, which is no failure
         self._command = tuple(script)
         self._script: WorkerProcess | None = None  # after its release, this is no longer the worker
@@ -175,7 +176,7 @@ class ScriptExecutor(ProcessExecutor):
 
     def _take_news(self, news: protocol.ScriptNews) -> None:
         if isinstance(news, protocol.PositionReport):
-            self.position = news
+            self.position = news.position
         elif isinstance(news, protocol.ScriptRestart):
             self.is_restarting = True
             log.info("script_restarts")
@@ -192,6 +193,8 @@ class ScriptExecutor(ProcessExecutor):
     def _judge(self, returncode: int | None) -> None:
         """Record the exit code of the last lines. It also covers the other ranks. None: we have killed the script."""
         report = self._report
+        if report.lacks_exit_code and returncode == 0 and not report.has_begun_last_lines:
+            report = replace(report, end=replace(report.end, has_loop_ended=True), has_begun_last_lines=True)
         if returncode is None or not report.has_begun_last_lines or report.end.has_failed:
             return
         if report.end.has_exited and not 0 < returncode < BY_SIGNAL:

@@ -18,6 +18,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import NoReturn
 
+from msgspec.structs import replace
 from torch import Tensor
 
 from peer.config.protocols import traits_of
@@ -291,7 +292,7 @@ class LeaderSession(ScriptSession):
         if self._life.phase in NEXT:  # otherwise the daemon has no further commands
             with_exit_code(self._exit)
 
-    def _exit(self, code: int, error: BaseException | None) -> None:
+    def _exit(self, code: int | None, error: BaseException | None) -> None:
         """Judge the script's end. Keep answering unless the loop has failed, because a version needs its figures."""
         command, is_in_loop = self._pending, not self._life.has_begun_last_lines
         failure = self._failure or self._interruption()
@@ -301,6 +302,9 @@ class LeaderSession(ScriptSession):
             failure = f"the script {describe_exit(code)}"
         elif is_in_loop and not (code or failure) and self._has_no_steps:
             failure = NO_STEP
+        if code is None and not failure:
+            self._leave_unjudged()
+            return
         has_failed = code or failure or (is_in_loop and command is None)
         self._note(Event.FAILS if has_failed else Event.EXITS, failure)
         if self._life.phase is not Phase.SERVING:
@@ -315,18 +319,26 @@ class LeaderSession(ScriptSession):
             self._end_loop(command, is_current=is_current)
         self._answer()
 
+    def _leave_unjudged(self) -> None:
+        """Save and end, so that the daemon sees the exit code. A stand-in replaces a script that has finished."""
+        self._report(lacks_exit_code=True)
+        self._trainer.drop()
+        self._service.close()
+
     def _note(self, event: Event, failure: str = "") -> None:
         self._life.note(event)
         self._failure = self._failure or failure[: protocol.MAX_TEXT]
         self._report()
 
-    def _report(self) -> None:
+    def _report(self, *, lacks_exit_code: bool = False) -> None:
         if self._service.trainer is None or self._saved is None:
             return
         handover = handover_of(self._script, self._trainer.learner, self._saved.opened)
         files, has_begun = self._saved.files, self._life.has_begun_last_lines
         self._channel.send(
-            protocol.ScriptReport(self._end, files.end, has_begun, self._failure, handover, files.attempt)
+            protocol.ScriptReport(
+                self._end, files.end, has_begun, self._failure, handover, files.attempt, lacks_exit_code
+            )
         )
 
     @property
@@ -344,8 +356,6 @@ class LeaderSession(ScriptSession):
         if self._saved is None:
             self._saved = SavedLoop(self._trainer, self._site, opened)
             self._life = Lifecycle(self._saved.end)
-            if not self._state.steps:
-                self._post(None)
         if self._life.phase is Phase.WAITING:
             self._skip_steps()
         elif self._life.phase is Phase.SERVING:
@@ -385,9 +395,9 @@ class LeaderSession(ScriptSession):
             trainer.note_exit(can_evaluate=not self._has_ranks)
         return trainer
 
-    def _post(self, position: Position | None) -> None:
-        if not self._script.is_client:  # its loop counts the swarm's rounds
-            self._channel.send(protocol.PositionReport(position))
+    def _post(self, position: Position) -> None:
+        if self._saved and not self._script.is_client:  # a client's loop counts the swarm's rounds
+            self._channel.send(protocol.PositionReport(replace(position, attempt=self._saved.files.attempt)))
 
 
 def _raise(error: BaseException) -> NoReturn:

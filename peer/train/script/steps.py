@@ -178,6 +178,7 @@ class ScriptSteps(LocalSteps):
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         self.squares.follow(self._plan)
         plan = self._follow_plan()
+        opened = msgspec.structs.replace(opened, has_heartbeats=self.length.has_batches)
         return msgspec.structs.replace(opened, features=plan.features, vetoes_momentum=plan.vetoes_momentum)
 
     def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:

@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import cast
 
 import torch
@@ -43,6 +44,7 @@ from peer.train.client.requests import (
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import AdmitModel, EvaluateModel, WriteModel
 from peer.train.hardware.defaults import has_own_dtype, own_defaults
+from peer.train.local_task import read_hashed
 from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, with_huge_tensors
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import ProgressHook, ignore
@@ -65,6 +67,7 @@ from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.state import LoopState
 from peer.train.script.steps import FIRST_SCORE, CopyState, ScriptSteps
+from peer.train.tensors import take_flat_values
 from peer.train.trainer.kinds import STREAM, trainer_kind
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import Part
@@ -378,7 +381,11 @@ def script_setup(
     config: TrainConfig, script: Script, space: ParamSpace, loop: ScriptLoop, bounds: Mapping[str, float]
 ) -> Setup:
     """Return the setup of a script's trainer. `bounds` are those of its counters and statistics."""
-    model = script.model
+    model, params = script.model, config.task.params
+    if params.get("start") and not params.get("flower"):  # an app loads it itself
+        path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))
+        take_flat_values(x, space, read_hashed(path, params.get("start_sha256", "")), path.name)
+        loop.load(x)
     return Setup(
         device=next(model.parameters()).device,
         task=None,

@@ -35,7 +35,6 @@ from peer.status.device import DataStatus
 from peer.train.client.notices import FROZEN, NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.data.saved_split import SavedSplit
-from peer.train.local_task import read_hashed
 from peer.train.models.local_state import LocalState
 from peer.train.models.personal import SETTING, PersonalLayers
 from peer.train.models.statistics import MAX_STATISTIC
@@ -45,7 +44,7 @@ from peer.train.oracles.data_changes import DataSummary, data_notices
 from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.oracles.local import LocalOracle
 from peer.train.readers.changes import stamps_of, version_of, written_stamps
-from peer.train.tensors import PIECE_ENTRIES, mean_of, norm, take_flat_values
+from peer.train.tensors import PIECE_ENTRIES, mean_of, norm
 from peer.train.trainer.checkpoint import TrainerState
 from peer.train.trainer.optimizer_state import moments_of, start_moments
 from peer.train.trainer.pace import StepPacer
@@ -360,12 +359,6 @@ class Learner:
         if self.config.first_weights == "own" and self.task is not None:
             with self.seeded("model"):
                 self.space.take_trained_(x, initial_model(self.task))
-        params = self.config.task.params
-        if self.task is None and params.get("start") and not params.get("flower"):  # tasks and apps load it themselves
-            path = Path(params["start"])
-            take_flat_values(x, self.space, read_hashed(path, params.get("start_sha256", "")), path.name)
-            if self.setup.first_model is not None:
-                self.setup.first_model.copy_(x)
         return x
 
     def _first_data(self) -> TrainingData:

@@ -7,6 +7,7 @@ import pytest
 import safetensors.torch
 import trio
 
+from peer.errors import TrainerError
 from peer.train.client import script_executor
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Mix, Save, Train
@@ -112,3 +113,20 @@ async def test_a_finished_script_gets_a_new_trainer_without_a_restart(tmp_path):
 def test_a_daemon_that_keeps_running_keeps_its_script_for_later_versions(tmp_path):
     device = script_executor.ScriptExecutor(config(tmp_path, edition=1), ["python"])
     assert not device.is_release_due(has_judged=True)
+
+
+@pytest.mark.parametrize("code", [0, 1])
+async def test_the_daemon_judges_a_script_that_cannot_fork_at_its_end(tmp_path, code):
+    (tmp_path / "train.py").write_text(
+        "import os, sys, torch, murmuration\n"
+        "swarm = murmuration.join(torch.nn.Linear(2, 1), 10)\n"
+        "for _ in range(swarm.steps, 7): swarm.step(1.0)\n"
+        "os.fork = lambda: os.close(-1)\n"
+        f"sys.exit({code})\n"
+    )
+    async with aclosing(Device(tmp_path / "state", tmp_path / "train.py")) as device:
+        await device.open()
+        with pytest.raises(TrainerError):
+            await device.rounds(0, 2)
+        assert (await device.open()).steps == 5
+        assert (device.outcome.has_finished, device.has_loop_ended, device.num_starts) == (not code, not code, 1 + code)

@@ -44,6 +44,14 @@ def test_optimizers_work_until_a_later_one_replaces_them():
         assert found.working() == working
 
 
+def test_the_second_optimizer_of_a_gan_counts_before_its_first_step():
+    generator, critic = network(), network()
+    first, _second = (torch.optim.Adam(one.parameters()) for one in (generator, critic))
+    found = ScriptOptimizers(torch.nn.ModuleList([generator, critic]))
+    step(generator, first)
+    assert found.facts().are_several
+
+
 def of_graphs(model, loader, accumulated, calls, ahead, ends_epochs):
     for _ in range(3):
         batches = iter(loader)

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from murmuration.callbacks import _count_samples, _length_of
+from murmuration.callbacks import _count_samples
 from peer.errors import TrainerError
 from peer.train.models.modes import evaluating, in_evaluation, rewriting
 from peer.train.script.adapters import adapter_of
@@ -16,6 +16,7 @@ from peer.train.script.master_weights import MasterWeights
 from peer.train.script.observer.batches import SampleCounter
 from peer.train.script.observer.loaders import running_epochs
 from peer.train.script.observer.optimizers import ScriptOptimizers
+from peer.train.script.position.cursor import length_of
 from peer.train.script.watches import LocalAverageWatch, UnmixedWatch
 
 
@@ -105,7 +106,7 @@ def test_a_scripts_sampler_is_not_asked_for_its_length():
 
 
 def test_a_callback_takes_any_error_for_a_missing_length():
-    assert _length_of(NoLength()) == math.inf
+    assert length_of(NoLength()) == 0
     with pytest.raises(TrainerError, match="samples="):
         _count_samples(SimpleNamespace(dataset=NoLength()))
 

@@ -19,6 +19,7 @@ from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
 from peer.train.client.notices import other_unit
 from peer.train.client.settings import TrainConfig
+from peer.train.oracles.local import _from_line
 from peer.train.stored.model import load_model
 from peer.train.task import tasks
 from peer.train.tasks.table.model import MIN_SHARE, Blend
@@ -294,3 +295,8 @@ def test_the_owner_sees_it_until_the_next_start(capsys: pytest.CaptureFixture[st
     assert (notice.topic, notice.says) == ("weight", "mean 165 here, 120 in the swarm so far; other units?")
     assert "columns = { weight" in notice.do
     assert "memory_short" in capsys.readouterr().out
+
+
+def test_the_line_of_a_plug_in_names_its_column():
+    topic, says = _from_line("age: the mean is 600: far above 50")
+    assert (topic.name, says) == ("age", "the mean is 600: far above 50")

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import torch
-from msgspec.structs import replace
 from torch import Tensor
 
 from aggregation.param_space import ParamSpace
@@ -38,7 +37,7 @@ class ClientStart(StartCheck):
         self._chosen: Tensor | None = None
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
-        return replace(opened, has_heartbeats=False)  # it also takes no start, because its first `fit` has run
+        return opened  # it takes no start, because its first `fit` has run
 
     def before_mix(self, mix: MixInput) -> MixInput:
         self._chosen = self._chosen_start(mix.slots) if is_first(mix) and self._may_choose_start else None

@@ -55,22 +55,23 @@ def at_exit(handler: Callable[[], None]) -> None:
     atexit.register(lambda: handler() if os.getpid() == pid else None)
 
 
-def with_exit_code(handler: Callable[[int, BaseException | None], None]) -> None:
+def with_exit_code(handler: Callable[[int | None, BaseException | None], None]) -> None:
     """Call `handler` with the code and the error with which Python is ending. Call this last in an exit handler.
 
     Python shows no exit handler the code of a `SystemExit`. So a forked copy of the process ends first, and shows it.
+    The code is None if that copy fails.
     """
     _flush_files()
     if (error := getattr(sys, "last_value", None)) is not None:
         handler(1, error)
         return
-    status = 0  # if the copy fails, the daemon still sees the real code later
+    code = -1
     with contextlib.suppress(OSError, RuntimeError), warnings.catch_warnings(action="ignore"):  # of other threads
         if not (copy := os.fork()):
             _end_without_effects()
             return
-        _, status = os.waitpid(copy, 0)
-    handler(max(0, os.waitstatus_to_exitcode(status)), None)
+        code = os.waitstatus_to_exitcode(os.waitpid(copy, 0)[1])
+    handler(code if code >= 0 else None, None)
 
 
 def _end_without_effects() -> None:

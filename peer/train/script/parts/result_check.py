@@ -71,7 +71,8 @@ class ResultCheck(Part):
         if figures is None or is_brief:
             return ModelFigures(figures)
         flaw = self._flaw(path, math.nan if figures.main is None else figures.main.value)
-        return ModelFigures(self._learner.config.disclosure.redact(replace(figures, script_flaw=flaw)))
+        figures = replace(figures, script_flaw=flaw, missed_epochs=self._steps.following.missed_epochs)
+        return ModelFigures(self._learner.config.disclosure.redact(figures))
 
     def _flaw(self, path: Path, score: float) -> str:
         """Return the key of `SCRIPT_FLAWS` for the model in `path`, or ""."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
-from peer.core.versions.position import Position
+from peer.core.versions.position import MAX_SCHEDULERS, Position
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM, SCHEDULE_BEHIND
 from peer.train.script.position.cursor import Guidance, Moves
 from peer.train.script.process import ScriptProcess
@@ -78,6 +78,10 @@ class Following:
         lag = cursor.goal_steps - cursor.place.steps
         return lag > max(cursor.stride, self._length.steps, FAR_BEHIND * cursor.goal_steps)
 
+    @property
+    def missed_epochs(self) -> float:
+        return round(self._cursor.place.missed / self._cursor.epoch_steps, 2)
+
     def note_step(self, *, is_first: bool) -> None:
         """Call this after a step, which `is_first` of its round or not. The loop has then made its move."""
         cursor, length = self._cursor, self._length
@@ -141,6 +145,6 @@ class Following:
             follows_rows=length.follows_rows,
             batch_size=length.batch_size or self._learner.config.batch_size,
             accumulated=cursor.place.accumulated or 1,
-            cadences=tuple(cursor.schedules.cadences),
-            missed_epochs=round(cursor.place.missed / cursor.epoch_steps, 2),
+            cadences=tuple(cursor.schedules.cadences[:MAX_SCHEDULERS]),
+            missed_epochs=self.missed_epochs,
         )
