@@ -2,11 +2,12 @@
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from aggregation.sites import SiteRule
 from peer.core.messages import Manifest
-from peer.train.client.requests import Slot, Train
+from peer.train.client.requests import CheckSnapshot, Slot, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.oracles.base import ignore
 from peer.train.script.script import Script
@@ -86,3 +87,32 @@ def test_a_pull_that_no_site_has_balanced_is_taken_back(tmp_path):
     sites = [Site(tmp_path / str(i), [2 * i, 2 * i + 1], 640, steps, (640, 640)) for i, steps in enumerate((160, 40))]
     *_, last_trained, pulled, _, final = play(sites)
     assert (final - last_trained).norm() < 0.01 * (pulled - last_trained).norm()
+
+
+def test_the_pull_follows_the_learning_rate_of_the_others(tmp_path):
+    def pull_at(last_rate):
+        folder = tmp_path / str(last_rate)
+        sites = [Site(folder / str(i), [2 * i, 2 * i + 1], 640, steps, (640, 640)) for i, steps in enumerate((160, 40))]
+        ended = sites[1]
+        for round, rate in enumerate([0.1] * 4 + [last_rate]):
+            ended.weighting = replace(ended.weighting, others_rate=rate)
+            before = ended.trainer.learner.x.clone()
+            slots = [site.train(round) for site in sites]
+            pull = ended.trainer.learner.x - before
+            for site, slot in zip(sites, reversed(slots), strict=True):
+                site.trainer.trainer.mix(round, round + 1, 1, [slot], site.weighting)
+        return float(pull.norm())
+
+    assert pull_at(0.025) / pull_at(0.1) == pytest.approx(0.25, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "num_rejected"), [((4, 2), 0), ((30, 9, 3, 1.5, 1), 4), ((30, 4, 4), 2)], ids=["sound", "heals", "stays"]
+)
+def test_a_diverged_model_is_rejected_while_it_still_shrinks(tmp_path, sizes, num_rejected):
+    judge, sender = (Site(tmp_path / str(i), [2 * i, 2 * i + 1], 640, 0, (640, 640)) for i in range(2))
+    sender.trainer.end_loop()
+    for round, size in enumerate(sizes):
+        sender.trainer.learner.x.copy_(size * judge.trainer.learner.x)
+        slot = sender.train(round)
+        assert bool(judge.trainer.do(CheckSnapshot(slot.path, slot.manifest)).reason) == (round < num_rejected)

@@ -1,0 +1,28 @@
+"""Which round is the last one that all sites have trained."""
+
+import pytest
+
+from peer.core.rounds.attendance import Gaps, StepCounts
+
+
+@pytest.mark.parametrize(
+    ("rounds", "kept", "length"),
+    [
+        (["ABC", "ABC", "", ""], [], 0),
+        (["AB", "ABC", "ABC"], [], 0),
+        (["ABC", "AB", "AB", "A", ""], [1], 3),
+        (["ABC", "AB", "ABC", "ABC", "AC"], [1, 4], 1),
+        (["AB", "", "C"], [], 1),
+    ],
+    ids=["undisturbed", "late join", "early ends", "two outages", "join after the end"],
+)
+def test_a_model_is_kept_only_before_a_gap(rounds, kept, length):
+    gaps = Gaps()
+    assert [at for at, sites in enumerate(rounds) if gaps.note(set(sites), set(), ends_round=True)] == kept
+    assert gaps.length == length
+
+
+def test_a_restarted_device_takes_no_ended_site_for_a_training_one():
+    counts = StepCounts()
+    assert counts.trainers(set("AB"), {"A": 90, "B": 40}, is_first=False) is None
+    assert counts.trainers(set("AB"), {"A": 99, "B": 40}, is_first=False) == {"A"}
