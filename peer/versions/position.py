@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import trio
+
 from peer.core.messages import PeerId
 from peer.core.sources import Source
 from peer.core.versions.position import Position, swarm_position
@@ -9,7 +11,7 @@ from peer.core.versions.runs import are_in_one_run, run_of
 from peer.train.client.requests import Executor
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.completion import failing_members
-from peer.versions.posts import POSITION, PostBoard
+from peer.versions.posts import LOOK_S, POSITION, PostBoard
 
 
 class PositionRelay:
@@ -34,6 +36,7 @@ class PositionRelay:
         if own != posted and not (posted and posted.predicts(own) and online <= self._informed):
             await self._board.confirmed()
             await self._board.publish({POSITION: own})
+            await trio.sleep(LOOK_S)  # short rounds must not flood the shared state
         self._informed = online
 
     def missed_epochs(self) -> dict[PeerId, float]:

@@ -50,6 +50,11 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     has_ended: Annotated[bool, Source.PUBLIC] = False
     attempt: Annotated[Stamp, Source.PUBLIC] = b""  # as in `ScriptRun`
 
+    @property
+    def has_whole_passes(self) -> bool:
+        """Whether an epoch is a pass, apart from its last batch. Otherwise it has a fixed number of steps."""
+        return abs(self.epoch_steps - self.pass_steps) <= 1
+
     def at(self, round: int) -> Position:
         """Return the position at the start of the cycle that has `round`."""
         cycles = (round - self.round) // self.cycle
@@ -69,7 +74,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
         expected = self.at(later.round)
         error = abs(expected.steps - later.steps)
         tolerance = self.pace / 4 or DRIFT * self.steps
-        return error <= tolerance and replace(expected, steps=later.steps) == later
+        return error < max(1, tolerance) and replace(expected, steps=later.steps) == later
 
 
 def swarm_position(posts: Iterable[Position]) -> Position | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -74,7 +75,7 @@ class Cursor:
     @property
     def epoch_steps(self) -> int:
         goal, pass_steps, _ = self.guidance or Guidance()
-        if goal is not None and abs(goal.epoch_steps - goal.pass_steps) > 1:  # an epoch has a fixed number of steps
+        if goal is not None and not goal.has_whole_passes:
             pass_steps = goal.epoch_steps
         return self.place.epoch_steps or self._shown_epoch or pass_steps or self.place.pass_steps or 1
 
@@ -84,7 +85,7 @@ class Cursor:
         goal, pass_steps, is_guess = self.guidance or Guidance()
         if goal is None:
             return 0
-        return goal.steps_for(self.epoch_steps if is_guess and goal.epoch_steps == goal.pass_steps else pass_steps)
+        return goal.steps_for(self.epoch_steps if is_guess and goal.has_whole_passes else pass_steps)
 
     @property
     def point(self) -> Point:
@@ -137,28 +138,33 @@ class Cursor:
         """Yield the batches that are left of this epoch."""
         if self._given is None:
             raise TrainerError("swarm.batches(loader) belongs inside `for epoch in swarm.epochs(N)`")
-        place, length = self.place, length_of(loader)
-        if length and not (place.epoch_steps or self._given):
+        place, length, goal = self.place, length_of(loader), self._goal
+        if length and not (place.epoch_steps or self._given) and (goal is None or goal.has_whole_passes):
             self._show_epoch(math.ceil(length / self._accumulated))
-        end = self._given + length if length else math.inf
-        # Random batches are alike, and a kept loader resumes by itself. Others have to load what they skip.
-        is_random = type(loader) is DataLoader and type(loader.sampler) is RandomSampler
-        if any(loader is one for one in self._kept):
+        end = self._given + length if length else sys.maxsize
+        is_random = type(loader) is DataLoader and type(loader.sampler) is RandomSampler  # so any batches will do
+        if any(loader is one for one in self._kept):  # it resumes by itself
             self._given = place.batches
         source = iter(loader)
         while self._skip_steps():
             skipped = min(place.batches, end) - self._given
-            self._given += int(skipped) if is_random else sum(1 for _ in islice(source, int(skipped)))
-            if (is_random and not self._is_whole and self._given >= end) or not (taken := list(islice(source, 1))):
+            self._given += skipped if is_random else sum(1 for _ in islice(source, skipped))
+            has_all_steps = 0 < place.epoch_steps <= place.steps - place.epoch_start
+            if not self._is_whole and (has_all_steps or self._given >= end):
+                return
+            if not (taken := list(islice(source, 1))):
                 return
             place.batches = self._given = self._given + 1
             place.is_last_batch = self._given == end
             yield taken.pop()
 
     @property
+    def _goal(self) -> Position | None:
+        return None if self.guidance is None else self.guidance.goal
+
+    @property
     def _accumulated(self) -> int:
-        goal = self.guidance and self.guidance.goal
-        return self.place.accumulated or (goal.accumulated if goal else 1)
+        return self.place.accumulated or (self._goal.accumulated if self._goal else 1)
 
     def _resume_epoch(self) -> None:
         """Skip the rest of an epoch that has had all its steps. Without `batches`, repeat an unfinished one."""
@@ -166,7 +172,8 @@ class Cursor:
         if not place.steps:
             return
         done = place.steps - place.epoch_start
-        if place.is_last_batch if place.batches and not place.epoch_steps else done == self.epoch_steps:
+        only_loader_knows = place.batches and not place.epoch_steps
+        if place.is_last_batch if only_loader_knows else done == self.epoch_steps:
             self._begin_epoch(place.epoch + 1)
         self._learn_cadences()
         if not place.batches:
@@ -234,8 +241,9 @@ class Cursor:
         self.place.steps = steps
 
     def _learn_cadences(self) -> None:
-        goal = self.guidance and self.guidance.goal
-        self.schedules.learn(self.point, goal.cadences if goal else ())
+        goal, point = self._goal or Position(), self.point
+        knows_more = not point.epochs or goal.steps >= 2 * goal.epoch_steps
+        self.schedules.learn(point, goal.cadences if knows_more else ())
 
 
 def length_of(loader: Any) -> int:

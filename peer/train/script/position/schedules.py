@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import inspect
 import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler
 
 from peer.core.versions.position import Cadence
+from peer.train.failures import Attempt
 
 SKIPPED = 0.05  # the share of the steps in which mixed precision may leave a scheduler out
 SCHEDULED = ("lr", "momentum", "betas")  # keys of a group of parameters
@@ -58,7 +60,7 @@ class Schedules:
         for place, scheduler in enumerate(self._all):
             if scheduler.last_epoch > 0 or present.epochs > 1:
                 self.cadences[place] = _cadence_of(scheduler.last_epoch, present)
-            elif len(of_member) == len(self._all) and present.epochs == 0:
+            elif len(of_member) == len(self._all):
                 self.cadences[place] = of_member[place]
             elif present.epochs:  # the step after the first epoch comes later than the checkpoint
                 self.cadences[place] = EACH_EPOCH
@@ -127,5 +129,13 @@ def _schedulers_in(part: object) -> Iterator[LRScheduler]:
     part = part if isinstance(part, LRScheduler) else getattr(part, "scheduler", None)  # as in accelerate's wrapper
     if isinstance(part, ChainedScheduler):  # it has no counter
         yield from part._schedulers
-    elif isinstance(part, LRScheduler) and not isinstance(part, ReduceLROnPlateau):
-        yield from [part] if isinstance(getattr(part, "last_epoch", None), int) else ()
+    elif isinstance(part, LRScheduler) and _only_counts(part):
+        yield part
+
+
+def _only_counts(scheduler: LRScheduler) -> bool:
+    """Return whether it has a counter, and its step needs no argument such as a score."""
+    with Attempt():
+        inspect.signature(scheduler.step).bind()
+        return isinstance(scheduler.last_epoch, int)
+    return False
