@@ -28,9 +28,9 @@ from peer.train.models.layout import local_part, space_of, unfreezable_parameter
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
+from peer.train.script.following import Following
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.plan import ScriptFacts, ScriptPlan, plan_of
-from peer.train.script.position.following import Following
 from peer.train.script.process import RankCommand, ScriptProcess
 from peer.train.script.reach import ScriptReach
 from peer.train.script.round_length import RoundLength

@@ -14,8 +14,8 @@ from peer.core.versions.position import Position, swarm_position
 from peer.errors import TrainerError
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM
 from peer.train.client.outcome import ScriptEndRecord
+from peer.train.script.following import Following
 from peer.train.script.lifecycle import Event, Lifecycle, Phase
-from peer.train.script.position.following import Following
 from peer.train.script.position.schedules import Point, Schedules
 from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script

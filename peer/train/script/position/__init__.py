@@ -1,1 +1,1 @@
-"""Keeps a script's loop and schedules at the swarm's position."""
+"""Moves a script's loop and its schedules."""
