@@ -65,6 +65,7 @@ nav:
       - concepts/pace.md
       - concepts/script-rounds.md
       - concepts/script-position.md
+      - concepts/script-faults.md
       - concepts/quality.md
       - concepts/versions.md
       - concepts/simulator.md

@@ -32,11 +32,13 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
     ),
     "outgrown": ScriptFlaw(
         "diverged",
-        "the training has diverged, so other sites have rejected its models",
+        "the training has diverged, and its weights have grown far too large",
         "Lower the learning rate, and check the data.",
     ),
     "unlearned": ScriptFlaw(
-        "diverged", "it is far worse than the first weights", "Lower the learning rate, and check the data."
+        "diverged",
+        "it is far worse than the first weights",
+        "Lower the learning rate, and check the data. If that site has missed most rounds, train again with it.",
     ),
     "swings": ScriptFlaw(
         "swings",

@@ -41,6 +41,7 @@ class RunReporter:
         self._status = status
         self._num_counted = 0  # of the crashes under `supervisor`
         self._last_error = ""
+        self._attempt = b""
         self._outdated = trio.Event()
 
     def follow(self, learning: LearningLoop) -> None:
@@ -139,6 +140,8 @@ class RunReporter:
     def _count(self, supervisor: TrainerSupervisor) -> None:
         progress = supervisor.progress
         steps = max((one.steps for one in (progress.opened, progress.trained) if one is not None), default=0)
+        if supervisor.script_attempt not in (b"", self._attempt):  # a changed script
+            self._attempt, self.failures = supervisor.script_attempt, FailureCount()
         self.failures.note(steps, progress.num_crashes - self._num_counted)
         self._num_counted = progress.num_crashes
         self._last_error = progress.last_error.removesuffix(".") or self._last_error

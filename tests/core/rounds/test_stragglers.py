@@ -77,3 +77,13 @@ def test_without_max_wait_a_round_ends_at_its_deadline():
     publish(net, a=1)
     wait(net, 3, working="b")
     assert mixed(net) == [[]]
+
+
+def test_a_rejected_model_is_not_awaited_but_the_next_one_is():
+    net = Net("abc", **PATIENT)
+    net["a"].core.stragglers.note_rejected("c", manifest("c", seq=1, round=0))
+    net["b"].core.stragglers.note_rejected("c", manifest("c", seq=1, round=0))
+    for _ in range(2):
+        publish(net, a=1, b=1)
+    assert mixed(net) == [["b"]]
+    assert net["a"].core.gossip_step_of("c") == 0

@@ -5,6 +5,7 @@ Each mix shrinks a diverged model. When it first passes the cap of the norm, it 
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 from peer.config.protocols import traits_of
@@ -24,8 +25,14 @@ class Divergence(Part):
 
     def __init__(self, trainer: Trainer) -> None:
         self.was_too_large = False  # the local model, for another member
+        self._last_cap = self._broken_cap = math.inf  # at the last check, and before the local model has jumped over it
         self._learner = trainer.learner
         self._rejected: dict[PublicKey, tuple[int, float]] = {}  # the round, and the norm above the local one
+
+    @property
+    def is_inflated(self) -> bool:
+        """Whether the local model has outgrown its cap in one round, and is still that large. All sites may do so."""
+        return self._learner.norm > self._broken_cap
 
     def handlers(self) -> Handlers:
         return {CheckSnapshot: self._admit} if traits_of(self._learner.config.protocol).mixes_in_rounds else {}
@@ -37,6 +44,9 @@ class Divergence(Part):
             if reason:
                 return SnapshotVerdict(reason)
             self.was_too_large |= learner.norm > learner.config.norm_cap_factor * max(norm, 1.0)
+        if learner.norm > self._last_cap:
+            self._broken_cap = min(self._broken_cap, self._last_cap)
+        self._last_cap = learner.norm_cap
         is_large = norm > learner.norm_cap
         if manifest is not None:
             is_large |= self._is_recovering(manifest, norm - learner.norm)

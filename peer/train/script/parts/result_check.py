@@ -42,6 +42,7 @@ class ResultCheck(Part):
         self._swing = Condition(SWINGS, trainer.learner.on_notice)
         self._far_worse = Condition(FAR_WORSE, trainer.learner.on_notice)
         self._own = math.nan  # the newest known score after local steps
+        self._peak_loss = 0.0
         self._mixed: deque[float] = deque(maxlen=RECENT)
 
     def handlers(self) -> Handlers:
@@ -50,6 +51,7 @@ class ResultCheck(Part):
     def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:
         if self._learner.state.trained and not self._steps.has_loop_ended:
             self._own = snapshot.accuracy
+            self._peak_loss = max(self._peak_loss, snapshot.loss)
         return snapshot
 
     def mixed(self, mixed: Mixed) -> Mixed:
@@ -80,7 +82,9 @@ class ResultCheck(Part):
             return "diverged"
         direction = self._loop.direction
         has_exploded = 0 < EXPLODED * direction.first_loss < direction.last_loss
-        if has_exploded and self._trainer.part(Divergence).was_too_large:
+        had_exploded = 0 < EXPLODED * direction.first_loss < self._peak_loss
+        size = self._trainer.part(Divergence)
+        if (has_exploded and size.was_too_large) or (had_exploded and size.is_inflated):
             return "outgrown"
         if has_exploded and math.isnan(score):
             return "exploded"
