@@ -179,15 +179,13 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     def in_words(self) -> str:
         """Return a few sentences, and the command that comes next."""
-        return " ".join([*missed_notes(self.missed_epochs), self._of_versions()])
-
-    def _of_versions(self) -> str:
+        missed = "".join(f" {note}" for note in missed_notes(self.missed_epochs))
         newest = self.provisional or self.current
         if newest is None:
-            return self._of_next()
+            return self._of_next() + missed
         if self.state == "fetching":
             return f"{newest.title} is agreed. This device is downloading and checking its model."
-        notes = newest.unlearned_note + self.default_note
+        notes = newest.unlearned_note + missed + self.default_note
         ready = f"{newest.outcome}{', after a rollback' * newest.is_rollback}: {newest.facts}.{notes}{newest.advice}"
         if self.state == "ready" and newest.flaw:
             return ready

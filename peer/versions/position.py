@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
 from peer.core.messages import PeerId
 from peer.core.sources import Source
 from peer.core.versions.position import Position, swarm_position
 from peer.core.versions.runs import are_in_one_run, run_of
-from peer.train.client.requests import Executor
+from peer.learning.protocols.rounds import RoundLearning
+from peer.learning.shell import LearningLoop
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.completion import failing_members
 from peer.versions.posts import LOOK_S, POSITION, PostBoard
@@ -22,11 +25,12 @@ class PositionRelay:
         self._script: ScriptExecutor | None = None
         self._informed: frozenset[PeerId] = frozenset()  # the members that were online at the last look
 
-    def follow(self, executor: Executor) -> None:
+    def follow(self, learning: LearningLoop) -> None:
         """Switch to the trainer of a new learning loop."""
+        executor = learning.supervisor.executor
         if isinstance(executor, ScriptExecutor) and self._board.policy.allows(Source.SIZE):
             self._script = executor
-            executor.swarm_position = self._of_swarm
+            executor.swarm_position = partial(self._of_swarm, learning)
 
     async def publish(self) -> None:
         """Update the post if it is wrong. A member that has just come also needs the present round."""
@@ -43,10 +47,14 @@ class PositionRelay:
         """Return the members that have missed any epochs of this run."""
         return {peer: one.missed_epochs for peer, one in self._of_run().items() if one.missed_epochs}
 
-    def _of_swarm(self) -> Position | None:
+    def _of_swarm(self, learning: LearningLoop) -> Position | None:
+        """The members may have left this device's round while its script was starting."""
         survey = self._board.survey()
         others = survey.learners.difference(failing_members(survey), [self._board.own_id])
-        return swarm_position(position for peer, position in self._of_run().items() if peer in others)
+        found = swarm_position(position for peer, position in self._of_run().items() if peer in others)
+        if found is None or not isinstance(learning, RoundLearning):
+            return found
+        return found.at(max(found.round, learning.others_round))
 
     def _of_run(self) -> dict[PeerId, Position]:
         survey = self._board.survey()

@@ -125,7 +125,7 @@ class VersionService:
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
         self._learning = learning
-        self._position.follow(learning.supervisor.executor)
+        self._position.follow(learning)
         self._run.follow(learning)
         if not swarm.rounds.versions:
             await learning.run()

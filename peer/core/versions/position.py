@@ -58,7 +58,8 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     def at(self, round: int) -> Position:
         """Return the position at the start of the cycle that has `round`."""
         cycles = (round - self.round) // self.cycle
-        return replace(self, round=self.round + cycles * self.cycle, steps=max(0.0, self.steps + cycles * self.pace))
+        steps = min(max(0.0, self.steps + cycles * self.pace), MAX_STEPS)
+        return replace(self, round=self.round + cycles * self.cycle, steps=steps)
 
     def steps_for(self, pass_steps: int) -> int:
         """Return the matching steps of a site with another length of a pass."""

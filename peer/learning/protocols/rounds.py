@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from statistics import median_low
 
 import msgspec
 import structlog
@@ -91,6 +92,14 @@ class RoundLearning:
     @property
     def round(self) -> int:
         return self.exchange.core.round if self.exchange is not None else self.progress.first_round
+
+    @property
+    def others_round(self) -> int:
+        """The round in which most linked members report to work, or 0."""
+        if self.exchange is None:
+            return 0
+        core = self.exchange.core
+        return core.schedule.round_of(median_low(core.stragglers.reported_steps(trio.current_time()) or [0]))
 
     @property
     def counters(self) -> Counter[str]:

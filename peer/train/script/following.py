@@ -22,6 +22,7 @@ from peer.train.trainer.learner import Learner
 
 POST_WAIT_S = 10.0  # after a start or a gap, a post of another member has arrived by then
 STALE_ROUNDS = 2  # no member mixes a model that is older
+MAX_IDLE_ROUNDS = 4  # so that a wrong post cannot stop a site
 FAR_BEHIND = 0.1  # of the swarm's steps; so a site that is always too slow restarts ever more rarely
 SLEEP_S, SLEEP_ROUNDS = 10.0, 10  # without common rounds, a pause that is longer than both is a gap
 
@@ -40,16 +41,17 @@ class Following:
         self._began_at = self._round_s = math.inf
         self._gap_at: float | None = None  # None: this site is not behind
         self._goal: Position | None = None
-        self._idle_round: int | None = None
+        self._idle_rounds: set[int] = set()
 
     def sits_out(self) -> bool:
-        """Return whether the first round gets no steps, because the device will drop its model to catch up."""
+        """Return whether the loop must not begin yet, because the device will drop its model to catch up."""
         if self._round is not None or not (self._may_jump and self._has_common_rounds):
             return False
         swarm, round = self.swarm, self._learner.round
-        if self._idle_round is None and swarm and not swarm.has_ended and swarm.round > round + STALE_ROUNDS:
-            self._idle_round = round
-        return round == self._idle_round
+        is_stale = swarm and not swarm.has_ended and swarm.round > round + STALE_ROUNDS
+        if is_stale and len(self._idle_rounds) < MAX_IDLE_ROUNDS:
+            self._idle_rounds.add(round)
+        return round in self._idle_rounds
 
     def begin(self, round: int) -> None:
         """Prepare the steps of `round`."""

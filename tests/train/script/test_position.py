@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 from aggregation.sites import Weighting
 from peer.core.versions.position import Position, swarm_position
 from peer.errors import TrainerError
+from peer.status.versions import VersionStatus
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.script.following import Following
@@ -221,6 +222,11 @@ def test_one_member_cannot_move_the_swarm_and_an_ended_loop_does_not_hold_it_bac
     honest, ended = Position(round=5, steps=50.0, pace=10.0), Position(round=2, steps=20.0, has_ended=True)
     assert swarm_position([honest, honest.at(7), Position(steps=1e9)]).at(9).steps == 90
     assert swarm_position([ended, ended, honest]) == honest
+
+
+def test_status_names_the_missed_epochs():
+    status = VersionStatus(state="training", missed_epochs=(("north", 10.0), ("south", 0.5)))
+    assert "10 at north, 0.5 at south" in status.in_words()
 
 
 def test_a_step_back_keeps_the_reduction_of_a_plateau():
