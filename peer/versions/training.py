@@ -107,6 +107,7 @@ class VersionedTraining:
             if self._swarm.task.name == SCRIPT_TASK and not traits_of(self._swarm.protocol.name).mixes_in_rounds:
                 supervisor.script_awaits_version = True
                 nursery.start_soon(self._end_script_at_version)
+                nursery.start_soon(self._end_at_news, nursery.cancel_scope)
             elif self._swarm.task.name == SCRIPT_TASK:
                 self._learning.sites.before_mix = self._before_mix
                 nursery.start_soon(self._end_script_with_winner)
@@ -116,6 +117,16 @@ class VersionedTraining:
         versions = self._board.log
         head = versions.head  # another branch may replace it
         while versions.contains(head) and not (self._version_to_restore() or self._board.survey().is_resting):
+            await self._board.changed()
+        self._learning.supervisor.hands_over = True
+        scope.cancel()
+
+    async def _end_at_news(self, scope: trio.CancelScope) -> None:
+        """Under MoDeST, a finished script has left the samples. A later member needs its model, so a new loop joins."""
+        if traits_of(self._swarm.protocol.name).all_members_train or self._swarm.rounds.total:
+            return
+        await self._learning.supervisor.script_released.wait()
+        while not self._board.survey().has_news:
             await self._board.changed()
         self._learning.supervisor.hands_over = True
         scope.cancel()

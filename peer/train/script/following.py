@@ -89,6 +89,7 @@ class Following:
         cursor, length = self._cursor, self._length
         cursor.place.pass_steps = length.known_epoch or length.own_epoch
         length.counts_epochs = self._may_jump and cursor.counts_epochs
+        length.shares_epochs = self._may_jump and cursor.moves is Moves.ALWAYS
         if cursor.moves is not Moves.NEVER:
             length.move_to(cursor.place.steps)
         if is_first and self._goal is not None:

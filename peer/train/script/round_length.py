@@ -32,6 +32,7 @@ class RoundLength:
     def __init__(self, learner: Learner, script: Script, counter: SampleCounter) -> None:
         self.some_have_ended = False  # the script of a neighbour
         self.counts_epochs = False  # the loop has shown that
+        self.shares_epochs = False  # the loop is over `swarm.epochs`, so no setting gives all sites the same steps
         self._learner = learner
         self._script = script
         self._counter = counter
@@ -107,7 +108,9 @@ class RoundLength:
     def pace(self) -> float:
         """The mean of `steps`."""
         if not self.parts:
-            return self.steps
+            typical = self._learner.site.typical
+            has_share = self.shares_epochs and self.follows_rows and typical and self._script.samples
+            return self._common_steps * self._script.samples / typical if has_share else self._plain_steps
         return self.own_epoch * max(1, self._common_steps // self._typical_epoch) / self.parts
 
     @property
@@ -118,17 +121,21 @@ class RoundLength:
     @property
     def steps(self) -> int:
         """The steps between two mixes of a weight."""
-        common = self._common_steps
-        if not self.follows_rows:
-            return common
-        if not self._is_counted:
-            return self._learner.site.share_of(common, self._script.samples)
-        own, typical = self.own_epoch, self._typical_epoch
+        if not self.parts:
+            pace = self.pace
+            done = round(self._first / pace)  # rounds; a fraction of a step must not add up over them
+            return max(1, round((done + 1) * pace) - self._first) if pace % 1 else int(pace)
+        common, own, typical = self._common_steps, self.own_epoch, self._typical_epoch
         if common >= typical:
             return (self._first // own + common // typical) * own - self._first
         parts = self.parts
         part = self._first * parts // own + 1
         return -(-part * own // parts) - self._first
+
+    @property
+    def _plain_steps(self) -> int:
+        common = self._common_steps
+        return self._learner.site.share_of(common, self._script.samples) if self.follows_rows else common
 
     @property
     def stretch(self) -> float:
@@ -186,6 +193,8 @@ class RoundLength:
         config, script = self._learner.config, self._script
         if script.by_epochs is not None:
             return script.by_epochs
+        if self.shares_epochs:
+            return True
         is_fixed = config.local_steps or config.site_weights == "equal"
         may_count_steps = self.some_have_ended and not self.counts_epochs
         return not (is_fixed or may_count_steps or traits_of(config.protocol).is_asynchronous)

@@ -1,5 +1,6 @@
 """Two real sites run their scripts again, after the end and in the middle of a run."""
 
+import psutil
 import pytest
 from safetensors.numpy import load_file
 
@@ -90,3 +91,22 @@ def test_each_run_gets_its_version(tmp_path):
     assert events(south) == [*events(north), ("run_rejoined", 3)]
     assert not exit_code_of(["export", str(north.folder), "-o", str(tmp_path / "model.safetensors")])
     assert load_file(tmp_path / "model.safetensors")["weight"].item() == pytest.approx(1.2, abs=0.04)
+
+
+def test_a_member_that_comes_after_the_end_trains_with_the_stand_in_under_modest(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "goal").write_text("1")
+    settings = {"rounds.interval_s": 0.1, "rounds.start_members": 1}
+    request = SwarmRequest(name="team", task="script", method="modest", settings=settings)
+    file = plan_swarm(request).founded_by("the first daemon", request).swarm
+    with LocalSwarm(tmp_path / "peers", file, 2, data=DataSettings()) as swarm:
+        first, late = swarm.daemons
+        for daemon, option in ((first, "--ends-script"), (late, "--until-done")):
+            daemon.script, daemon.options = ("python", str(tmp_path / "train.py")), (option,)
+        first.start()
+        until(lambda: list(log_events(first.log_path, ("version_agreed",))), swarm)
+        swarm.tell(late, first.status().addresses)
+        late.start()
+        assert late.process.wait(300) == 0
+        assert "peer.train.script.stand_in" in psutil.Process(first.status().trainer.pid).cmdline()
+    assert printed(first, "start") == printed(late, "start") == [["0"]]

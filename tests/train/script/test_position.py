@@ -209,6 +209,13 @@ def test_a_loop_that_cannot_follow_keeps_its_steps_and_gets_a_notice(loop, editi
     assert (len(site.taken), site.notices.count(topic)) == (EPOCHS * TYPICAL, 1)
 
 
+def test_unequal_sites_end_together_even_with_fixed_local_steps(monkeypatch):
+    monkeypatch.setitem(METHOD, "local_steps", 4)
+    large, small = (Site(by_epochs_and_batches, length, round_steps=4) for length in (12, 7))
+    play(large, small, 4 * EPOCHS, absent=range(5, 9))
+    assert large.last_round == small.last_round == EPOCHS * TYPICAL // 4 - 1
+
+
 def test_a_site_that_joins_after_the_end_trains_all_epochs_even_if_it_is_stopped():
     steady, site = Site(by_epochs), Site(by_epochs)
     play(steady, site, EPOCHS + 4, absent=range(EPOCHS + 1))
