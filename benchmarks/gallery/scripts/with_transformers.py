@@ -30,7 +30,7 @@ class Paced(transformers.TrainerCallback):
     def __init__(self, site: Site) -> None:
         self._site = site
 
-    def on_step_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002  the interface
         Pacing(self._site).before_step(state.global_step / self._site.epoch_steps)
 
 
