@@ -25,6 +25,7 @@ class Edition:
     ends_process: bool = False  # of a script, once it has judged the version; only with --until-done or in a demo
     shares_runs: bool = False  # a changed script joins the others' run, or waits for them to begin a new one
     remembers_sites: bool = False  # an early end follows the others' rate, and the last model of all sites competes
+    renews_squares: bool = False  # a large script that has missed rounds sends Adam's squares out of turn
     loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
     lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
     shares_position: bool = False  # a script that has missed rounds skips their steps
@@ -40,6 +41,7 @@ EDITIONS: Mapping[int, Edition] = {
         ends_process=True,
         shares_runs=True,
         remembers_sites=True,
+        renews_squares=True,
         loader_gives_epochs=True,
         lean_checkpoints=True,
         shares_position=True,

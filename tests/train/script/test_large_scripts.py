@@ -14,7 +14,7 @@ from peer.config.changes import changed
 from peer.config.features import hops_of
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.notices import SMALL_DISK
-from peer.train.client.requests import Train
+from peer.train.client.requests import Mix, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import TakeHalfStart, WriteHalfStart
 from peer.train.script.script import Script
@@ -285,3 +285,19 @@ def test_groups_of_two_need_only_the_links_of_the_graph(members):
 def test_a_smaller_script_or_a_quorum_keeps_its_groups(width, settings):
     swarm = changed(new_swarm(), settings)
     assert with_hops_for(swarm, width) == swarm
+
+
+@pytest.mark.parametrize("edition", [0, 1])
+def test_a_site_that_has_missed_rounds_sends_its_squares_out_of_turn(tmp_path, edition):
+    swarm = new_swarm(local_steps=2, edition=edition, held_squares_every=16)
+    sites = [site(tmp_path / name, swarm) for name in "ab"]
+    play(sites, swarm, 3)
+    play(sites[:1], swarm, 4)
+    sites[1].train(Train(3))
+    sites[1].trainer.do(Mix(3, 7, 1))
+    store, are_new = sites[0].trainer.learner.state.store, []
+    for _ in range(5):
+        before = store[SHARED].clone()
+        play(sites, swarm, 1)
+        are_new.append(not torch.equal(before, store[SHARED]))
+    assert are_new == [bool(edition)] * 4 + [False]

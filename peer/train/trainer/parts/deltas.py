@@ -26,7 +26,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from aggregation.algorithms.shared_squares import SharedSquares
+from aggregation.algorithms.shared_squares import SUMMED_FOR, SharedSquares, has_sum
 from aggregation.codecs import deltas
 from aggregation.codecs import registry as codecs
 from aggregation.codecs.base import Field, Packet
@@ -37,6 +37,7 @@ from aggregation.param_space import ParamSpace, chunk_norm
 from aggregation.stages.pieces import Piece, cut
 from aggregation.store import MessageLayout, Store
 from aggregation.vector_pool import in_pieces, release_files
+from peer.config.editions import edition_of
 from peer.config.features import HALF
 from peer.config.traits import traits_in
 from peer.errors import TrainerError
@@ -46,7 +47,7 @@ from peer.train.client.requests import ChangeFile, Mixed, SnapshotWritten, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.tensors import check_model, check_statistics, mapped_file, norm, packet_in, packet_layout, tensor_file
 from peer.train.trainer.learner import Learner
-from peer.train.trainer.part import Part
+from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import ReceivedMessages, SnapshotFormat, exponents_of, powers_of_two
 from topology.traits import Trait
@@ -54,6 +55,7 @@ from topology.traits import Trait
 BASE = Field("base", "uint8", (32,))
 INFINITE = 255  # the exponent of infinity
 ROUNDING_SLACK = 2.5  # covers a level of −8, and half precision, which at most doubles a tiny value
+RENEWING_CYCLES = 4  # with pieces, the first two after a return may have no local steps
 RELEASE_ENTRIES = 1 << 22  # that are read before the pages of the files are dropped
 
 
@@ -191,6 +193,7 @@ class ChangeFormat(SnapshotFormat):
         self.change: TensorFile | None = None
         self._learner = learner
         self._name: _Name | None = None
+        self._renewing = range(0)  # the cycles whose messages have the squares out of turn
         self._whole = _Content(Piece(0, slice(0, learner.space.width), learner.space), half_codec(learner.space), ())
         self._pieces = [_Content(piece, half_codec(piece.space), (mark_of(piece),)) for piece in cut(learner.space)]
         self._layouts = [layout for content in (self._whole, *self._pieces) for layout in self._layouts_of(content)]
@@ -298,9 +301,27 @@ class ChangeFormat(SnapshotFormat):
             model_D[span] += base_D[span]
         return model_D
 
+    def renew_squares(self) -> None:
+        """Send the squares in the next cycles, but at most once between two of their usual exchanges.
+
+        The model has forgotten a site that was offline, so its gradients are large. They would shorten only its own
+        steps, and the others would outweigh it until the next exchange.
+        """
+        learner = self._learner
+        algorithm, cycle = learner.method.algorithm, learner.round // learner.turns.count
+        if not (isinstance(algorithm, SharedSquares) and algorithm.holds and algorithm.beta2):
+            return
+        if not self._renewing or cycle >= self._renewing.start + algorithm.every:
+            self._renewing = range(cycle, cycle + RENEWING_CYCLES)
+
+    def _renews(self, st: Store, cycle: int) -> bool:
+        """Return whether this message has squares out of turn. A sum passes on those of an earlier hop."""
+        is_on = edition_of(self._learner.config).renews_squares
+        return is_on and (cycle in self._renewing or (SUMMED_FOR in st and bool(has_sum(st))))
+
     def _squares(self, st: Store, space: ParamSpace, round: int) -> dict[str, Tensor]:
         algorithm = self._learner.method.algorithm
-        if not isinstance(algorithm, SharedSquares) or not algorithm.is_due(round):
+        if not isinstance(algorithm, SharedSquares) or not (algorithm.is_due(round) or self._renews(st, round)):
             return {}
         exponents_D = torch.zeros(space.width, dtype=torch.uint8)
         for columns, squares_1C in algorithm.squares_to_send(st, space):
@@ -358,13 +379,19 @@ class ChangeWriter(Part):
     def __init__(self, trainer: Trainer) -> None:
         self._format = cast(ChangeFormat, trainer.learner.format)
         self._path = trainer.learner.config.folder / "changes" / "newest"
+        self._has_caught_up = False  # in the newest mix
         with as_store_errors(self._path):
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         return msgspec.structs.replace(opened, base=self._format.base)
 
+    def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  pieces arrive later
+        self._has_caught_up = mix.catching_up
+
     def mixed(self, mixed: Mixed) -> Mixed:
+        if self._has_caught_up:
+            self._format.renew_squares()
         return msgspec.structs.replace(mixed, base=self._format.base)
 
     def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:
