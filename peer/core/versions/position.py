@@ -26,7 +26,7 @@ Positive = Annotated[int, msgspec.Meta(ge=1, le=MAX_STEPS)]
 class Cadence(NamedTuple):
     """How often a loop steps a scheduler. Both numbers are 0 if that is unknown."""
 
-    per_step: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
+    per_step: Annotated[int, msgspec.Meta(ge=0, le=2**20)] = 0
     per_epoch: Annotated[int, msgspec.Meta(ge=0, le=1)] = 0
 
 

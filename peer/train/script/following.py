@@ -145,7 +145,7 @@ class Following:
             pass_steps=cursor.place.pass_steps or cursor.epoch_steps,
             epoch_steps=cursor.epoch_steps,
             parts=length.parts,
-            follows_rows=length.follows_rows,
+            follows_rows=bool(length.follows_rows),
             batch_size=length.batch_size or self._learner.config.batch_size,
             accumulated=cursor.place.accumulated or 1,
             cadences=tuple(cursor.schedules.cadences[:MAX_SCHEDULERS]),

@@ -11,6 +11,7 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch import Tensor
 
+from peer.train.failures import Attempt
 from peer.train.hardware.defaults import script_defaults
 from peer.train.script.moving_average import MovingAverage
 from peer.train.script.position.cursor import Cursor, Place
@@ -82,8 +83,11 @@ def tensors_in(state: object) -> Iterator[Tensor]:
 
 
 def _copied(state: Any) -> Any:
-    """Return a copy. That of a large state has only its own counters, and shares the other tensors."""
-    tensors = list(tensors_in(state))
-    is_large = sum(one.numel() for one in tensors) > MAX_COPIED
-    copies = {id(one): one if is_large and one.numel() > 1 else one.detach().clone() for one in tensors}
-    return copy.deepcopy(state, copies)
+    """Return a copy. It shares sharded and quantized tensors, and all but the counters of a large state."""
+    shared = {id(one): one for one in tensors_in(state)}
+    plain = [one for one in shared.values() if type(one) is Tensor]
+    is_large = sum(one.numel() for one in plain) > MAX_COPIED
+    copies = {id(one): one.detach().clone() for one in plain if one.numel() == 1 or not is_large}
+    with Attempt():  # some objects can be saved, but not copied
+        return copy.deepcopy(state, shared | copies)
+    return state

@@ -236,6 +236,25 @@ def test_status_names_the_missed_epochs():
     assert "10 at north, 0.5 at south" in status.in_words()
 
 
+def test_a_scheduler_from_the_scripts_own_checkpoint_does_not_move():
+    scheduler = lr_scheduler.ExponentialLR(optimizer(), 0.5)
+    scheduler.last_epoch = 5000
+    schedules = Schedules([scheduler])
+    schedules.learn(Point(10, 1))
+    schedules.move(Point(20, 2))
+    assert (scheduler.last_epoch, schedules.is_one_left_out) == (5000, True)
+
+
+def test_the_state_at_a_rounds_start_has_no_copy_of_large_tensors(monkeypatch):
+    monkeypatch.setattr("peer.train.script.state.MAX_COPIED", 4)
+    layer = torch.nn.BatchNorm1d(2)
+    state = LoopState([layer])
+    state.begin_steps()
+    layer(torch.ones(3, 2))
+    state.load(state.dump())
+    assert (layer.num_batches_tracked, layer.running_mean[0].item()) == (0, pytest.approx(0.1))
+
+
 def test_a_step_back_keeps_the_reduction_of_a_plateau():
     scheduler = lr_scheduler.ExponentialLR(optimizer(), 0.5)
     schedules = Schedules([scheduler.optimizer, scheduler, lr_scheduler.ReduceLROnPlateau(scheduler.optimizer)])

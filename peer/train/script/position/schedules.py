@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import inspect
+import os
 import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -58,7 +59,7 @@ class Schedules:
     def learn(self, present: Point, of_member: Sequence[Cadence] = ()) -> None:
         """Read the cadences from the counters. A member shows those of schedulers that have had no chance to step."""
         for place, scheduler in enumerate(self._all):
-            if scheduler.last_epoch > 0 or present.epochs > 1:
+            if (scheduler.last_epoch > 0 and present.steps) or present.epochs > 1:
                 self.cadences[place] = _cadence_of(scheduler.last_epoch, present)
             elif len(of_member) == len(self._all):
                 self.cadences[place] = of_member[place]
@@ -115,9 +116,9 @@ class Schedules:
 
 def _cadence_of(counter: int, present: Point) -> Cadence:
     """accelerate steps a scheduler once for each process."""
-    per_step = round(counter / max(1, present.steps))
-    if per_step and abs(counter / per_step - present.steps) <= max(1, SKIPPED * present.steps):
-        return Cadence(per_step)
+    for per_step in (1, int(os.environ.get("WORLD_SIZE", "1"))):
+        if counter and abs(counter / per_step - present.steps) <= max(1, SKIPPED * present.steps):
+            return Cadence(per_step)
     return EACH_EPOCH if abs(counter - present.epochs) <= 1 else UNKNOWN
 
 
