@@ -73,6 +73,7 @@ nav:
       - Your model:
           - training/tasks.md
           - training/scripts.md
+          - training/pooled-values.md
           - training/runs.md
           - training/python-files.md
           - training/tables.md

@@ -9,7 +9,7 @@ while True:
     swarm.step(loss)
 
 The trainers of transformers and Lightning need only `callback()` or `lightning_callback()`. `flower(client)` runs a
-client of Flower.
+client of Flower. Before `join`, `pooled_mean_std` and `pooled_categories` give all sites the same scale and classes.
 
 Or create, run and use a device, also in a notebook:
 
@@ -24,7 +24,7 @@ runs.plot()
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -46,10 +46,13 @@ __all__ = [
     "Device",
     "MurmurationError",
     "__version__",
+    "all_gather",
     "callback",
     "flower",
     "join",
     "lightning_callback",
+    "pooled_categories",
+    "pooled_mean_std",
     "results",
     "simulate",
 ]
@@ -163,6 +166,55 @@ def join(
         average=average,
         statistics=statistics,
     )
+
+
+def all_gather(name: str, value: Any) -> list[Any]:
+    """Return a list with the `value` of each starting site. Call it before `join`, at all sites and ranks.
+
+        counts = sum(murmuration.all_gather("counts", torch.bincount(labels, minlength=10)))
+
+    The call waits for the swarm's starting members. Its result is then fixed under `name`, so a restarted script and a
+    late site get the same list. All members can read it. Without a daemon, the list has only the local value.
+
+    A value consists of numbers, texts, lists, dictionaries, arrays and tensors, and has at most 16 MB. Tuples return as
+    lists, and tensors on the CPU. Raises `MurmurationError` if the sites have different names or shapes of arrays.
+    """
+    check_packages(FOR_TRAINING)
+    from peer.train.script.pooling import values
+
+    return values.all_gather(name, value)
+
+
+def pooled_mean_std(name: str, x: Any) -> tuple[Any, Any]:
+    """Return the mean and the standard deviation of each column of `x`, over the rows of all starting sites.
+
+        mean, std = murmuration.pooled_mean_std("inputs", x)
+        x = (x - mean) / std
+
+    `x` is a tensor, an array, a data frame or a list. Both results have its type, and the shape of one row. Integers
+    give floats. Missing values are ignored, and a constant or empty column has the deviation 1.
+
+    The site sends the count, mean and variance of each column. The result is fixed as in `all_gather`.
+    """
+    check_packages(FOR_TRAINING)
+    from peer.train.script.pooling import moments
+
+    return moments.pooled_mean_std(name, x)
+
+
+def pooled_categories(name: str, values: Iterable[Any]) -> list[Any]:
+    """Return the sorted list of the numbers or texts that occur in `values` at any starting site.
+
+        classes = murmuration.pooled_categories("classes", labels)
+        y = torch.tensor([classes.index(label) for label in labels])
+
+    The site sends each distinct value, except missing ones. The result is fixed as in `all_gather`. Raises
+    `MurmurationError` if it lacks one of `values`, as at a late site with a new class.
+    """
+    check_packages(FOR_TRAINING)
+    from peer.train.script.pooling import categories
+
+    return categories.pooled_categories(name, values)
 
 
 def callback(

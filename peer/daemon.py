@@ -12,6 +12,7 @@
     SwarmContent      peer.node.content           announces and fetches the files of the `ContentStore`
     CurrentLearning   peer.runner                 the loop of local steps, exchange and mix
     VersionService    peer.versions               versions of the model, on which all members agree
+    PoolService       peer.pooling                the values that scripts pool before they join
     Executor          peer.train.client.process   the trainer process, which alone imports torch
     StatusReporter    peer.monitoring.device_status   the status document and the metrics
     control           peer.control                HTTP for the command line, Prometheus and the status page
@@ -104,6 +105,7 @@ from peer.node.net_options import (
 )
 from peer.node.node import DIVERGED, Node, new_membership
 from peer.node.wiring import WiredFamily
+from peer.pooling.service import PoolService
 from peer.release import AGENT
 from peer.runner import CurrentLearning
 from peer.state.member_report import MemberReport, publish_report, published_models
@@ -266,6 +268,8 @@ class Daemon:
             is_linked=self._links.is_linked,
             on_mismatch=self.node.leave_out,
         )
+        shared = self.versions.parts
+        self.pool = PoolService(self._parts, shared.board, shared.files, executor, self.current.supervisor)
         self._alone = SoloBaselines(self.content, self.current.common, self.current.supervisor, self.notices)
 
         # Output for users
@@ -389,6 +393,8 @@ class Daemon:
         nursery.start_soon(self._addresses.keep_address_book)
         nursery.start_soon(self._publish_report)
         nursery.start_soon(self.versions.run)
+        if self._swarm.task.name == SCRIPT_TASK:
+            await nursery.start(self.pool.run)
         nursery.start_soon(self._history.run, self.node.offload)
         nursery.start_soon(self.reporting.watch_weights)
         if self.pauses is not None:

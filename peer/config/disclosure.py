@@ -52,6 +52,7 @@ RULES: Mapping[Source, Rule] = {
     Source.HELD_OUT: Rule(MIN_SUMMED),
     Source.HELD_OUT_HISTOGRAMS: Rule(MIN_GROUP),
     Source.APP_METRICS: Rule(MIN_GROUP),
+    Source.POOLED: Rule(),
     Source.LOCAL_MODEL: Rule(with_noise=True),
     Source.MAIN_CLASSES: Rule(),
     Source.SCHEMA: Rule(MIN_GROUP, with_noise=True, with_secret_merge=True),

@@ -28,6 +28,7 @@ class Source(enum.Enum):
     HELD_OUT = "sums of errors and targets on held-out records"
     HELD_OUT_HISTOGRAMS = "held-out records by class and score"
     APP_METRICS = "metrics of a Flower app's ClientApp"
+    POOLED = "values that a script pools"
     LOCAL_MODEL = "scores of this site's model and its neighbours"
     MAIN_CLASSES = "most frequent classes"
     SCHEMA = "the founder's categories, quantiles and scales"

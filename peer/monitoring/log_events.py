@@ -27,6 +27,8 @@ _DAEMON = {
 
 _TRAINING = {
     "trainer_ready": "The model and the data are loaded.",
+    "pooled_value_offered": "The script pools a value, so all members can now read this content.",
+    "pooled_result": "The script gets the swarm's fixed result, which has the data of these sites.",
     "trainer_output": "The trainer printed a line.",
     "trainer_failed": "Training has failed. `murmuration doctor` shows the remedy.",
     "trainer_traceback": "Training has failed at this place in the code. Send this line to the author of the task.",

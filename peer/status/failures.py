@@ -26,6 +26,7 @@ VERSION_STEP = Activity("versions-stuck", "do its part for a version", is_needed
 OLDER_VERSIONS = Activity("older versions", "keep an older version")
 COMMON_START = Activity("first weights", "get the common first weights, so it has begun with its own", is_rare=True)
 PUBLISHING = Activity("publishing", "publish its state to the members", is_needed=True)
+POOLING = Activity("pooling", "exchange the values that scripts pool")
 SAVING_STATE = Activity("saving the shared state", "save the swarm's shared state", is_rare=True)
 TIDYING = Activity("tidying", "make room in its list of admissions", is_rare=True)
 DISCOVERY_KEY = Activity("discovery key", "get the new key by which members find each other")

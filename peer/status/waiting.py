@@ -19,6 +19,7 @@ class Wait(StrEnum):
     MEMORY = "memory"
     TRAINER_RESTART = "trainer_restart"
     MEMBERS = "members"
+    POOL = "pooled_value"
     NEW_RUN = "new_run"
     APP_NODES = "app_nodes"
     FIRST_NEIGHBOUR = "first_neighbour"
@@ -44,6 +45,7 @@ SENTENCES = {
     Wait.MEMORY: "memory, for an hour or until a restart: {}",
     Wait.TRAINER_RESTART: "the trainer, which starts again in {}",
     Wait.MEMBERS: "members: {}",
+    Wait.POOL: "{}",
     Wait.NEW_RUN: "the other sites to begin the new run: {}",
     Wait.APP_NODES: "the sites that the Flower app needs: {} (rounds.start_members can lower that)",
     Wait.FIRST_NEIGHBOUR: "other devices to join, and trains slowly until then",

@@ -44,6 +44,7 @@ BEST_MODEL = "best so far"
 WHOLE_MODEL = "last model of all sites"
 OPEN_CANDIDATES = "awaits a lost site"
 FIRST_WEIGHTS = "first weights"
+POOLED_VALUES = "pooled values"  # see `peer.pooling.files`
 _OF_PROTOCOLS = (
     POINTED,
     EXCHANGE,
@@ -57,6 +58,7 @@ _OF_PROTOCOLS = (
     WHOLE_MODEL,
     OPEN_CANDIDATES,
     FIRST_WEIGHTS,
+    POOLED_VALUES,
 )
 _NEWEST = ": newest"
 

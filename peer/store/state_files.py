@@ -8,6 +8,7 @@ BANNED_FOUNDERS_FILE = "banned-founders"
 ALLOW_LIST_FILE = "allow-list"
 RESTORED_FILE = "restored-statements"
 FLOWER_STATE_FILE = "flower-state"
+POOLED_FILE = "pooled"
 
 # In the folder of snapshots: the personal layers of a restored device (`peer.cli.device.personal_layers`).
 PERSONAL_FILE = "personal-layers"

@@ -22,6 +22,7 @@ from peer.config.features import features_of
 from peer.config.sites import is_trusting, rule_by_rows
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.core.messages import PeerId, PublicKey
+from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
 from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog, stamp_of
 from peer.core.versions.paxos import Vote
@@ -55,6 +56,7 @@ SCRIPT_RUN = "script-run"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
 ROLLBACK, SET_ASIDE, START, RUN = "rollback", "set-aside", "start", "run"
 POSITION = "position"
+POOL = "pool"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1", "evaluation/2")  # of the candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
@@ -194,6 +196,7 @@ class PostBoard:
             start=_post(entries, START, FirstWeights),
             run=_post(entries, RUN, RunState),
             position=_post(entries, POSITION, Position),
+            pool=_post(entries, POOL, PoolPost),
             curve=_post(entries, CURVE, LossCurve),
             approval=_post(entries, APPROVAL, Approval),
             provisional=_post(entries, PROVISIONAL, ProvisionalId),

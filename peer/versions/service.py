@@ -87,6 +87,10 @@ class VersionService:
         self._run = RunReporter(self._board, device.node, device.notices, self.status)
 
     @property
+    def parts(self) -> MemberParts:
+        return self._parts
+
+    @property
     def is_on(self) -> bool:
         return self._settings.present.rounds.versions
 

@@ -71,7 +71,7 @@ class UntilDone:
         script = run.supervisor.script_outcome if run.supervisor and self._is_script else None
         return LocalRun(
             obstacle=self._obstacle(status),
-            awaits_start=status.wait_reason == Wait.MEMBERS,
+            awaits_start=status.wait_reason in (Wait.MEMBERS, Wait.POOL),
             is_idle=has_stopped or status.wait_reason in IDLE_WAITS,
             version=judgement(version, is_default=status.version.default is None) if version else None,
             is_script_running=script is not None and not (script.has_finished or script.failure),

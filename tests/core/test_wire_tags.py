@@ -22,7 +22,7 @@ def messages():
                 continue
             if tag := thing.__struct_config__.tag:
                 yield tag, *thing.__struct_encode_fields__
-            elif found.name.startswith(("peer.core.versions.", "peer.core.progress")):
+            elif found.name.startswith(("peer.core.versions.", "peer.core.progress", "peer.core.pooling.")):
                 yield f"version/{thing.__name__}", *thing.__struct_encode_fields__
 
 

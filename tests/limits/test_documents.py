@@ -11,6 +11,7 @@ from msgspec.structs import astuple, replace
 
 from peer.admission import statements
 from peer.core.messages import Grant, Grants
+from peer.core.pooling.posts import MAX_FORM, MAX_NAME_BYTES
 from peer.core.rounds.influence import WeightLossCause
 from peer.core.versions.log import MAX_VOTERS
 from peer.core.versions.posts import MemberPosts
@@ -107,6 +108,8 @@ def largest_posts(rng, num_members):
     ]
     given = {
         **dict.fromkeys(stamps, bytes(8)),
+        "PoolCall.name": "n" * MAX_NAME_BYTES,
+        "PoolCall.form": "f" * MAX_FORM,
         "ScriptRun.attempt": bytes(8),
         "SiteState.broken": frozenset(),
         "SiteState.sound": marks(site.MAX_VERDICTS),

@@ -36,6 +36,7 @@ from peer.store.state_files import (
     FLOWER_STATE_FILE,
     HELD_OUT_RELEASES,
     PERSONAL_FILE,
+    POOLED_FILE,
     RESTORED_FILE,
     SPLIT_FILE,
     TRAINING_RELEASES,
@@ -50,7 +51,7 @@ from peer.train.team.task_files import task_files
 #                 state/snapshots/privacy (so that a restored device remembers its spent privacy budget),
 #                 state/snapshots/split (so that it holds out the same samples),
 #                 state/restored-statements and state/banned-founders (so that it rejects banned devices at once),
-#                 state/snapshots/personal-layers, state/flower-state, state/pause.json,
+#                 state/snapshots/personal-layers, state/flower-state, state/pause.json, state/pooled,
 #                 and with the model also the newest checkpoint with a script's state, all documents,
 #                 the ledger of versions, and the current version (version/root, version/model)
 #     encrypted   a key file (`peer.identity`) whose secret is the archive's key, an empty line, nonce, AES-GCM
@@ -91,6 +92,7 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
                 RESTORED_FILE,
                 FLOWER_STATE_FILE,
                 PAUSE_FILE,
+                POOLED_FILE,
             )
         },
         **{

@@ -52,6 +52,8 @@ STATE_FILES = frozenset(
         "privacy-ledger",
         "owner.json",
         "pause.json",
+        "pooled",
+        "pooled.part",
         "public-nodes.json",
         "python-call",
         "restored-statements",

@@ -31,6 +31,7 @@ from peer.control.client import NoAnswerError, RequestRefusedError
 from peer.errors import need
 from peer.evaluation.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES
 from peer.evaluation.metrics import EvaluationResult
+from peer.store.pooled import read_pooled
 from peer.system.atomic import atomic_path, is_taken
 from peer.train.failures import describe_error
 
@@ -58,7 +59,7 @@ def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite:
     Murmuration. A table model comes with predict.py. If the output is a file such as model.pt, model.safetensors or
     model.onnx, only that is written. An earlier export is replaced. The daemon need not be running.
 
-    A swarm that trains with a script exports only the weights.
+    A swarm that trains with a script exports the weights. A folder also gets its pooled scales and categories.
     """
     form = _form_of(output, form)
     if form == ONNX:
@@ -146,12 +147,15 @@ def _write_file(
     device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
 ) -> PreparedExport:
     from peer.train.export.onnx_file import is_large
+    from peer.train.export.pooled import exported_results
     from peer.train.export.writing import prepare_export, write_file
 
     if form == ONNX and is_large(stored.model):
         raise click.UsageError(f"{path.name}: the model is too large for one ONNX file; name a folder, with --as onnx")
     ready = prepare_export(stored, form, merge=merge, data=device.peer.data)
     write_file(ready, path, stored.task.classes)
+    if exported_results(read_pooled(device.peer.store.folder)):
+        click.echo("this file lacks the pooled values that the model needs; a folder has them: -o model", err=True)
     return ready
 
 
@@ -183,7 +187,7 @@ def _write_folder(
         notes=stored.notes,
         version_hash=stored.version.sha256.hex() if stored.version else "",
     )
-    write_card(path, provenance, ready, swarm.task, task)
+    write_card(path, provenance, ready, swarm.task, task, read_pooled(device.peer.store.folder))
     return ready
 
 

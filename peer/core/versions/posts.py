@@ -11,6 +11,7 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 
 from peer.core.messages import Count, Digest, PeerId
+from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
 from peer.core.sources import Source
 from peer.core.versions.log import ProvisionalId, SignedEvaluation, Stamp, stamp_of
@@ -185,3 +186,4 @@ class MemberPosts(NamedTuple):
     start: FirstWeights | None = None
     run: RunState | None = None  # None: version 0.8.0 or older
     position: Position | None = None
+    pool: PoolPost | None = None

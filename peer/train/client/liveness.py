@@ -69,6 +69,7 @@ class SilenceTimeout:
         self.silence_s = silence_s
         self.event, self.advice = event, advice
         self.longest_s = 0.0  # the longest silence that ended with a heartbeat
+        self.num_waiting = 0  # processes of the trainer that wait for the daemon; meanwhile no silence counts
         self._ended_s = 0.0
 
     def note(self, silent_s: float) -> None:

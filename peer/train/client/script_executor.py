@@ -10,7 +10,8 @@ Otherwise the last lines run at once, and the process then answers until the dae
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import structlog
@@ -44,6 +45,8 @@ class ScriptExecutor(ProcessExecutor):
         super().__init__(config, **options)
         self.position: Position | None = None
         self.is_restarting = False  # the script has ended in order to skip epochs, which is no failure
+        self.environment: dict[str, str] = {}  # further variables of the script
+        self.memory_folder = config.memory
         self._command = tuple(script)
         self._script: WorkerProcess | None = None  # after its release, this is no longer the worker
         self._report = protocol.ScriptReport()
@@ -55,6 +58,10 @@ class ScriptExecutor(ProcessExecutor):
     @property
     def pid(self) -> int | None:
         return self._script.pid if self._script else super().pid
+
+    @property
+    def has_joined(self) -> bool:
+        return self._has_ended or self._serving is not None
 
     @property
     def has_loop_ended(self) -> bool:
@@ -75,6 +82,15 @@ class ScriptExecutor(ProcessExecutor):
         awaits_exit_code = self._ends_process and self._script is not None
         failure = report.failure if report.end.has_failed else ""
         return ScriptOutcome(report.end.has_exited and not awaits_exit_code, failure)
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Suspend the time limit of the script's start, because it waits for other sites."""
+        self._patience_at_start.num_waiting += 1
+        try:
+            yield
+        finally:
+            self._patience_at_start.num_waiting -= 1
 
     def is_release_due(self, *, has_judged: bool) -> bool:
         """Return whether `release` must come before `over`. `has_judged`: no version needs this site's figures."""
@@ -139,7 +155,7 @@ class ScriptExecutor(ProcessExecutor):
         self.output.kept.clear()
         self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
         self._script = await WorkerProcess.start_script(
-            self.output, self._command, self._config.memory, self._take_news
+            self.output, self._command, self.memory_folder, self._take_news, self.environment
         )
         return self._script
 

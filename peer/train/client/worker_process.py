@@ -10,7 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -125,12 +125,13 @@ class WorkerProcess:
         script: Sequence[str],
         folder: Path | None,
         on_report: Callable[[protocol.ScriptNews], None],
+        environment: Mapping[str, str],
     ) -> WorkerProcess:
         """Start a script, whose socket may be in `folder`. Raises `TrainerError`."""
         with _starting() as undo:
             listening = ScriptSocket(folder)
             undo.callback(listening.close)
-            process = await _open_process(list(script), env=os.environ | _for_script(listening.path))
+            process = await _open_process(list(script), env=os.environ | environment | _for_script(listening.path))
         return cls(process, listening, output, on_report)
 
     @classmethod
@@ -260,6 +261,9 @@ class WorkerProcess:
                         self._num_reads += 1
                 patience.note(trio.current_time() - began)
                 return
+            if patience.num_waiting:
+                began, before = trio.current_time(), None
+                continue
             work = usage_of(self.pid, self._other_processes())
             silent_s = trio.current_time() - began
             if before is not None:

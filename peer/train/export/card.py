@@ -14,7 +14,9 @@ from peer.config.column_map import ABSENT
 from peer.evaluation.exports import FILES, HUGGINGFACE, ONNX, PROVENANCE_FILE
 from peer.evaluation.metrics import EvaluationResult
 from peer.quoting import in_markdown
+from peer.store.pooled import PoolRecord
 from peer.train.export.bundle import bundle
+from peer.train.export.pooled import write_pooled
 from peer.train.export.table_program import PROGRAM
 from peer.train.export.writing import ADAPTERS, PreparedExport, has_adapters, is_sentence_classifier
 from peer.train.local_task import LocalTask
@@ -86,7 +88,12 @@ Murmuration wrote this file from its own source (Apache License 2.0).
 
 
 def write_card(
-    folder: Path, provenance: Provenance, ready: PreparedExport, spec: ComponentSpec, task: LocalTask
+    folder: Path,
+    provenance: Provenance,
+    ready: PreparedExport,
+    spec: ComponentSpec,
+    task: LocalTask,
+    pooled: PoolRecord | None = None,
 ) -> None:
     """Write README.md and `PROVENANCE_FILE` into `folder`, and the layers of a built-in model.
 
@@ -102,6 +109,7 @@ def write_card(
     elif isinstance(task, ScriptWeights):
         usage = _script_usage(ready.form, is_app=bool(task.arrays))
         usage += PEFT_USAGE if (folder / ADAPTER_CONFIG).exists() else []
+        usage += write_pooled(folder, pooled) if pooled else []
     else:
         lines = _onnx_lines(ready, task) if ready.form == ONNX else _torch_lines(folder, ready, spec, task)
         usage = ["To load it, run Python in this folder:", "", "```python", *lines, "```"]

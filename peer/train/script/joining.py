@@ -21,6 +21,7 @@ from peer.train.script.adapters import adapter_of
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.leader import LeaderSession
 from peer.train.script.moving_average import averages_of
+from peer.train.script.pooling.exchange import check_no_local_results
 from peer.train.script.process import Modules, ScriptProcess, as_one_module, is_distributed
 from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.scores import function_name
@@ -66,6 +67,7 @@ def join_swarm(
     model = as_one_module(model)
     trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
     if is_distributed() and dist.get_rank() > 0:  # it ends when its connection to rank 0 does
+        check_no_local_results()
         _sessions.append(FollowerSession(FollowerRank(model, evaluate, state, unfreezes)))
         return _sessions[-1]
     connection = connect_to_daemon(address)

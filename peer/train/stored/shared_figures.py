@@ -7,7 +7,7 @@ from collections import Counter
 import numpy as np
 
 from aggregation.algorithms import registry as algorithms
-from peer.config.components import SCRIPT_TASK, shares_app_metrics
+from peer.config.components import SCRIPT_TASK, has_flower_app, shares_app_metrics
 from peer.config.disclosure import MIN_GROUP, MIN_SUMMED, RULES, Disclosure
 from peer.config.features import features_of, pace_of
 from peer.config.swarm_file import SwarmFile
@@ -62,6 +62,7 @@ def _unused(task: object, swarm: SwarmFile) -> set[Source]:
         Source.SQUARES: sends_squares or features_of(swarm).squares_every > 0,
         Source.SPEED: pace_of(swarm) is not None,
         Source.APP_METRICS: shares_app_metrics(swarm),
+        Source.POOLED: task is None and not has_flower_app(swarm),
         Source.MAIN_CLASSES: swarm.sampler.name == "affinity",
         Source.SCHEMA: table is not None,
     }

@@ -1,0 +1,57 @@
+"""Real scripts pool values, and keep them in backups and exports."""
+
+import json
+
+import pytest
+
+from netsim.local_swarm import LocalSwarm, log_events
+from peer.cli.device.backup import backup_files
+from peer.cli.main import exit_code_of
+from peer.config.peer_file import DataSettings
+from peer.config.reading import read_peer_file
+from peer.planning.plan import SwarmRequest, plan_swarm
+from tests.processes.whole_run import until
+from tests.system.daemons.test_scripts import printed
+
+pytestmark = pytest.mark.processes
+
+SCRIPT = """
+import os, sys
+import murmuration, torch
+
+rows = torch.tensor([float(word) for word in sys.argv[1:]])
+first = murmuration.all_gather("first", rows[0])
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+    rows = rows[int(os.environ["RANK"]) :: 2]
+mean, std = murmuration.pooled_mean_std("inputs", rows)
+classes = murmuration.pooled_categories("classes", rows.long())
+sys.stdout.write(f"pooled {sum(first):g} {mean:g} {std:g} {sum(classes)}\\n")
+model = torch.nn.Linear(1, 1)
+if "RANK" in os.environ:
+    model = torch.nn.parallel.DistributedDataParallel(model)
+with murmuration.join(model, 2, batch_size=2) as swarm:
+    swarm.step(1.0)
+"""
+TORCHRUN = ("torchrun", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2")
+
+
+@pytest.mark.parametrize("launcher", [("python",), pytest.param(TORCHRUN, marks=pytest.mark.slow)])
+def test_all_sites_and_ranks_get_one_result(tmp_path, launcher):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT)
+    request = SwarmRequest(name="team", task="script", settings={"rounds.interval_s": 0}, start_members=2)
+    file = plan_swarm(request).founded_by("the first daemon", request).swarm
+    with LocalSwarm(tmp_path / "peers", file, 2, data=DataSettings()) as swarm:
+        north, south = swarm.daemons
+        north.script, south.script = ("python", str(script), "1", "7"), (*launcher, str(script), "9", "15")
+        swarm.start()
+        until(lambda: all(list(log_events(one.log_path, ("version_agreed",))) for one in swarm.daemons), swarm)
+    lines = printed(north, "pooled") + printed(south, "pooled")
+    assert lines == [["10", "8", "5", "32"]] * (3 if launcher == TORCHRUN else 2)
+    assert len(list(log_events(south.log_path, ("pooled_value_offered",)))) == 3
+    assert not exit_code_of(["export", str(south.folder), "-o", str(tmp_path / "model")])
+    exported = json.loads((tmp_path / "model" / "pooled.json").read_bytes())
+    assert exported == {"inputs": {"mean": 8, "std": 5}, "classes": {"categories": [1, 7, 9, 15]}}
+    settings = south.folder / "peer.toml"
+    assert "state/pooled" in backup_files(read_peer_file(settings), settings, swarm.swarm, with_model=False)

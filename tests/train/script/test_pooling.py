@@ -1,0 +1,168 @@
+"""The types and the arithmetic of pooled values, and their export. A list of requests replaces the daemon."""
+
+import re
+from collections import Counter
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+from murmuration import MurmurationError, all_gather, pooled_categories, pooled_mean_std
+from peer.core.pooling.results import combined, input_stamp, next_result
+from peer.store.pooled import PoolRecord
+from peer.train.client.pool_socket import PoolAnswer
+from peer.train.export.pooled import write_pooled
+from peer.train.script.pooling import exchange
+from tests.wording import mentions
+
+ROWS = [[1.0, 0.1, np.nan], [np.nan, 0.1, np.nan], [5.0, 0.1, np.nan]]
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_calls(monkeypatch):
+    monkeypatch.setattr(exchange, "_local_calls", [])
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    """Each call is another site's. The first two of a name make the result."""
+    made = []
+
+    def answer(request):
+        made.append(request)
+        values = [one.value for one in made if one.call.name == request.call.name]
+        return PoolAnswer(combined(request.call.function, values[:2]))
+
+    monkeypatch.setattr(exchange, "_answer", answer)
+    return made
+
+
+@pytest.mark.parametrize(
+    "x",
+    [
+        np.array(ROWS),
+        np.array(ROWS, np.float32),
+        torch.tensor(ROWS, requires_grad=True),
+        torch.tensor(ROWS).bfloat16(),
+        pd.DataFrame(ROWS, columns=list("abc"), dtype=np.float32),
+    ],
+)
+def test_the_scale_has_the_type_of_the_rows_and_is_safe_to_divide_by(x):
+    mean, std = pooled_mean_std("x", x)
+    assert (mean.tolist(), std.tolist()) == ([3, pytest.approx(0.1, rel=0.01), 0], [2, 1, 1])
+    usual = x.mean(axis=0)
+    assert (type(mean), mean.dtype) == (type(std), std.dtype) == (type(usual), usual.dtype)
+
+
+@pytest.mark.parametrize(
+    "x",
+    [
+        [1, None, 2],
+        np.array([1, 2], np.uint8),
+        np.ma.masked_equal([1, -9, 2], -9),
+        torch.tensor([1, 2]),
+        pd.Series([1, None, 2], dtype="Int64"),
+    ],
+)
+def test_one_column_of_integers_gives_two_floats(x):
+    assert pooled_mean_std("x", x) == (1.5, 0.5)
+
+
+def test_the_scale_of_two_sites_is_that_of_all_rows(requests):
+    x = np.random.default_rng(0).normal([0, 1e9, 0, 0.1], [1, 1, 1e-20, 0], (30_000, 4))
+    x[:100, 0] = np.nan
+    pooled_mean_std("x", x[:100])
+    mean, std = pooled_mean_std("x", x[100:])
+    np.testing.assert_allclose(mean, np.nanmean(x, axis=0), rtol=1e-9)
+    np.testing.assert_allclose(std, [*np.nanstd(x, axis=0)[:3], 1], rtol=1e-7)
+    pooled_mean_std("x", x[100:][::-1])
+    first, second, reordered = (input_stamp("pooled_mean_std", one.value) for one in requests)
+    assert first != second == reordered
+    assert exchange.request_of_site(requests[1:]) == requests[1], "ranks with the same rows count once"
+    assert exchange.request_of_site(requests[:2]).value == combined("pooled_mean_std", [r.value for r in requests[:2]])
+
+
+def test_columns_in_another_order_do_not_fit(requests):
+    names = [f"column ä {number}" for number in range(30)]
+    for columns in (names, [*names[:-2], names[-1], names[-2]]):
+        pooled_mean_std("x", pd.DataFrame(np.ones((2, 30)), columns=columns))
+    assert not requests[0].call.fits(requests[1].call)
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        (torch.tensor([[10, 2], [2, 2]]), [2, 10]),
+        (list(np.array([10, np.nan, 2])), [2.0, 10.0]),
+        (pd.Series(["b", None, "a"], dtype="string"), ["a", "b"]),
+        (pd.Series([10, None, 2], dtype="Int64"), [2, 10]),
+        (pd.Series(["b", None, "a"], dtype="category"), ["a", "b"]),
+        ([["to", "be"], ["to"]], ["be", "to"]),
+        ("abba", ["a", "b"]),
+        ([], []),
+    ],
+)
+def test_categories_are_plain_and_sorted(values, expected):
+    assert repr(pooled_categories("x", values)) == repr(expected)
+
+
+def test_a_late_site_may_lack_a_category_but_not_add_one(requests):
+    words = [f"слово-{number:06}" for number in range(200_000)]
+    pooled_categories("words", words)
+    assert pooled_categories("words", ["cat"]) == pooled_categories("words", []) == ["cat", *words]
+    with pytest.raises(MurmurationError) as caught:
+        pooled_categories("words", ["cat", "dog"])
+    assert mentions(str(caught.value), "words … 'dog' … new swarm")
+
+
+def test_values_keep_their_types():
+    tensors = [torch.ones(2, 3).bfloat16().T, torch.tensor(True), torch.empty(0, 2), torch.arange(6)[::2]]
+    value = {1: [None, 0.5, "a", np.arange(6, dtype=np.int16).reshape(2, 3).T, np.array(["a"])], ("b", 2): tensors}
+    assert repr(all_gather("x", value)) == repr([value])
+    assert all_gather("x", Counter(np.array([7, 7]))) == [{7: 2}]
+
+
+@pytest.mark.parametrize(
+    ("function", "name", "value", "words"),
+    [
+        (all_gather, [1], "x", "first argument … name"),
+        (all_gather, "x", torch.nn.ReLU(), "ReLU cannot be sent"),
+        (all_gather, "x", np.array([{}]), "cannot be sent"),
+        (all_gather, "x", 2**70, "all_gather"),
+        (all_gather, "x", torch.zeros(1).expand(10**12), "limit is 16 MB"),
+        (all_gather, "x", ["a" * 10**6] * 17, "limit is 16 MB"),
+        (pooled_categories, "x", [1, "a"], "texts and numbers"),
+        (pooled_categories, "x", [("a", "b")], "tuple"),
+        (pooled_mean_std, "x", pd.DataFrame({"age": [1, np.inf]}), "age … infinite"),
+        (pooled_mean_std, "x", pd.DataFrame({"town": ["Ulm"]}), "only numbers"),
+        (pooled_mean_std, "x", pd.DataFrame({"day": pd.to_datetime(["2020-01-01", None])}), "only numbers"),
+        (pooled_mean_std, "x", 3, "no rows"),
+    ],
+)
+def test_wrong_input_is_rejected_before_it_is_sent(requests, function, name, value, words):
+    with pytest.raises(MurmurationError) as caught:
+        function(name, value)
+    assert mentions(str(caught.value), words)
+    assert not requests
+
+
+def test_a_rank_that_has_pooled_without_the_daemon_cannot_join():
+    all_gather("x", 1)
+    with pytest.raises(MurmurationError, match="init_process_group"):
+        exchange.check_no_local_results()
+
+
+def test_the_readme_of_an_export_applies_the_results(requests, tmp_path, monkeypatch):
+    x = torch.randn(9, 3, generator=torch.Generator().manual_seed(0))
+    mean, std = pooled_mean_std("inputs", x)
+    pooled_categories("classes", ["dog", "cat"])
+    all_gather("counts", 1)
+    record = PoolRecord(tuple(next_result([], one.call, {"a": one.value}) for one in requests))
+    readme, program = "\n".join(write_pooled(tmp_path, record)), {}
+    monkeypatch.chdir(tmp_path)
+    exec(re.search(r"```python\n(.*?)```", readme, re.DOTALL)[1], program)
+    assert list(program["pooled"]) == ["inputs", "classes"]
+    assert torch.equal(program["standardise"]("inputs", x), (x - mean) / std)
+    torch.testing.assert_close(program["unstandardise"]("inputs", (x - mean) / std), x)
+    assert program["decode"]("classes", program["encode"]("classes", ["dog"])) == ["dog"]
