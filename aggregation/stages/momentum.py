@@ -31,7 +31,7 @@ NEXT_ROUND = "round-momentum.round"  # the round that may use `LAST_MEAN`, int64
 
 def momentum_at(site: Weighting, features: Features) -> float:
     """Return μ for one site's round."""
-    momentum = features.momentum.value * site.has_one_mean
+    momentum = features.momentum.value * (site.has_one_mean and not site.has_return)
     return min(momentum, site.max_momentum) if features.limits_momentum else momentum
 
 

@@ -181,6 +181,13 @@ class LocalRate(Message, frozen=True):
     """The learning rate after a script's newest round. Only swarms with an edition send it."""
 
     rate: Annotated[float, msgspec.Meta(ge=0, le=MAX_RATE)]
+    momentum_from: Count = 0  # the sender has missed rounds, so no member uses momentum before this round
+
+
+class LoopProgress(Message, frozen=True):
+    """The epochs before a script's newest round. Only asynchronous swarms with an edition send it."""
+
+    epochs: Annotated[float, msgspec.Meta(ge=0)]
 
 
 SumMessage = SumRequest | SumOffer | NoSum | Arrival

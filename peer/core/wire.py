@@ -13,6 +13,7 @@ from peer.core.messages import (
     Goodbye,
     Hello,
     LocalRate,
+    LoopProgress,
     Offer,
     OfferAck,
     Queued,
@@ -40,6 +41,7 @@ LinkMessage = (
     | OfferAck
     | Working
     | LocalRate
+    | LoopProgress
     | SumMessage
     | PairMessage
     | MassMessage

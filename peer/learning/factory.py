@@ -273,6 +273,7 @@ class LearningFactory:
         )
 
     def _event_terms(self, record: str, *, meets_evenly: bool) -> EventSettings:
+        may_share_sizes = Disclosure.for_swarm(self._swarm).allows(Source.SIZE)
         return EventSettings(
             self._peer.store.folder / record,
             rounds=self._swarm.rounds,
@@ -281,6 +282,7 @@ class LearningFactory:
             sites=self._sites,
             meets_evenly=meets_evenly,
             patience=patience_of(self._swarm),
+            has_lockstep=edition_of(self._swarm.method).shares_position and may_share_sizes,
         )
 
     def _transfers(self, supervisor: TrainerSupervisor, opened: TrainerOpened) -> ModelTransfers:

@@ -50,6 +50,7 @@ class Sites:
         self.num_given_up = 0  # members whose scripts keep failing, so the first round does not wait for them
         self.before_mix: BeforeMix | None = None
         self._rates: dict[PeerId, float] = {}  # of the scripts that have reported one lately
+        self._momentum_from: dict[PeerId, int] = {}  # as in `LocalRate`
         self._node = node
         self._has_one_mean = has_one_mean
         self._has_published_veto = False  # any online member
@@ -79,6 +80,14 @@ class Sites:
             self._rates = dict(list(self._rates.items())[list(self._rates).index(peer) + 1 :])
         if peer in self._published_rows():
             self._rates[peer] = rate
+
+    def pause_momentum(self, peer: PeerId, until: int) -> None:
+        """Record the round from which a site allows momentum again."""
+        self._momentum_from[peer] = until
+
+    def has_return(self, round: int) -> bool:
+        """Return whether an online site has paused the momentum."""
+        return any(round < until and peer in self.rows() for peer, until in self._momentum_from.items())
 
     def rows(self) -> dict[PeerId, int]:
         """Return the size of each online member that trains, as far as it is known."""

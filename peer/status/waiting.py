@@ -30,6 +30,7 @@ class Wait(StrEnum):
     EXCHANGES = "exchanges"
     PLATEAU = "plateau"
     OTHER_SCRIPTS = "other_scripts"
+    SLOWER_SCRIPTS = "slower_scripts"
     MERGE = "merge"
     NEWS = "news"  # the swarm rests after a version
 
@@ -56,6 +57,7 @@ SENTENCES = {
     Wait.EXCHANGES: "exchanges, which the method needs more of",
     Wait.PLATEAU: "something new to learn; the next round is at {}",
     Wait.OTHER_SCRIPTS: "the other devices, because its script has ended",
+    Wait.SLOWER_SCRIPTS: "a slower site to reach the same epoch",
     Wait.MERGE: "all others, for the last exchange{}",
     Wait.NEWS: "new data or a new member",
 }

@@ -9,7 +9,6 @@ model from before a rollback is left in an exchange.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Set
 from functools import partial
 from pathlib import Path
 
@@ -20,14 +19,13 @@ import trio
 from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
-from peer.core.messages import PeerId
 from peer.core.sources import Source
 from peer.core.versions.log import Version
 from peer.errors import StoreError
 from peer.learning.shell import LearningLoop
 from peer.status.waiting import Wait
 from peer.store.content_index import FIRST_WEIGHTS
-from peer.train.client.version_requests import RestoreModel, SetResult, WriteModel
+from peer.train.client.version_requests import RestoreModel, WriteModel
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY
@@ -36,12 +34,12 @@ from peer.versions.merging import MemberParts, VersionMerge
 from peer.versions.posts import CURVE
 from peer.versions.retries import Retries
 from peer.versions.runs import RunMember
+from peer.versions.script_result import ScriptResult
 from peer.versions.site import SiteReporter
 from peer.versions.start import CommonStart
 from peer.versions.whole import WholeKeeper
 
 ROUND_LOOK_S = 0.1
-WINNER_S = 600.0  # the longest wait of a script's last lines for the version after an early end
 CATCH_UP_S = 30.0  # the longest wait for missed entries before the first round
 
 log = structlog.get_logger()
@@ -59,6 +57,7 @@ class VersionedTraining:
         self._site = SiteReporter(parts, learning, swarm)
         self._start = CommonStart(parts, learning, self._best, swarm.rounds.start_members)
         self._whole = WholeKeeper(parts.board, parts.files, learning, self._best)
+        self._result = ScriptResult(parts, learning, self._whole, retries)
         self._review = parts.review
         self._board = parts.board
         self._files = parts.files
@@ -106,11 +105,11 @@ class VersionedTraining:
             nursery.start_soon(self._end_at_version, nursery.cancel_scope)
             if self._swarm.task.name == SCRIPT_TASK and not traits_of(self._swarm.protocol.name).mixes_in_rounds:
                 supervisor.script_awaits_version = True
-                nursery.start_soon(self._end_script_at_version)
+                nursery.start_soon(self._result.give_version)
                 nursery.start_soon(self._end_at_news, nursery.cancel_scope)
             elif self._swarm.task.name == SCRIPT_TASK:
-                self._learning.sites.before_mix = self._before_mix
-                nursery.start_soon(self._end_script_with_winner)
+                self._learning.sites.before_mix = self._result.before_mix
+                nursery.start_soon(self._result.give_winner)
             await self._learning.run()  # in this task, which outlives the loop and so can keep the trainer's lock
 
     async def _end_at_version(self, scope: trio.CancelScope) -> None:
@@ -130,47 +129,6 @@ class VersionedTraining:
             await self._board.changed()
         self._learning.supervisor.hands_over = True
         scope.cancel()
-
-    async def _end_script_at_version(self) -> None:
-        """Give a script whose loop has ended the next version, because its protocol leaves the members apart."""
-        supervisor = self._learning.supervisor
-        before = self._board.survey().current
-        while not self._has_script_ended:
-            before = self._board.survey().current
-            await self._board.changed()
-        while (survey := self._board.survey()).has_news and survey.current == before:
-            await self._board.changed()
-        if survey.current is not None and survey.current != before:
-            await self._until_done(partial(self._set_result, survey.current))
-        supervisor.script_awaits_version = False
-        await supervisor.end_script()
-
-    async def _before_mix(self, trainers: Set[PeerId], ends_round: bool) -> None:
-        await self._whole.before_mix(trainers, ends_round)
-        supervisor = self._learning.supervisor
-        if not supervisor.script_released.is_set():
-            has_waited = supervisor.script_awaits_version and not trainers  # the version may come before the last mix
-            supervisor.script_awaits_version = has_waited or self._whole.is_contested
-
-    async def _end_script_with_winner(self) -> None:
-        """Give a script the version instead of the last mix, if a site has ended early."""
-        supervisor = self._learning.supervisor
-        while not (supervisor.script_awaits_version and self._learning.progress.state == "done"):
-            await self._board.changed()
-        with trio.move_on_after(WINNER_S):
-            while (survey := self._board.survey()).has_news or survey.current is None:
-                await self._board.changed()
-            await self._until_done(partial(self._set_result, survey.current))
-        supervisor.script_awaits_version = False
-        await supervisor.end_script()
-
-    async def _set_result(self, version: Version) -> None:
-        stored = await self._files.keep_version(version, self._board.survey().online)
-        await self._learning.supervisor.call(SetResult(stored.path))
-
-    @property
-    def _has_script_ended(self) -> bool:
-        return self._learning.supervisor.has_script_ended or self._learning.progress.state == "done"
 
     async def _prepare(self, nursery: trio.Nursery) -> None:
         """Return when the trainer has the current version, and there is something to learn."""

@@ -84,7 +84,7 @@ class EdgeClocks:
     def __init__(self, own_id: PeerId, *, rate: float, seed: int, time: UnitTime) -> None:
         self.time = time
         self.own_id = own_id
-        self._rate = rate
+        self.rate = rate
         self._seed = seed
         self._clocks: dict[PeerId, PoissonClock[PeerId]] = {}
         self._next: dict[PeerId, float] = {}  # next tick, in units
@@ -94,7 +94,7 @@ class EdgeClocks:
         """Use this graph with equal rates. If the graph is unchanged, its edges keep their rates."""
         if graph != self._graph:
             self._graph = graph
-            alike = self._rate * len(graph) / 2 / max(1, len(graph.edges))
+            alike = self.rate * len(graph) / 2 / max(1, len(graph.edges))
             self.set_rates(dict.fromkeys(graph.edges, alike), now)
 
     def set_rates(self, rates: Mapping[tuple[PeerId, PeerId], float], now: float) -> None:

@@ -1,6 +1,6 @@
 """The learning loop that `pairs.py` and `pushes.py` share: each device trains at its own speed.
 
-    open ─▶ wait for members ─▶ local steps ─▶ local steps ─▶ ...        local steps never wait for an exchange
+    open ─▶ wait for members ─▶ local steps ─▶ local steps ─▶ ...        local steps do not wait for each exchange
 
 A round is a round of local steps. They run in slices, so that the trainer can serve exchanges in between.
 
@@ -26,7 +26,8 @@ import structlog
 import trio
 
 from peer.config.swarm_file import RoundSettings
-from peer.core.messages import Digest, PeerId, decoded_in_threads
+from peer.core.lockstep import Lockstep
+from peer.core.messages import Digest, LoopProgress, PeerId, decoded_in_threads
 from peer.core.pairs.messages import PairJournal
 from peer.core.progress import ProgressMonitor
 from peer.core.push_sum import MassJournal
@@ -52,9 +53,11 @@ from peer.train.client.event_requests import (
     StepsFinished,
 )
 from peer.train.client.requests import A, Executor, SnapshotWritten, TrainerAck, TrainerOpened, TrainerRequest
+from peer.train.client.script_executor import ScriptExecutor
 from topology.registry import ComponentSpec
 
 MIN_EXCHANGES = 160  # after which a neighbour's share of them is judged; fewer would differ too much by chance
+LOOK_S = 0.02  # between two checks whether a script may continue
 SLICE_S = 0.25  # of local steps; a waiting request ends a slice earlier (`Executor.hurry`)
 
 log = structlog.get_logger()
@@ -221,11 +224,13 @@ class EventSettings:
     sites: Sites | None = None  # None: sizes are ignored
     meets_evenly: bool = True  # each neighbour in the graph is due the same share of the exchanges
     patience: int = 0  # as in `ProgressMonitor`
+    has_lockstep: bool = False  # for scripts that loop over epochs
 
 
 class EventShell(Protocol):
     """The part of a shell that `EventLearning` uses."""
 
+    lockstep: Lockstep
     last_met: dict[PeerId, float]
     senders: deque[PeerId]  # of the newest models that were mixed; the learning loop removes them
 
@@ -319,6 +324,26 @@ class EventLearning(ABC, Generic[E]):
             if self.supervisor.has_script_ended:
                 return
             await self._round(changes)
+            await self._keep_in_step()
+
+    async def _keep_in_step(self) -> None:
+        position = self._executor.position if isinstance(self._executor, ScriptExecutor) else None
+        if not (self._terms.has_lockstep and position and position.follows_rows):
+            return
+        assert self.exchange is not None
+        epochs = position.steps / position.pass_steps
+        self.exchange.lockstep.note_round(epochs, self._time.unit_s, trio.current_time())
+        for peer in self._node.linked_neighbours():
+            self._node.links.send(peer, LoopProgress(epochs))
+        while (reason := self._reason_to_wait(self.exchange.lockstep)) is not Wait.NOTHING:
+            self.progress.wait_for(reason)
+            await trio.sleep(LOOK_S)
+
+    def _reason_to_wait(self, lockstep: Lockstep) -> Wait:
+        linked, now = self._node.linked_neighbours(), trio.current_time()
+        if lockstep.is_ahead(linked, now):
+            return Wait.SLOWER_SCRIPTS
+        return Wait.EXCHANGES if lockstep.lacks_exchanges(linked, now) else Wait.NOTHING
 
     async def _round(self, changes: TrainerChanges[Any]) -> None:
         progress, now = self.progress, trio.current_time()

@@ -20,7 +20,8 @@ import trio
 from aggregation.algorithms.pairwise import Fitted, asks_for_graph, fit_to_graph
 from peer.config.swarm_file import MethodSettings
 from peer.config.traits import traits_in
-from peer.core.messages import Message, PeerId
+from peer.core.lockstep import Lockstep
+from peer.core.messages import LoopProgress, Message, PeerId
 from peer.core.pairs.messages import (
     Aborted,
     Accept,
@@ -164,6 +165,7 @@ class PairExchange(CoreShell[PairCore]):
     ) -> None:
         super().__init__(node, core)
         self.meetings = meetings
+        self.lockstep = Lockstep(meetings.rate)
         self.last_met: dict[PeerId, float] = {}
         self.senders: deque[PeerId] = deque(maxlen=MIN_EXCHANGES)
         self._pace = pace
@@ -198,7 +200,9 @@ class PairExchange(CoreShell[PairCore]):
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Pass `Propose` and `Accept` to the core only after their vectors are fetched and admitted."""
-        if not isinstance(message, Propose | Accept) or not self.core.wants(message, sender):
+        if isinstance(message, LoopProgress):
+            self.lockstep.note_report(sender, message.epochs, now)
+        elif not isinstance(message, Propose | Accept) or not self.core.wants(message, sender):
             self.core.receive_message(message, sender, now)
         elif (sender, type(message)) not in self._fetching:
             self._fetching.add((sender, type(message)))
@@ -224,6 +228,7 @@ class PairExchange(CoreShell[PairCore]):
                 self._changes.commit(ExchangeChange(self._changes.count + 1, name_of(event.id), self._pace.at(now)))
                 if event.is_fresh:
                     self._pace.exchanged()
+                self.lockstep.note_exchange()
                 self.last_met[event.peer] = now
                 self.senders.append(event.peer)
                 self._close(event.id)

@@ -18,7 +18,8 @@ import msgspec
 import structlog
 import trio
 
-from peer.core.messages import Digest, Message, PeerId
+from peer.core.lockstep import Lockstep
+from peer.core.messages import Digest, LoopProgress, Message, PeerId
 from peer.core.push_sum import (
     MassEvent,
     MassMisbehaved,
@@ -78,6 +79,7 @@ class PushExchange(CoreShell[PushSumCore]):
         partners: RoundPartners | None = None,
     ) -> None:
         super().__init__(node, core)
+        self.lockstep = Lockstep(rate=0.0)  # shares leave only after a round, so waiting brings none
         self.last_met: dict[PeerId, float] = {}
         self.senders: deque[PeerId] = deque(maxlen=MIN_EXCHANGES)
         self._budget = budget
@@ -107,7 +109,9 @@ class PushExchange(CoreShell[PushSumCore]):
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Pass a `Parcel` to the core only after its share is fetched and admitted."""
-        if not isinstance(message, Parcel):
+        if isinstance(message, LoopProgress):
+            self.lockstep.note_report(sender, message.epochs, now)
+        elif not isinstance(message, Parcel):
             self.core.receive_message(message, sender, now)
         elif self.core.announce(message, sender):
             self.node.nursery.start_soon(self._fetch, message, sender)

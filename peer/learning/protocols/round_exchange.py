@@ -202,6 +202,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
             self._note_start(sender, message.manifest, now)
         if isinstance(message, LocalRate):
             self.sites.note_rate(sender, message.rate)
+            self.sites.pause_momentum(sender, message.momentum_from)
         elif not isinstance(message, self.side_messages):
             self.core.receive_message(message, sender, now)
         elif self.side is not None:

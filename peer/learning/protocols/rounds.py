@@ -230,6 +230,7 @@ class RoundLearning:
         trained = self.progress.trained
         if trained is not None and trained.samples is not None:  # the sizes change from round to round
             site = self.sites.in_round(trained.samples, {slot.peer: slot.manifest.samples for slot in ready.slots})
+        site = msgspec.structs.replace(site, has_return=self.sites.has_return(self.round))
         mix = requests.Mix(ready.gossip_step, ready.next_gossip_step, degree, slots, site, ready.has_more_hops)
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
+from peer.core.lockstep import longest_pause_s
 from peer.core.versions.position import MAX_SCHEDULERS, Position
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM, SCHEDULE_BEHIND
 from peer.train.script.position.cursor import Guidance, Moves
@@ -24,7 +25,6 @@ POST_WAIT_S = 10.0  # after a start or a gap, a post of another member has arriv
 STALE_ROUNDS = 2  # no member mixes a model that is older
 MAX_IDLE_ROUNDS = 4  # so that a wrong post cannot stop a site
 FAR_BEHIND = 0.1  # of the swarm's steps; so a site that is always too slow restarts ever more rarely
-SLEEP_S, SLEEP_ROUNDS = 10.0, 10  # without common rounds, a pause that is longer than both is a gap
 
 
 class Following:
@@ -107,7 +107,7 @@ class Following:
             return bool(self._cursor.place.steps or self.swarm or (round and self._has_common_rounds))
         if self._has_common_rounds:
             return round > self._round + 1
-        return self._round_s > max(SLEEP_S, SLEEP_ROUNDS * usual_s)
+        return self._round_s > longest_pause_s(usual_s)
 
     def _compare(self, goal: Position) -> None:
         cursor, length = self._cursor, self._length

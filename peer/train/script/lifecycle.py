@@ -71,7 +71,7 @@ class Lifecycle:
         """Return why a loop that ends after `steps` is unfinished, or ""."""
         name, last_step = self._signal
         is_cause = name and steps <= last_step and self.phase is Phase.LOOP
-        return f"{name} has interrupted the script's loop at step {steps}" if is_cause else ""
+        return f"{name} has interrupted the script's loop after {steps} steps" if is_cause else ""
 
     @property
     def answers_daemon(self) -> bool:
