@@ -28,7 +28,8 @@ class Edition:
     renews_squares: bool = False  # a large script that has missed rounds sends Adam's squares out of turn
     loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
     lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
-    shares_position: bool = False  # a script that has missed rounds skips their steps
+    shares_position: bool = False  # a script that has missed rounds skips their steps, and none runs far ahead
+    separates_buffers: bool = False  # those of a loss stay local, and only parameters decide a common start
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
 
@@ -45,6 +46,7 @@ EDITIONS: Mapping[int, Edition] = {
         loader_gives_epochs=True,
         lean_checkpoints=True,
         shares_position=True,
+        separates_buffers=True,
         of_scripts={
             "selector": {"name": "trained"},
             "layout": "canonical",

@@ -20,6 +20,7 @@ class Source(enum.Enum):
     VOTES = "votes for the best model and its parts"
     COLUMN_MOMENTS = "mean and variance of each numeric column"
     COLUMN_HISTOGRAMS = "histogram of each numeric column"
+    BUFFER_CHECKSUMS = "checksums of a script's local buffers"
     SIZE = "number of records"
     STEPS = "number of local steps"
     SPEED = "time of a local step and of a transfer"

@@ -378,10 +378,11 @@ def take_values(model: nn.Module, content: bytes, name: str) -> None:
     _copy_by_name(tensors, content, name)
 
 
-def take_flat_values(x_D: Tensor, space: ParamSpace, content: bytes, name: str) -> None:
-    """Do the same for a flat model with the layout `space`."""
+def take_flat_values(x_D: Tensor, space: ParamSpace, content: bytes, name: str, local: Mapping[str, Tensor]) -> None:
+    """Do the same for a flat model with the layout `space`. The file may have `local` tensors, which are ignored."""
     views = {key: x_D[one.span].view(one.shape) for one in space.segments for key in (one.shared_name, one.name)}
-    _copy_by_name(views, content, name)
+    ignored = {key: torch.empty_like(tensor) for key, tensor in local.items()}
+    _copy_by_name(ignored | views, content, name)
 
 
 def _copy_by_name(tensors: dict[str, Tensor], content: bytes, name: str) -> None:

@@ -24,6 +24,7 @@ from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_i
 from peer.core.messages import PeerId, PublicKey
 from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
+from peer.core.versions.buffers import BufferChecksums
 from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog, stamp_of
 from peer.core.versions.paxos import Vote
 from peer.core.versions.position import Position
@@ -55,6 +56,7 @@ VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "o
 SCRIPT_RUN = "script-run"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
 ROLLBACK, SET_ASIDE, START, RUN = "rollback", "set-aside", "start", "run"
+BUFFERS = "buffers"
 POSITION = "position"
 POOL = "pool"
 PARENT_EVALUATION = "evaluation/parent"
@@ -195,6 +197,7 @@ class PostBoard:
             script_run=_post(entries, SCRIPT_RUN, ScriptRun),
             start=_post(entries, START, FirstWeights),
             run=_post(entries, RUN, RunState),
+            buffers=_post(entries, BUFFERS, BufferChecksums),
             position=_post(entries, POSITION, Position),
             pool=_post(entries, POOL, PoolPost),
             curve=_post(entries, CURVE, LossCurve),

@@ -29,6 +29,7 @@ from peer.state.shared_state import SharedState
 from peer.status.device import Status
 from peer.status.failures import COMMON_START, OLDER_VERSIONS, PUBLISHING, VERSION_STEP
 from peer.status.versions import VersionRow, VersionState, VersionStatus
+from peer.versions.buffers import compare_buffers
 from peer.versions.completion import RunEnd
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
@@ -107,6 +108,7 @@ class VersionService:
             nursery.start_soon(self._run.watch_failures)
             nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._position.publish, self._board.changed, PUBLISHING)
+            nursery.start_soon(self._retries.repeat, self._compare_buffers, self._board.changed, PUBLISHING)
             await self._until_on()
             for step in (
                 self._vote,
@@ -290,6 +292,9 @@ class VersionService:
             ),
             is_stuck=any(notice.topic == VERSION_STEP.topic for notice in self._notices.all()),
         )
+
+    async def _compare_buffers(self) -> None:
+        await compare_buffers(self._board, self._notices, self._learning)
 
     def _awaited(self, survey: Survey) -> set[PeerId]:
         """Return the members whose offer, merge or evaluation the next version still lacks."""

@@ -62,6 +62,16 @@ BEHIND_IN_OLD_SWARM = Topic(
     "behind", "A new swarm lets it skip them: `murmuration swarm new NEW_DIR --from DIR --newest-edition`."
 )
 SCHEDULE_BEHIND = Topic("schedule", "List each scheduler in `keep`, and step it after each step or after each epoch.")
+SHARED_BUFFERS = Topic(
+    "shared buffers",
+    "Ignore this if they are random. Compute a scale with murmuration.pooled_mean_std. To keep a buffer local, use "
+    "register_buffer(..., persistent=False) in a new swarm.",
+)
+SHARED_LOSS = Topic(
+    "shared loss",
+    "If they depend on a site's data, use `murmuration swarm new NEW_DIR --from DIR --newest-edition`, which keeps "
+    "them local.",
+)
 SMALL_DISK = Topic("small disk", "Make room on it, or lower store.keep in peer.toml.")
 SWINGS = Topic("swing", SCRIPT_FLAWS["swings"].remedy)
 FAR_WORSE = Topic("worse than own", SCRIPT_FLAWS["far worse"].remedy)

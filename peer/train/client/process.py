@@ -17,14 +17,13 @@ import msgspec
 import structlog
 import trio
 
-from peer.core.versions.position import Position
 from peer.errors import StoreError, TrainerError, UnfitDataError
 from peer.train.client import protocol
 from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.notices import NoticeHook, Topic
 from peer.train.client.output import OutputSplitter
 from peer.train.client.prewarming import PrewarmedTrainer
-from peer.train.client.requests import A, TrainerOpened, TrainerRequest
+from peer.train.client.requests import A, AnyRequest, TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.client.worker_process import WorkerProcess
 from peer.train.failures import describe_exit
@@ -64,7 +63,6 @@ class ProcessExecutor:
         self.state: State = "stopped"
         self.num_starts = 0
         self.last_error = ""
-        self.swarm_position: Callable[[], Position | None] = lambda: None
         self.output = OutputSplitter(on_line, on_notice)
         self._config = self._worker_config = config
         self._prewarmed = prewarmed
@@ -102,6 +100,9 @@ class ProcessExecutor:
             raise
         return await self._open(self._worker, self._patience_at_start)
 
+    def _command_for(self, worker: WorkerProcess, request: AnyRequest) -> protocol.RunRequest:
+        return protocol.RunRequest(worker.next_id(), request)
+
     async def _start(self) -> WorkerProcess:
         self.num_starts += 1
         self.output.kept.clear()
@@ -122,7 +123,7 @@ class ProcessExecutor:
     async def do(self, request: TrainerRequest[A]) -> A:
         if self._worker is None:
             raise TrainerError(self.last_error or "the trainer is not open")
-        command = protocol.RunRequest(self._worker.next_id(), request, self.swarm_position())
+        command = self._command_for(self._worker, request)
         answer: A = await self._call(self._worker, command, request.answer_type())
         return answer
 

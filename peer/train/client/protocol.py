@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 
 import msgspec
 
+from peer.core.versions.buffers import BufferChecksum
 from peer.core.versions.position import Position
 from peer.errors import TrainerError
 from peer.train.client import app_requests, data_requests, event_requests, merge_requests, version_requests  # noqa: F401  they define requests
@@ -116,6 +117,12 @@ class PositionReport(WorkerMessage, frozen=True, tag=True):
     position: Position
 
 
+class BufferReport(WorkerMessage, frozen=True, tag=True):
+    """The local buffers that a script's steps have not changed."""
+
+    constant: tuple[BufferChecksum, ...]
+
+
 class ScriptRestart(WorkerMessage, frozen=True, tag=True):
     """The script has saved and ends, because its loop can skip missed epochs only at its start."""
 
@@ -137,7 +144,7 @@ class CommandFailed(WorkerMessage, frozen=True, tag=True):
     is_unfit: bool = False  # the operator has to correct a local file
 
 
-ScriptNews = ScriptReport | PositionReport | ScriptRestart
+ScriptNews = ScriptReport | PositionReport | BufferReport | ScriptRestart
 AnyReport = CommandProgress | WorkerNotice | ScriptNews | CommandDone | CommandFailed
 
 

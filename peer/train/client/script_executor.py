@@ -11,7 +11,7 @@ Otherwise the last lines run at once, and the process then answers until the dae
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import structlog
@@ -19,6 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from peer.config.editions import edition_of
+from peer.core.versions.buffers import BufferChecksum
 from peer.core.versions.position import Position
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.store.record import write_record
@@ -26,7 +27,7 @@ from peer.train.client import protocol
 from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.process import ProcessExecutor
-from peer.train.client.requests import TrainerAck, TrainerOpened
+from peer.train.client.requests import AnyRequest, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.client.worker_process import WorkerProcess
 from peer.train.failures import describe_script_end
@@ -44,6 +45,8 @@ class ScriptExecutor(ProcessExecutor):
     def __init__(self, config: TrainConfig, script: Sequence[str], *, may_end: bool = False, **options: Any) -> None:
         super().__init__(config, **options)
         self.position: Position | None = None
+        self.swarm_position: Callable[[], Position | None] = lambda: None
+        self.constant_buffers: tuple[BufferChecksum, ...] | None = None
         self.is_restarting = False  # the script has ended in order to skip epochs, which is no failure
         self.environment: dict[str, str] = {}  # further variables of the script
         self.memory_folder = config.memory
@@ -173,6 +176,9 @@ class ScriptExecutor(ProcessExecutor):
             self._note_last_round()
             await script.send(protocol.EndTraining(0))
 
+    def _command_for(self, worker: WorkerProcess, request: AnyRequest) -> protocol.RunRequest:
+        return replace(super()._command_for(worker, request), position=self.swarm_position())
+
     def _note_last_round(self) -> None:
         self._stopped_at = None if self.has_loop_ended else self._config.total_rounds
 
@@ -193,6 +199,8 @@ class ScriptExecutor(ProcessExecutor):
     def _take_news(self, news: protocol.ScriptNews) -> None:
         if isinstance(news, protocol.PositionReport):
             self.position = news.position
+        elif isinstance(news, protocol.BufferReport):
+            self.constant_buffers = news.constant
         elif isinstance(news, protocol.ScriptRestart):
             self.is_restarting = True
             log.info("script_restarts")

@@ -17,9 +17,11 @@ from torch import Tensor, nn
 from aggregation.codecs.exact_tensors import is_huge, with_exact_tensors
 from aggregation.param_space import ParamSpace, Segment, is_frozen
 from aggregation.selectors import registry as selectors
+from peer.config.editions import edition_of
 from peer.config.features import HALF
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
+from peer.train.models.losses import loss_buffers
 
 WRAPPED = (
     "module",  # DataParallel, DistributedDataParallel, DeepSpeed
@@ -97,8 +99,10 @@ def _selected(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Par
         space = selector.space(unwrapped(model))
     written = written_names(model)
     segments: list[Segment] = []
+    of_losses = loss_buffers(unwrapped(model)) if edition_of(method).separates_buffers else {}
     for segment in space.segments:
-        if segment.kind != "buffer" or not _is_mask(model.get_buffer(written[segment.name])):
+        is_mask = segment.kind == "buffer" and _is_mask(model.get_buffer(written[segment.name]))
+        if not is_mask and segment.name not in of_losses:
             offset = segments[-1].span.stop if segments else 0
             segments.append(replace(segment, name=written[segment.name], alias=segment.name, offset=offset))
     return ParamSpace(segments, space.base)

@@ -4,7 +4,8 @@
     `OTHER`    one pickle with the rest: sparse and complex buffers, buffers that were added later, the results of
                `get_extra_state`, and frozen parameters that have changed
 
-Frozen parameters that never change are not saved, because the hash of the layout covers them. Imports torch.
+Frozen parameters that never change are not saved, because the hash of the layout covers them. Neither are the
+constant buffers of a loss, because a restarted script may compute them from new data. Imports torch.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from torch import Tensor, nn
 
 from aggregation.param_space import ParamSpace, is_frozen
 from peer.train.models.layout import unwrapped, written_names
+from peer.train.models.losses import loss_buffers
 
 OTHER = "#other"
 EXTRA = "_extra_state"  # torch's name for the result of `get_extra_state`
@@ -40,9 +42,10 @@ class LocalState(Mapping[str, Tensor]):
             self._paths = {name: written[name] for name in state if written[name] not in exchanged}
         if space.base:
             self._paths = {name: path for name, path in self._paths.items() if not is_frozen(self[name])}
+        self._of_losses = {name: self[name].clone() for name in loss_buffers(unwrapped(model)) if name in self._paths}
 
     def __iter__(self) -> Iterator[str]:
-        yield from self._paths
+        yield from (name for name in self._paths if not self._is_constant_of_loss(name))
         if self._other():
             yield OTHER
 
@@ -68,7 +71,8 @@ class LocalState(Mapping[str, Tensor]):
     def fits(self, saved: Mapping[str, Tensor]) -> bool:
         """Return whether `saved` has all tensors. A buffer may have another shape, because code may replace it."""
         parameters = [name for name in self._paths if isinstance(self[name], nn.Parameter)]
-        return self._paths.keys() <= saved.keys() and all(saved[name].shape == self[name].shape for name in parameters)
+        needed = self._paths.keys() - self._of_losses.keys()
+        return needed <= saved.keys() and all(saved[name].shape == self[name].shape for name in parameters)
 
     @torch.no_grad()
     def load(self, saved: Mapping[str, Tensor]) -> None:
@@ -86,6 +90,10 @@ class LocalState(Mapping[str, Tensor]):
                 plain.get_submodule(name.rpartition(".")[0]).set_extra_state(value)
             elif is_frozen(_put(plain, name, value)):
                 self.changed.add(name)
+
+    def _is_constant_of_loss(self, name: str) -> bool:
+        first = self._of_losses.get(name)
+        return first is not None and (self[name] is None or torch.equal(first.to(self[name]), self[name]))
 
     def _other(self) -> dict[str, Any]:
         plain = unwrapped(self._model)

@@ -51,6 +51,7 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     tied: tuple[tuple[str, str], ...] = ()  # each further name of a tensor, and its first one
     adapter: PeftAdapter | None = None
     keeps_layers: bool = False  # `keep` has a module, which is personal
+    local: tuple[str, ...] = ()  # the buffers that stay at the site
 
 
 class _Attempt(msgspec.Struct, frozen=True, array_like=True):

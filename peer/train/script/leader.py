@@ -31,6 +31,7 @@ from peer.train.client.requests import TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import describe_error, describe_exit
 from peer.train.script.lifecycle import NEXT, NO_STEP, Event, Lifecycle, Phase
+from peer.train.script.local_buffers import ConstantBuffers
 from peer.train.script.observer.interpreter import SignalWatch, at_exit, with_exit_code
 from peer.train.script.process import (
     RankCommand,
@@ -76,6 +77,7 @@ class LeaderSession(ScriptSession):
         self._failure = ""
         self._config: TrainConfig | None = None
         self._saved: SavedLoop | None = None
+        self._buffers: ConstantBuffers | None = None  # from the moment when the checkpoint is loaded
         self._channel.progress("joining")
         self._answer()
         if self._life.phase is Phase.STOPPED:
@@ -120,8 +122,7 @@ class LeaderSession(ScriptSession):
         return contextlib.nullcontext() if self._pending is None else self._site.showing(self._trainer.show)
 
     def _new_watch(self) -> LoopWatch | None:
-        model = self._script.model if self._script.original is None else self._script.original
-        return LoopWatch(model, self._state, self._channel.notice)
+        return LoopWatch(self._script.trained, self._state, self._channel.notice)
 
     @property
     def _has_no_steps(self) -> bool:
@@ -167,6 +168,8 @@ class LeaderSession(ScriptSession):
             self._watch.note_trained()
         self._site.broadcast(RankCommand.GATHER)
         self._trainer.keep()
+        if self._buffers and (constant := self._buffers.look()) is not None:
+            self._channel.send(protocol.BufferReport(constant))
 
     def _end_loop(self, command: protocol.Command, *, is_current: bool) -> None:
         """Answer `command` with the steps so far. Discard them unless the site's model `is_current`."""
@@ -357,6 +360,7 @@ class LeaderSession(ScriptSession):
         if self._saved is None:
             self._saved = SavedLoop(self._trainer, self._site, opened)
             self._life = Lifecycle(self._saved.end)
+            self._buffers = ConstantBuffers(self._script.trained, self._trainer.learner.space)
         if self._life.phase is Phase.WAITING:
             self._skip_steps()
         elif self._life.phase is Phase.SERVING:

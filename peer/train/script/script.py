@@ -32,3 +32,8 @@ class Script(NamedTuple):
     adapter: PeftAdapter | None = None
     function: str = ""  # the name of `evaluate`, if `metric` does not show it
     has_local_statistics: bool = False  # of batch normalisation
+
+    @property
+    def trained(self) -> nn.Module:
+        """The module that the script's steps change."""
+        return self.model if self.original is None else self.original

@@ -97,7 +97,7 @@ class ScriptSteps(LocalSteps):
         self._on_checkpoint = on_checkpoint
         self._is_checked = False  # the script has all that the method needs, or a notice names the rest
         self._slices: ScriptSlices | None = None
-        self._watch = watch_on(learner, script.model if script.original is None else script.original, UNFREEZES)
+        self._watch = watch_on(learner, script.trained, UNFREEZES)
 
     @property
     def slices(self) -> ScriptSlices | None:

@@ -45,10 +45,12 @@ from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import AdmitModel, EvaluateModel, WriteModel
 from peer.train.hardware.defaults import has_own_dtype, own_defaults
 from peer.train.local_task import read_hashed
-from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, with_huge_tensors
+from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, unwrapped, with_huge_tensors
+from peer.train.models.losses import loss_buffers
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.script.files import ScriptLayout
+from peer.train.script.local_buffers import local_buffers
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.parts.background import Background
 from peer.train.script.parts.checkpoints import CheckpointPlan
@@ -150,6 +152,12 @@ class ScriptTrainer:
         model = self._script.model
         space = with_huge_tensors(model, config, space)
         loop = ScriptLoop(self._script, space, config.batch_size, on_notice)
+        params = config.task.params
+        if params.get("start") and not params.get("flower"):  # an app loads it itself
+            path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))
+            content = read_hashed(path, params.get("start_sha256", ""))
+            take_flat_values(x, space, content, path.name, loss_buffers(unwrapped(model)))
+            loop.load(x)
         return script_setup(config, self._script, space, loop, bounds_in_module(model, space))
 
     def _new_steps(self, learner: Learner, process: ScriptProcess, on_checkpoint: CopyState) -> ScriptSteps:
@@ -193,9 +201,10 @@ class ScriptTrainer:
 
     @property
     def layout(self) -> ScriptLayout:
-        space = self.learner.space
+        model, space = self.learner.model, self.learner.space
+        local = tuple(local_buffers(model, space))
         tensors = tuple((one.shared_name, one.shape, one.kind) for one in space.segments)
-        return ScriptLayout(tensors, space.base, tied=tied_names(self.learner.model), adapter=self._script.adapter)
+        return ScriptLayout(tensors, space.base, tied=tied_names(model), adapter=self._script.adapter, local=local)
 
     @property
     def has_loop_ended(self) -> bool:
@@ -381,11 +390,7 @@ def script_setup(
     config: TrainConfig, script: Script, space: ParamSpace, loop: ScriptLoop, bounds: Mapping[str, float]
 ) -> Setup:
     """Return the setup of a script's trainer. `bounds` are those of its counters and statistics."""
-    model, params = script.model, config.task.params
-    if params.get("start") and not params.get("flower"):  # an app loads it itself
-        path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))
-        take_flat_values(x, space, read_hashed(path, params.get("start_sha256", "")), path.name)
-        loop.load(x)
+    model = script.model
     return Setup(
         device=next(model.parameters()).device,
         task=None,

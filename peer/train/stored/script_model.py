@@ -10,11 +10,13 @@ from torch import nn
 
 from aggregation.param_space import Kind, ParamSpace, Segment
 from peer.errors import TrainerError
+from peer.quoting import listed
 from peer.train.local_task import LocalConfig, LocalTask
 from peer.train.models.layout import add_tensor, module_for
 from peer.train.script.adapters import adapter_file
 from peer.train.script.files import read_layout
 
+MAX_NAMED = 30
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"  # the names that peft expects
 
 
@@ -37,6 +39,16 @@ class ScriptWeights(LocalTask):
         self.arrays = layout.arrays
         self.adapter = layout.adapter
         self._tied = layout.tied
+        self._local = layout.local
+
+    @property
+    def lacks(self) -> str:
+        """A sentence that names the buffers that no export has, or ""."""
+        if not self._local:
+            return ""
+        return (
+            f"The export lacks these buffers, which each site's script makes itself: {listed(self._local, MAX_NAMED)}."
+        )
 
     def model(self) -> nn.Module:
         return module_for(self.space.segments)

@@ -60,6 +60,7 @@ def _unused(task: object, swarm: SwarmFile) -> set[Source]:
         Source.COLUMN_HISTOGRAMS: has_numbers and table is not None and table.embeds,
         Source.HELD_OUT_HISTOGRAMS: table is None or bool(table.classes),
         Source.SQUARES: sends_squares or features_of(swarm).squares_every > 0,
+        Source.BUFFER_CHECKSUMS: swarm.task.name == SCRIPT_TASK,
         Source.SPEED: pace_of(swarm) is not None,
         Source.APP_METRICS: shares_app_metrics(swarm),
         Source.POOLED: task is None and not has_flower_app(swarm),

@@ -375,12 +375,13 @@ class Trainer:
     def admit(self, path: Path, manifest: Manifest | None = None) -> SnapshotVerdict:
         """Check a received file. Invalid content gives a `SnapshotVerdict` with a reason, never an exception."""
         del manifest  # the daemon has checked its signature, swarm, space, age and hash
-        learner = self.learner
-        with heartbeats(learner.heartbeat, "looking at a model"):
-            reason, received = learner.format.look(path, learner.judged)
-            if not reason and received > learner.norm_cap:
-                reason = "norm_too_large"
-        return SnapshotVerdict(reason)
+        reason, received = self.look(path)
+        return SnapshotVerdict(reason or ("norm_too_large" if received > self.learner.norm_cap else ""))
+
+    def look(self, path: Path) -> tuple[str, float]:
+        """Return the reason to reject a received file, or else "" and the norm of its model."""
+        with heartbeats(self.learner.heartbeat, "looking at a model"):
+            return self.learner.format.look(path, self.learner.judged)
 
     def _write_snapshot(self, message: Tensor, ctx: Ctx, accuracy: float) -> SnapshotWritten:
         """Write `message` [1, W] as a snapshot."""

@@ -12,7 +12,6 @@ from peer.config.protocols import traits_of
 from peer.core.messages import Manifest, PublicKey
 from peer.core.rounds.influence import MAX_MEMBERS
 from peer.train.client.requests import CheckSnapshot, Handlers, SnapshotVerdict
-from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
 
@@ -27,6 +26,7 @@ class Divergence(Part):
         self.was_too_large = False  # the local model, for another member
         self._last_cap = self._broken_cap = math.inf  # at the last check, and before the local model has jumped over it
         self._learner = trainer.learner
+        self._look = trainer.look
         self._rejected: dict[PublicKey, tuple[int, float]] = {}  # the round, and the norm above the local one
 
     @property
@@ -39,11 +39,10 @@ class Divergence(Part):
 
     def _admit(self, path: Path, manifest: Manifest | None) -> SnapshotVerdict:
         learner = self._learner
-        with heartbeats(learner.heartbeat, "looking at a model"):
-            reason, norm = learner.format.look(path, learner.judged)
-            if reason:
-                return SnapshotVerdict(reason)
-            self.was_too_large |= learner.norm > learner.config.norm_cap_factor * max(norm, 1.0)
+        reason, norm = self._look(path)
+        if reason:
+            return SnapshotVerdict(reason)
+        self.was_too_large |= learner.norm > learner.config.norm_cap_factor * max(norm, 1.0)
         if learner.norm > self._last_cap:
             self._broken_cap = min(self._broken_cap, self._last_cap)
         self._last_cap = learner.norm_cap

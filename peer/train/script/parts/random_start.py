@@ -16,7 +16,10 @@ import msgspec
 import torch
 from torch import Tensor
 
-from aggregation.param_space import ParamSpace, Segment
+from aggregation.param_space import Segment
+from peer.config.editions import edition_of
+from peer.quoting import listed
+from peer.train.client.notices import SHARED_BUFFERS
 from peer.train.client.requests import Handlers, OutgoingFile, TrainerAck, TrainerOpened
 from peer.train.client.version_requests import StartTaken, TakeHalfStart, TakeStart, WriteHalfStart
 from peer.train.script.script import Script
@@ -28,6 +31,9 @@ from peer.train.trainer.snapshots import check_file, merged_model, write_outgoin
 APART = 0.7  # ||v - x|| / ||x|| is 1.4 for two random models, and below 0.3 after a typical round from a common start
 DEVIATIONS = 6.0  # standard errors by which the statistics of two draws may differ
 MIN_COMPARED = 30  # entries; the statistics of a smaller tensor mean little
+MAX_NAMED = 12
+ROUNDING = 1e-5  # of a buffer's mean size; processors compute a table of sines differently
+ESTIMATED = ("running_mean", "running_var", "weight_u", "weight_v", "_u", "_v")  # by torch's batch and spectral norm
 NOT_RANDOM = "they differ from the swarm's first weights, and are not just random"
 
 
@@ -58,12 +64,11 @@ class StartCheck(Part):
         if learner.state.steps or learner.state.gossip_step or check_file(path, learner.judged)[0]:
             return TrainerAck()
         start_D = merged_model([path], learner.space.width)
-        if not self._has_own_checkpoint and are_two_draws(learner.x, start_D, learner.space):
+        differing = [one for one in learner.space.segments if not torch.equal(learner.x[one.span], start_D[one.span])]
+        self._decide(differing, start_D)
+        if self._has_common_start:
             learner.x.copy_(start_D)
             learner.init_method(0)
-        elif not torch.equal(learner.x, start_D):
-            learner.on_notice("start_kept", NOT_RANDOM)
-        self._has_common_start = torch.equal(learner.x, start_D)
         self._saver.forget_copy()
         self._saver.save()
         return TrainerAck()
@@ -82,13 +87,11 @@ class StartCheck(Part):
         start_D, segments = learner.read_mean([path]), learner.space.in_half.segments
         halved = [one for one in segments if one.kind != "buffer"]
         of_others = reduce(or_, (int.from_bytes(bits, "little") for bits in rounded), 0)
-        differing = {one for one in segments if not _is_sent_as(learner.x[one.span], start_D[one.span], one)}
-        are_random = all(_are_two_draws(learner.x[one.span], start_D[one.span]) for one in differing)
-        self._has_common_start = not differing or (are_random and not self._has_own_checkpoint)
-        taken = differing | {one for place, one in enumerate(halved) if of_others >> place & 1}
+        differing = [one for one in segments if not _is_sent_as(learner.x[one.span], start_D[one.span], one)]
+        self._decide(differing, start_D)
+        taken = set(differing) | {one for place, one in enumerate(halved) if of_others >> place & 1}
         if not self._has_common_start:
             taken = set()
-            learner.on_notice("start_kept", NOT_RANDOM)
         for one in taken:
             learner.x[one.span] = start_D[one.span]
         learner.init_method(0)
@@ -96,6 +99,30 @@ class StartCheck(Part):
         self._saver.save()
         bits = sum(1 << place for place, one in enumerate(halved) if one in taken)
         return StartTaken(bits.to_bytes(-(-bits.bit_length() // 8), "little"), changes.whole_base)
+
+    def _decide(self, differing: Sequence[Segment], start_D: Tensor) -> None:
+        """Choose the common start if the `differing` tensors only have another seed. Name the buffers among them."""
+        learner = self._learner
+        buffers = {one.name for one in learner.space.segments if one.kind == "buffer"}  # `in_half` has further ones
+        ignores_buffers = edition_of(learner.config).separates_buffers
+        deciding = [one for one in differing if not (ignores_buffers and one.name in buffers)]
+        are_random = all(_are_two_draws(learner.x[one.span], start_D[one.span]) for one in deciding)
+        self._has_common_start = not differing or (are_random and not self._has_own_checkpoint)
+        if not self._has_common_start:
+            learner.on_notice("start_kept", NOT_RANDOM)
+        if names := [one.shared_name for one in differing if one.name in buffers and self._is_notable(one, start_D)]:
+            fate = "the common start has replaced" if self._has_common_start else "the mixes average"
+            says = (
+                f"These buffers had other values than at the first site, and {fate} them: {listed(names, MAX_NAMED)}."
+            )
+            learner.on_notice(SHARED_BUFFERS, says)
+
+    def _is_notable(self, segment: Segment, start_D: Tensor) -> bool:
+        """Return whether a buffer differs by more than rounding, and the steps will not estimate it anew."""
+        if segment.name.rpartition(".")[2] in ESTIMATED:
+            return False
+        own = self._learner.x[segment.span]
+        return not torch.allclose(own, start_D[segment.span], atol=ROUNDING * float(own.abs().mean()))
 
     def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  the interface
         learner = self._learner
@@ -106,11 +133,6 @@ class StartCheck(Part):
                 "after the first round already: all scripts must begin with the same weights; load pretrained ones, or"
                 " call torch.manual_seed before the model is made",
             )
-
-
-def are_two_draws(one_D: Tensor, other_D: Tensor, space: ParamSpace) -> bool:
-    """Return whether two models differ only by the seed of their random tensors. Training would change more."""
-    return all(_are_two_draws(one_D[segment.span], other_D[segment.span]) for segment in space.segments)
 
 
 def _is_sent_as(own: Tensor, received: Tensor, segment: Segment) -> bool:

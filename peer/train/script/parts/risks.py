@@ -1,10 +1,13 @@
-"""Warns if a swarm has additions without the limits that `swarm new` writes, and they can harm this script."""
+"""Warns if a swarm lacks the limits and rules that `swarm new` writes, and that can harm this script."""
 
 from __future__ import annotations
 
 from typing import cast
 
-from peer.train.client.notices import RISKY_GROWTH, RISKY_MOMENTUM
+from peer.quoting import listed
+from peer.train.client.notices import RISKY_GROWTH, RISKY_MOMENTUM, SHARED_LOSS
+from peer.train.client.requests import TrainerOpened
+from peer.train.models.losses import loss_buffers
 from peer.train.script.parts.condition import Condition
 from peer.train.script.steps import ScriptSteps
 from peer.train.trainer.part import MixInput, Part
@@ -12,13 +15,19 @@ from peer.train.trainer.rounds import Trainer
 
 
 class RiskWatch(Part):
-    """Looks at the features in effect after each mix with local steps."""
+    """Checks the loss at the start, and the features in effect after each mix with local steps."""
 
     def __init__(self, trainer: Trainer) -> None:
         self._learner = trainer.learner
         self._steps = cast(ScriptSteps, trainer.steps)
         self._momentum = Condition(RISKY_MOMENTUM, trainer.learner.on_notice)
         self._growth = Condition(RISKY_GROWTH, trainer.learner.on_notice)
+
+    def opened(self, opened: TrainerOpened) -> TrainerOpened:
+        of_losses = loss_buffers(self._learner.model)
+        if names := [one.shared_name for one in self._learner.space.segments if one.name in of_losses]:
+            self._learner.on_notice(SHARED_LOSS, f"All sites get the same buffers of the loss: {listed(names)}.")
+        return opened
 
     def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  the interface
         if not has_mixed or self._steps.has_loop_ended:

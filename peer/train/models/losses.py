@@ -1,0 +1,29 @@
+"""Finds the buffers of a loss inside a model, such as class weights. They describe one site's data. Imports torch."""
+
+from __future__ import annotations
+
+import re
+
+from torch import Tensor, nn
+
+LOSS_CLASS = re.compile(r"(Loss|Criterion)(?![a-z])")
+LOSS_ATTRIBUTE = re.compile(r"(^|[._])(loss|criterion)(_fn|_fct|_func|_function)?$")
+
+
+def loss_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Return the floating-point buffers of all losses in `model`, by their names."""
+    return {
+        name: buffer
+        for prefix, layer in model.named_modules()
+        if _is_loss(prefix, layer)
+        for name, buffer in layer.named_buffers(prefix, recurse=False)
+        if buffer.is_floating_point()
+    }
+
+
+def _is_loss(name: str, layer: nn.Module) -> bool:
+    """A class such as `ModelWithLoss` has trained parameters, and its buffers may affect predictions."""
+    if LOSS_ATTRIBUTE.search(name):
+        return True
+    has_name = any(LOSS_CLASS.search(kind.__name__) for kind in type(layer).__mro__)
+    return has_name and not any(one.requires_grad for one in layer.parameters())

@@ -1,0 +1,72 @@
+"""A site stores and posts the last model that all sites have trained."""
+
+from types import SimpleNamespace as Fake
+
+from peer.core.versions.log import VersionLog
+from peer.core.versions.posts import MemberPosts, SiteState, marks_of
+from peer.core.versions.survey import Survey
+from peer.versions.whole import WholeKeeper
+
+
+def posts_of(name, data=b"data"):
+    return MemberPosts(name, site=SiteState(data, data, 100, 0, b"", "unmeasured", b""))
+
+
+class Device:
+    """The board, the store and the loop of site A. A model's digest is its round."""
+
+    own_id = "A"
+
+    def __init__(self):
+        self.own, self.stored, self.round = posts_of("A"), set(), 0
+        self.progress = Fake(own_accuracy=0.5, num_pieces=1)
+        self.restart()
+
+    def restart(self):
+        self.keeper = WholeKeeper(self, self, self, self)
+
+    def survey(self):
+        posts, online = {"A": self.own, "B": posts_of("B")}, frozenset("AB")
+        return Survey(VersionLog("A"), posts, online, online, frozenset(), ["A"], b"", False)
+
+    async def publish(self, posts):
+        self.own = self.own._replace(**posts)
+
+    async def write_newest(self, *_):
+        self.stored.add(self.round)
+        return Fake(root=Fake(round=self.round), digest=self.round)
+
+    async def fetch(self, model, *_):
+        assert model in self.stored
+
+    async def release(self, _pin, keep=()):
+        self.stored &= set(keep)
+
+    async def play(self, rounds):
+        for trainers in rounds.split():
+            await self.keeper.before_mix(set(trainers), True)
+            await self.keeper.publish()
+            self.round += 1
+
+
+async def test_the_model_before_a_gap_survives_a_restart_until_a_new_run():
+    device = Device()
+    await device.play("AB AB AB")
+    assert not device.stored
+    await device.play("A A")
+    device.restart()
+    await device.play("A A")
+    assert (device.own.whole.model, device.own.whole.missing, device.stored) == (3, marks_of("B"), {3})
+    assert device.keeper.is_contested
+    device.own = device.own._replace(site=posts_of("A", b"new run").site)
+    await device.keeper.publish()
+    assert (device.own.whole, device.stored) == (None, set())
+
+
+async def test_later_rounds_make_up_for_a_gap_and_the_next_one_replaces_the_model():
+    device = Device()
+    await device.play("AB A A A AB AB AB")
+    assert device.own.whole is None
+    assert not device.keeper.is_contested
+    await device.play("A A")
+    assert (device.own.whole.model, device.stored) == (7, {7})
