@@ -70,7 +70,7 @@ class ConstantBuffers:
 def _summary(buffer: Tensor) -> str:
     """Return a text that depends on the values and their order. Processors differ in the last bits of floats."""
     if buffer.layout != torch.strided:
-        sparse = buffer.to_sparse_coo().coalesce()
+        sparse = buffer.to_sparse().coalesce()
         return f"{_summary(sparse.indices())} {_summary(sparse.values())}"
     flat = buffer.detach().reshape(-1)[:: buffer.numel() // MAX_READ | 1].cpu()
     if flat.is_complex():
