@@ -45,6 +45,7 @@ RULES: Mapping[Source, Rule] = {
     Source.COLUMN_MOMENTS: Rule(MIN_GROUP, with_secret_merge=True),
     Source.COLUMN_HISTOGRAMS: Rule(3 * MIN_GROUP, with_secret_merge=True),
     Source.BUFFER_CHECKSUMS: Rule(),
+    Source.RIDGES: Rule(MIN_SUMMED, with_secret_merge=True),
     Source.SIZE: Rule(),
     Source.STEPS: Rule(with_noise=True, with_secret_merge=True),
     Source.SPEED: Rule(),

@@ -30,6 +30,8 @@ class Edition:
     lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
     shares_position: bool = False  # a script that has missed rounds skips their steps, and none runs far ahead
     separates_buffers: bool = False  # those of a loss stay local, and only parameters decide a common start
+    splits_equal_rows: bool = False  # a table's equal rows of different records are held out in proportion
+    fits_ridges: bool = False  # `swarm new` gives ridge regressions to a table with strongly correlated columns
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
 
@@ -47,6 +49,8 @@ EDITIONS: Mapping[int, Edition] = {
         lean_checkpoints=True,
         shares_position=True,
         separates_buffers=True,
+        splits_equal_rows=True,
+        fits_ridges=True,
         of_scripts={
             "selector": {"name": "trained"},
             "layout": "canonical",
@@ -79,6 +83,8 @@ def edition_values(given: Table) -> dict[str, Any]:
     """Return the values for `[method]` that the edition of a parsed file implies. The reader reports invalid files."""
     method, task = given.get("method"), given.get("task")
     if not isinstance(method, Mapping) or not isinstance(number := method.get("edition"), int):
+        return {}
+    if isinstance(task, Mapping) and task.get("name") == "table":  # it has only behaviours
         return {}
     edition = EDITIONS.get(number, Edition())
     is_script = isinstance(task, Mapping) and task.get("name") == SCRIPT_TASK and not task.get("flower")

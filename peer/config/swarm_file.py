@@ -43,7 +43,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         Literal[0, 1],
         setting(
             "A fixed set of behaviours, and of values for the settings that this table leaves out. Written settings "
-            "override it. 1: that of release 0.9.0, which `swarm new` writes for a script. 0: none.",
+            "override it. 1: that of release 0.9.0, which `swarm new` writes for a script or a table. 0: none.",
             since="0.9.0",
         ),
     ] = 0

@@ -21,6 +21,7 @@ class Source(enum.Enum):
     COLUMN_MOMENTS = "mean and variance of each numeric column"
     COLUMN_HISTOGRAMS = "histogram of each numeric column"
     BUFFER_CHECKSUMS = "checksums of a script's local buffers"
+    RIDGES = "weights of ridge regressions"
     SIZE = "number of records"
     STEPS = "number of local steps"
     SPEED = "time of a local step and of a transfer"

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from aggregation.algorithms import registry as algorithms
 from aggregation.recipes import recipe_name
 from peer.config.components import SCRIPT_TASK, check_versions
+from peer.config.editions import edition_of
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import traits_of
 from peer.config.recipes import DEFAULT, PLAIN
@@ -41,7 +42,7 @@ from peer.planning.fitting import (
 from peer.planning.hop_fits import with_small_tensors_exact
 from peer.planning.method_fits import METHOD_FITS, compares_rates, with_tried_steps
 from peer.planning.private_fits import LINEAR_TABLE, check_recipe, with_guarantee, with_person
-from peer.planning.recipe_fits import NOT_CONVEX, needed_of_task, recipe_for
+from peer.planning.recipe_fits import NOT_CONVEX, WITH_NETWORK, needed_of_task, recipe_for
 from peer.planning.site_fits import with_choice
 from peer.planning.trial import try_task, wants_trial
 from peer.train.client.trial import Trial
@@ -195,10 +196,24 @@ def draft_plan(
     swarm = with_personal_layers(with_own_settings(swarm, own))
     if "method.exact_tensors" not in own:
         swarm = with_small_tensors_exact(swarm)
-    _check_size(swarm)
     check_components(swarm, path)
+    if old is None and _may_fit_ridges(swarm, task, request):
+        from peer.train.tasks.table.defaults import with_correlated
+
+        task = task._replace(piece=ComponentSpec("table", dict(with_correlated(swarm.task.params, str(task.data)))))
+        swarm = replace(swarm, task=task.piece)
+    _check_size(swarm)
     is_settled = old is not None or bool(request.epsilon)  # a trial would reveal the number of records
     return SwarmPlan(swarm, task, is_settled, notes, old is None or bool(request.method), own)
+
+
+def _may_fit_ridges(swarm: SwarmFile, task: ChosenTask, request: SwarmRequest) -> bool:
+    """They need a method that averages. A founder who shares no quantiles shares no scales either."""
+    start = task.files.get("start")
+    is_open = request.params.get("embeds", True) and "correlated" not in swarm.task.params
+    suits_start = start is None or b'"ridges.weights"' in start.content
+    is_averaged_table = swarm.task.name == "table" and swarm.recipe in WITH_NETWORK
+    return bool(edition_of(swarm.method).fits_ridges and is_averaged_table and task.data and is_open and suits_start)
 
 
 def _fit_task(task: ChosenTask, method: str, request: SwarmRequest) -> ChosenTask:

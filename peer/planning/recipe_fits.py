@@ -83,6 +83,8 @@ def limits_of(swarm: SwarmFile) -> Iterator[str]:
         and not task.params.get("start")
     ):
         yield "Members see rounded quantiles of columns, unless --param embeds=false."
+    if task_traits(task.name).has_columns and task.params.get("correlated") and not task.params.get("start"):
+        yield "Columns are strongly correlated, so sites also share rounded scales and ridge regressions."
     if task_traits(task.name).has_columns and task.params.get("ridge"):
         yield "The model is linear. Its ridge draws predictions to the middle, so rare classes seem too likely."
         if recipe == "monna":

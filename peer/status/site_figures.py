@@ -25,7 +25,7 @@ from peer.evaluation.histograms import (
     ranking_metrics,
     wilson_interval,
 )
-from peer.evaluation.metrics import ACCURACY, AUC, R2, EvaluationResult, Sums, total
+from peer.evaluation.metrics import ACCURACY, AUC, COMMON, R2, EvaluationResult, Sums, total
 from peer.status.device import GainStatus, PrivacyStatus
 from peer.status.script_flaws import common_flaw
 from peer.status.versions import CommonFigure, VersionFlaw
@@ -36,7 +36,7 @@ MIN_SITE_GROUPS = 3  # fewer hardly show how the model orders the rows of a site
 MIN_RESOLVED = 0.8  # the share of all rows that must be at sites with that many groups
 MIN_MEDIAN_SITES = 3
 MIN_RANKED_GROUPS = 10  # fewer would understate the AUC clearly
-NEAR_CHANCE, FAR_WORSE = 0.05, 0.2  # differences of a metric from 0 to 1
+NEAR_CHANCE, CLEARLY_WORSE, FAR_WORSE = 0.05, 0.02, 0.2  # differences of a metric from 0 to 1
 
 MISSING_IDEAS = {
     "sam": (
@@ -249,7 +249,14 @@ def flaw_of(stated: SetFigures | None, sites: Sequence[SiteFigures]) -> VersionF
         return flaw
     measured = [site for site in sites if site.main]
     num_worse = sum(site.is_far_worse for site in measured)
-    return "far worse" if num_worse and 2 * num_worse >= len(measured) else ""
+    if num_worse and 2 * num_worse >= len(measured):
+        return "far worse"
+    return "worse than alone" if len(sites) > 1 and all(_is_better_alone(site.gain) for site in sites) else ""
+
+
+def _is_better_alone(gain: GainStatus | None) -> bool:
+    """Only the common test set counts, because a site's held-out rows favour its own model."""
+    return gain is not None and gain.data == COMMON and gain.alone - gain.together > max(gain.margin, CLEARLY_WORSE)
 
 
 def favours_earlier_models(sites: Sequence[SiteFigures], *, is_robust: bool) -> bool:

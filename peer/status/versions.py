@@ -21,10 +21,11 @@ VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
     ready      the current version is on this device, and there is nothing new to learn
 """
 
-VersionFlaw = Literal["", "near chance", "far worse", "swings", "diverged"]
+VersionFlaw = Literal["", "near chance", "far worse", "worse than alone", "swings", "diverged"]
 FLAWS = {
     "near chance": "is hardly better than guessing",
     "far worse": "is far worse than the sites' own models",
+    "worse than alone": "is worse than training alone at every site",
     "swings": "comes from a training that swings",
     "diverged": "comes from a training that has diverged",
 }

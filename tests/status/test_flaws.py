@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from peer.evaluation.metrics import COMMON, HELD_OUT
+from peer.status.device import GainStatus
 from peer.status.site_figures import SetFigures, SiteFigures, flaw_of, is_far_worse
 from peer.status.versions import SiteRow, VersionRow, VersionStatus
 
@@ -44,3 +46,14 @@ def test_status_names_the_flaw_and_advises_no_export():
 
 def test_status_names_a_site_without_a_share():
     assert "It has not learned from west." in VersionStatus(state="ready", current=ROW).in_words()
+
+
+@pytest.mark.parametrize(
+    ("second", "flaw"),
+    [({}, "worse than alone"), ({"margin": 0.2}, ""), ({"alone": 0.62, "margin": 0.001}, ""), ({"data": HELD_OUT}, "")],
+)
+def test_worse_than_alone_needs_clear_proof_from_every_site(second, flaw):
+    gain = GainStatus(together=0.615, alone=0.78, margin=0.04, data=COMMON)
+    sites = [SiteFigures(gain=gain), SiteFigures(gain=replace(gain, **second))]
+    assert flaw_of(None, sites) == flaw
+    assert not flaw_of(None, [*sites, SiteFigures()])

@@ -31,6 +31,7 @@ from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.population import Population
 from netsim.virtual.stacked.model import PairTask, StackedModel, can_measure
 from netsim.virtual.stacked.perceptron import can_stack, is_stacking_faster, stacked_model
+from peer.config.editions import edition_of
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.errors import ConfigError
 from peer.status.site_figures import loss_of
@@ -271,6 +272,7 @@ class _CohortBuilder:
     def of_files(self, task: LocalTask) -> Cohort:
         """Split the data set in `data.path`."""
         data, partition = self.scenario.data, partition_of(self.scenario)
+        task.splits_equal_rows = edition_of(self.scenario.method).splits_equal_rows
         sites = self.scenario.peers.sites
         with self._seeded("data"), _each_note_once() if sites else nullcontext():
             own = UserDataset(task, data, is_by_file=partition is not None and partition.names_files, sites=sites)

@@ -321,7 +321,7 @@ def _draft_successor(call: Invocation, request: SwarmRequest, *, trains: bool) -
     elif call.script:
         raise ConfigError("--from: that swarm trains without a script; leave out --from or the script")
     elif call.newest_edition:
-        raise ConfigError("--newest-edition: only the swarms of scripts get editions; --method fits the method again")
+        raise ConfigError("--newest-edition: this is only for the swarms of scripts; --method fits the method again")
     if call.data:
         request = replace(request, data=data_given(call.data, example=""))
     temporary = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))

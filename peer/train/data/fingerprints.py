@@ -76,10 +76,15 @@ def sample_hashes(samples: Any) -> NDArray[np.uint64] | None:
 
 def distinct_keys(hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Return a key for each hash. Equal hashes are numbered."""
+    return hashes ^ mixed_bits(repeats_of(hashes))
+
+
+def repeats_of(hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """Return how often each hash has occurred before."""
     order = hashes.argsort(kind="stable")
     repeats = np.empty(len(hashes), dtype=np.uint64)
     repeats[order] = np.arange(len(hashes)) - hashes[order].searchsorted(hashes[order])
-    return hashes ^ mixed_bits(repeats)
+    return repeats
 
 
 def hashes_of(contents: Iterable[bytes]) -> NDArray[np.uint64]:

@@ -34,7 +34,7 @@ _BASE = np.uint64(0x9E3779B97F4A7C15)
 def leak_in(sets: LocalSets, *, reads_samples: bool) -> str:
     """Return how the held-out samples repeat training samples, or "". Without `reads_samples`, only hashes count."""
     copied, overlapping = sets.copied_share, 0.0
-    if reads_samples and sets.held_out is not None:
+    if reads_samples and sets.held_out is not None and not sets.has_equal_records:
         with torch.random.fork_rng(devices=[]):
             training = _first_of(sets.train, MAX_TRAINING, MAX_BYTES)
             held_out = _first_of(sets.held_out, MAX_HELD_OUT, MAX_BYTES * MAX_HELD_OUT // MAX_TRAINING)

@@ -41,6 +41,7 @@ class PresentSamples(NamedTuple):
     has_id: Mask
     sketches: Callable[[], Sketches | None]
     keys_show_edits: bool  # equal keys have equal sketches
+    has_guessed_groups: bool = False  # new data may change them, so a new sample moves no known one
 
 
 class _SketchFile(msgspec.Struct, frozen=True, array_like=True):
@@ -113,7 +114,9 @@ class SavedSplit(msgspec.Struct, frozen=True, array_like=True):
         # The last entry stands for "no origin". A group is trained on if any of its samples was.
         _, group_N = np.unique(present.groups, return_inverse=True)
         is_known_N = _in_group(origin_N >= 0, group_N)
-        is_edited_N = _in_group((origin_N != by_key_N) | (origin_N < 0), group_N)
+        is_new_N = origin_N < 0
+        moves_group_N = is_new_N & (present.has_id | (not present.has_guessed_groups))
+        is_edited_N = is_new_N | _in_group((origin_N != by_key_N) | moves_group_N, group_N)
         was_trained_N = np.append(~held_K, False)[origin_N]
         was_trained_N = np.where(is_edited_N, _in_group(was_trained_N, group_N), was_trained_N)
         if share == self.share:

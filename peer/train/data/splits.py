@@ -22,6 +22,7 @@ from torch.utils.data.sampler import BatchSampler, RandomSampler, SequentialSamp
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
+from peer.train.data.equal_rows import MIN_DIFFERENT
 from peer.train.data.fingerprints import (
     hashes_of,
     mixed_bits,
@@ -35,7 +36,6 @@ from peer.train.readers.sample_lists import read_sample_indices
 HASHED_AT_ONCE = 4096
 WANTED = "a Dataset, an IterableDataset, a list of samples or a DataLoader"
 MAX_DOUBT = 0.05  # the share of the held-out samples that a model may have trained on without a warning
-MIN_DIFFERENT = 20  # fewer different samples repeat by nature, and the model must learn them all
 
 
 class LocalSets(NamedTuple):
@@ -49,6 +49,7 @@ class LocalSets(NamedTuple):
     folder: Path | None = None  # the trainer's, with the history of `peer.train.oracles.releases`
     unseen_keys: NDArray[np.uint64] | None = None  # as from `sample_keys`, if they are known
     has_unmatched_samples: bool = False  # an earlier model may have trained on `held_out`
+    has_equal_records: bool = False  # a table whose equal rows are no copies
     copied_share: float = 0.0  # of `held_out` that equals a training sample, as far as it is known
 
     @property
@@ -94,10 +95,12 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
         unseen_keys = present.keys[own[mask[own]]]
         doubt = saved.doubt(own[mask[own]])
     train, unseen = split_held_out(samples, own, mask[own])
+    has_records = unseen is not None and getattr(samples, "has_equal_records", False)
+    sets = LocalSets(train, held_out, loader, unseen, saved, folder, unseen_keys, has_equal_records=has_records)
     if held_out is not None:
-        return LocalSets(train, held_out, loader, unseen, saved, folder, unseen_keys)
+        return sets
     copied = 0.0 if present is None else _copied_share(present.groups[own], mask[own])
-    return LocalSets(train, unseen, loader, unseen, saved, folder, unseen_keys, doubt > MAX_DOUBT, copied)
+    return sets._replace(held_out=unseen, has_unmatched_samples=doubt > MAX_DOUBT, copied_share=copied)
 
 
 def fresh_split(
@@ -112,6 +115,9 @@ def fresh_split(
     present = present_samples(samples)
     if (named := _named_groups(task, path, len(samples))) is not None:
         return _lowest_share(named, share), present and present._replace(groups=named)
+    if task.splits_equal_rows and present is not None and hasattr(samples, "split_ranking"):
+        rank, groups = samples.split_ranking()
+        return _lowest_share(rank, share), present._replace(groups=groups, has_guessed_groups=True)
     rank = _ranks(samples)
     if present is not None:
         _, first, group = np.unique(present.groups, return_index=True, return_inverse=True)

@@ -26,11 +26,14 @@ from peer.train.oracles.local import LocalOracle
 from peer.train.readers.changes import Stamps, describe_unreadable
 from peer.train.readers.formats.cuts import proof_of_cut, with_whole_lines
 from peer.train.tasks.pretrained.tasks import PretrainedTask
+from peer.train.tasks.table.statistics import CORRELATED_CELLS, condition_of
 from peer.train.tasks.table.task import TableTask
 
 MIN_KEPT, MAX_GROWTH = 0.7, 3.0  # of the number of samples
 RANGE_FACTOR = 5.0  # by which a column's range may grow or shrink, and the ranges by which it may move
 MAX_ROWS = 1_000_000  # that are compared
+VERY_CORRELATED = 10_000.0  # from this `condition_of` on, a model without ridge regressions may be far behind
+NEW_SWARM = "A new swarm does better. Its founder runs `murmuration swarm new` without --from."
 MAX_NAMED = 5  # columns, or files
 
 
@@ -116,6 +119,21 @@ def data_notices(oracle: LocalOracle, summary: DataSummary, paths: Sequence[Path
         elif not isinstance(oracle.task, PretrainedTask):
             do += " Or let groups(path) in the task's file name each sample's patient or week."
         yield Notice(topic="held-out data", says=f"Figures may be too high, because {leak}.", do=do)
+    if isinstance(oracle.task, TableTask) and not oracle.task.splits_equal_rows:
+        yield from _risks_without_edition(oracle, oracle.task)
+
+
+def _risks_without_edition(oracle: LocalOracle, task: TableTask) -> Iterator[Notice]:
+    config = task.config
+    if oracle.sets.has_equal_records:
+        says = "Different records have equal rows. This swarm holds out all of them or none, so its model may be poor."
+        yield Notice(topic="equal rows", says=says, do=NEW_SWARM)
+    count = len(config.numbers + config.dates)
+    if count > 1 and config.with_linear and not (config.scales or config.correlated):
+        parts = [inputs[:, :count].cpu() for inputs, _ in oracle.training_batches(CORRELATED_CELLS // count)]
+        if parts and condition_of(np.concatenate(parts)) >= VERY_CORRELATED:
+            says = "Columns are strongly correlated, so this swarm's model may be worse than a ridge regression."
+            yield Notice(topic="correlated columns", says=says, do=NEW_SWARM)
 
 
 def _ranges(oracle: LocalOracle, num_numbers: int) -> NDArray[np.float64]:

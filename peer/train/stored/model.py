@@ -30,6 +30,7 @@ from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.store import MessageLayout
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
+from peer.config.editions import edition_of
 from peer.config.features import features_of
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -152,6 +153,7 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     spec = with_absolute_paths(swarm.task, peer.swarm.file.parent, peer.train.model)
     task = as_local(tasks.build(spec.name, spec.params), spec.name)
     task.own_columns = peer.data.column_map
+    task.splits_equal_rows = edition_of(swarm.method).splits_equal_rows
     with torch_seeded(derived_seed(swarm.seed, swarm_id(swarm), "", 0, "model")):  # as on every device
         model = task.model()
     space = space_of(model, swarm.method)

@@ -9,6 +9,7 @@ import numpy as np
 from aggregation.algorithms import registry as algorithms
 from peer.config.components import SCRIPT_TASK, has_flower_app, shares_app_metrics
 from peer.config.disclosure import MIN_GROUP, MIN_SUMMED, RULES, Disclosure
+from peer.config.editions import edition_of
 from peer.config.features import features_of, pace_of
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import traits_in
@@ -22,6 +23,7 @@ from peer.train.oracles.base import labels_in
 from peer.train.oracles.releases import Releases
 from peer.train.task import tasks
 from peer.train.tasks.table.adaptation import filled_columns
+from peer.train.tasks.table.ridge_step import RidgeStep
 from peer.train.tasks.table.task import TableTask
 from topology.traits import Trait
 
@@ -34,6 +36,7 @@ def shared_figures(config: TrainConfig, swarm: SwarmFile) -> tuple[SharedFigure,
     counts: PersonCounts = {}
     if isinstance(task, LocalTask) and not config.privacy.epsilon:  # noise protects any number of persons
         task.own_columns = config.data.column_map
+        task.splits_equal_rows = edition_of(config).splits_equal_rows
         counts = _persons(task, split_data(task, config.data, config.folder), config)
     unused = _unused(task, swarm)
     return tuple(_figure(source, counts.get(source), config.disclosure) for source in Source if source not in unused)
@@ -58,6 +61,7 @@ def _unused(task: object, swarm: SwarmFile) -> set[Source]:
         Source.VOTES: table is not None and table.with_linear,
         Source.COLUMN_MOMENTS: has_numbers,
         Source.COLUMN_HISTOGRAMS: has_numbers and table is not None and table.embeds,
+        Source.RIDGES: table is not None and table.with_linear and bool(table.correlated),
         Source.HELD_OUT_HISTOGRAMS: table is None or bool(table.classes),
         Source.SQUARES: sends_squares or features_of(swarm).squares_every > 0,
         Source.BUFFER_CHECKSUMS: swarm.task.name == SCRIPT_TASK,
@@ -103,7 +107,10 @@ def _column_persons(task: TableTask, releases: Releases) -> PersonCounts:
     sizes = [
         one.num_persons for one in filled_columns([batch], len(task.config.numbers + task.config.dates), persons_N)
     ]
-    return {
+    counts: PersonCounts = {
         source: min((size for size in sizes if size >= RULES[source].min_persons), default=0)
         for source in (Source.COLUMN_MOMENTS, Source.COLUMN_HISTOGRAMS)
     }
+    if task.config.correlated and (ridges := getattr(task.model(), "ridges", None)):
+        counts[Source.RIDGES] = RidgeStep(ridges, [batch], persons_N).num_persons if len(samples) else 0
+    return counts

@@ -19,6 +19,7 @@ from aggregation.method import Composition, Method
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.steps.gradient_step import LocalStep
+from peer.config.editions import edition_of
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
 from peer.system.native import speed_up_mixing
@@ -83,6 +84,7 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notic
     task = tasks.build(config.task.name, config.task.params)
     if isinstance(task, LocalTask):
         task.own_columns = config.data.column_map
+        task.splits_equal_rows = edition_of(config).splits_equal_rows
     method = build_method(config, config.features, config.total_rounds)
     attacker = build_attacker(config)
 

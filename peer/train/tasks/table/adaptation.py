@@ -15,6 +15,8 @@ from torch import nn
 from peer.train.local_task import note
 from peer.train.tasks.table.model import ADAPTATION, ColumnEncoder
 from peer.train.tasks.table.network import NetworkBlend, Ranks
+from peer.train.tasks.table.ridge import Ridges
+from peer.train.tasks.table.ridge_step import RidgeStep
 from peer.train.tasks.table.statistics import FilledCells, Persons, masses_at, rounded_moments
 
 
@@ -35,6 +37,9 @@ class ColumnStatistics:
         layers = list(model.modules())
         self._columns = next(layer for layer in layers if isinstance(layer, ColumnEncoder))
         self._ranks = next((layer for layer in layers if isinstance(layer, Ranks)), None)
+        ridges = next((layer for layer in layers if isinstance(layer, Ridges)), None)
+        batches = list(batches)
+        self._ridge_step = RidgeStep(ridges, batches, persons_N) if ridges is not None and batches else None
         columns = filled_columns(batches, self._columns.missing.start, persons_N)
         self._moments_2K = torch.tensor([rounded_moments(cells) for cells in columns]).reshape(-1, 2).T
         if columns and self._moments_2K.isnan().all():
@@ -51,5 +56,7 @@ class ColumnStatistics:
 
     def after_steps(self) -> None:
         self._columns.correct()
+        if self._ridge_step is not None:
+            self._ridge_step.apply()
         if self._ranks is not None and self._masses is not None:
             self._ranks.masses.lerp_(self._masses, ADAPTATION)

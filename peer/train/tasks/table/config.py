@@ -63,6 +63,9 @@ class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
     quantiles: dict[str, tuple[Number, ...]] = msgspec.field(default_factory=dict)
     """Rising values of each column with numbers or dates, between which `embeds` interpolates ranks. `swarm new` takes
     rounded quantiles of the founder's rows."""
+    correlated: dict[str, Scale] = msgspec.field(default_factory=dict)
+    """Rough mean and deviation of each column with numbers or dates, times its factor. `swarm new` records them
+    if columns are strongly correlated. A model `with_linear` then also has ridge regressions."""
     mean: float = 0.0
     """Approximate mean of an amount."""
     spread: Annotated[float, msgspec.Meta(gt=0)] = 1.0
@@ -150,6 +153,8 @@ class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
             raise ValueError("scales: give them, because with sends_scales = false they cannot be learned")
         if others := [name for name in self.factors if name in self.dates]:
             raise ValueError(f"factors: {others[0]!r} has dates")
+        if self.correlated and (missing := [name for name in scaled if name not in self.correlated]):
+            raise ValueError(f"correlated: give [mean, standard deviation] also for {', '.join(map(repr, missing))}")
         if self.embeds:
             self._check_network(scaled)
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from peer.config.column_map import on_one_line
 from peer.train.local_task import Ask, note
@@ -13,7 +14,9 @@ from peer.train.tasks.table.config import ROUNDED, TableTaskConfig
 from peer.train.tasks.table.proposal import propose_columns
 from peer.train.tasks.table.rows import TableRows
 from peer.train.tasks.table.statistics import (
+    CORRELATED_CELLS,
     FilledCells,
+    condition_of,
     quantiles_of,
     rounded_scale,
     sampled,
@@ -24,6 +27,7 @@ Params = Mapping[str, Any]
 
 MAX_EMBEDDED = 256  # columns; the network has about 2,000 parameters for each, and short rounds send them often
 MANY_NAMES, MANY_SPARES = 20, 64  # other sites probably have further names, such as their own districts
+CORRELATED = 100.0  # from this `condition_of` on, the linear part needs many rounds
 HIDDEN = [128, 128]  # of the network
 COLUMNS = (
     "target",
@@ -69,6 +73,24 @@ def completed(params: Params, path: str) -> Params:
         return {**params, "scales": _announced(dict(zip(names, map(rounded_scale, inputs), strict=True)))}
     quantiles = dict(zip(names, map(quantiles_of, inputs), strict=True))
     return {"hidden": HIDDEN, **params, "quantiles": quantiles, **_target_scale(params, targets)}
+
+
+def with_correlated(params: Params, path: str) -> Params:
+    """Return valid `params` with the scales for ridge regressions, if columns are strongly correlated."""
+    config = msgspec.convert(params, TableTaskConfig)
+    names = (*config.numbers, *config.dates)
+    if len(names) < 2 or config.scales or not config.with_linear:
+        return params
+    rows = TableRows(config, path, with_targets=bool(config.person))
+    first_NK = np.empty((0, len(names)))
+    for chunk in rows:
+        first_NK = np.concatenate([first_NK, chunk.inputs[:, : len(names)]])
+        if first_NK.size >= CORRELATED_CELLS:
+            break
+    if condition_of(first_NK[: CORRELATED_CELLS // len(names)]) < CORRELATED:
+        return params
+    *inputs, _ = sampled(rows, len(names))
+    return {**params, "correlated": dict(zip(names, map(rounded_scale, inputs), strict=True))}
 
 
 def _needs_perceptron(params: Params) -> bool:

@@ -18,10 +18,12 @@ from torch.nn import functional
 from torch.utils.data import Dataset
 
 from aggregation.param_space import ParamSpace
+from peer.train.data.equal_rows import EqualRows, Ranking
 from peer.train.data.fingerprints import distinct_keys, mixed_bits
 from peer.train.data.splits import HASHED_AT_ONCE
 from peer.train.readers import sketches
 from peer.train.readers.spill import joined
+from peer.train.tasks.table.ridge import Ridges
 from peer.train.tasks.table.statistics import FilledCells, has_person
 
 if TYPE_CHECKING:
@@ -160,16 +162,23 @@ class Blend(nn.Module):
     The output is the weighted mean of their probabilities or amounts. Small tables suit the linear model, and large
     ones the perceptron. The weights, `shares`, are fitted on held-out rows. They are a buffer, so members average them
     with the rest of the model. `amount` is the last layer for regression, and None for classification.
+    `ridges` then correct that output.
     """
 
     def __init__(
-        self, columns: ColumnEncoder, linear: nn.Linear, perceptron: nn.Sequential, amount: TargetScaler | None
+        self,
+        columns: ColumnEncoder,
+        linear: nn.Linear,
+        perceptron: nn.Sequential,
+        amount: TargetScaler | None,
+        ridges: Ridges | None = None,
     ) -> None:
         super().__init__()
         self.columns = columns
         self.linear = linear
         self.perceptron = perceptron
         self._amount = amount
+        self.ridges = ridges
         for last in (self.linear, self.perceptron[-1]):  # both parts start with a neutral output
             for parameter in last.parameters():
                 nn.init.zeros_(parameter)
@@ -191,7 +200,12 @@ class Blend(nn.Module):
 
     def forward(self, rows: Tensor) -> Tensor:
         """Return the logarithms of probabilities [N, C], or amounts [N]."""
-        return self._blended(self.parts(rows), self._normalised_shares())
+        output = self.blend_of(self.parts(rows))
+        return output if self.ridges is None else self.ridges.forward(rows, output)
+
+    def blend_of(self, outputs: Tensor) -> Tensor:
+        """Return the weighted mean of the `parts` of some rows."""
+        return self._blended(outputs, self._normalised_shares())
 
     def _normalised_shares(self) -> Tensor:
         shares = self.shares.clamp_min(1e-12)  # mixing rules and codecs may change their sum
@@ -240,10 +254,11 @@ def table_model(
     with_linear: bool,
     constant_scales: Sequence[tuple[float, float]] | None = None,
     radius: float = 0.0,
+    ridge_scales: Sequence[tuple[float, float]] = (),
 ) -> nn.Module:
     """Return a new model. Without classes, it predicts an amount whose mean and spread are `scale`.
 
-    `constant_scales` and `radius` are for `ConstantColumnEncoder`.
+    `constant_scales` and `radius` are for `ConstantColumnEncoder`. With `ridge_scales`, a `Blend` has `Ridges`.
     """
     columns = (
         ColumnEncoder(num_numbers, sizes)
@@ -253,8 +268,9 @@ def table_model(
     amount = None if num_classes else TargetScaler(*scale)
     if with_linear:
         linear = nn.Linear(columns.width, num_classes or 1)
+        ridges = Ridges(ridge_scales, sizes, num_classes, scale) if ridge_scales else None
         return Blend(
-            columns, linear, nn.Sequential(*perceptron_layers(columns.width, hidden, num_classes or 1)), amount
+            columns, linear, nn.Sequential(*perceptron_layers(columns.width, hidden, num_classes or 1)), amount, ridges
         )
     model = perceptron(columns, hidden, num_classes or 1)
     if radius:  # a convex loss needs no random start
@@ -315,6 +331,31 @@ class RowSet(Dataset[Any]):
         found = self._content_hashes()
         return found if self.persons is None else np.where(has_person(self.persons), self.persons, found)
 
+    def split_ranking(self) -> Ranking:
+        """Return `hashes`, except for the rows without a person that have equal inputs."""
+        ranks_N = self.hashes()
+        groups_N = ranks_N.copy()
+        if (equal := self._equal_rows()) is not None:
+            ranks_N[self._is_anonymous], groups_N[self._is_anonymous] = equal.ranking()
+        return Ranking(ranks_N, groups_N)
+
+    @property
+    def has_equal_records(self) -> bool:
+        equal = self._equal_rows()
+        return equal is not None and bool(equal.are_records().any())
+
+    @property
+    def _is_anonymous(self) -> NDArray[np.bool_]:
+        return np.ones(len(self), dtype=np.bool_) if self.persons is None else ~has_person(self.persons)
+
+    def _equal_rows(self) -> EqualRows | None:
+        """Return the rows without a person, if any of them have equal inputs."""
+        is_chosen_N = self._is_anonymous
+        inputs = self._content_hashes(with_targets=False)[is_chosen_N]
+        if np.diff(np.sort(inputs)).all():
+            return None
+        return EqualRows(inputs, self._content_hashes()[is_chosen_N], self._parts[-1].numpy()[is_chosen_N])
+
     def sample_sketches(self) -> sketches.Sketches:
         return sketches.of_numbers([part.numpy() for part in self._parts])
 
@@ -337,11 +378,11 @@ class RowSet(Dataset[Any]):
         low, high = FilledCells(targets_N.numpy(), self.person_keys).usual()[[0, -1]].tolist()
         return np.asarray((targets_N < low) | (targets_N > high))
 
-    def _content_hashes(self) -> NDArray[np.uint64]:
+    def _content_hashes(self, *, with_targets: bool = True) -> NDArray[np.uint64]:
         found = np.zeros(len(self), dtype=np.uint64)
         for begin in range(0, len(self), HASHED_AT_ONCE):
             some = slice(begin, begin + HASHED_AT_ONCE)
-            for part in self._parts:
+            for part in self._parts if with_targets else self._parts[:1]:
                 for word in part[some].numpy().reshape(len(found[some]), -1).view(np.uint32).T:
                     found[some] = mixed_bits(found[some] ^ word)
         return found

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from peer.train.tasks.table.model import Blend, ColumnEncoder, TargetScaler, perceptron_layers
+from peer.train.tasks.table.ridge import Ridges
 
 VECTOR = 12  # E
 FREQUENCIES = 16  # F
@@ -131,13 +132,15 @@ class NetworkBlend(Blend):
         hidden: Sequence[int],
         num_classes: int,
         scale: tuple[float, float],
+        ridge_scales: Sequence[tuple[float, float]] = (),
     ) -> None:
         columns, num_outputs = ColumnEncoder(len(quantiles), ()), num_classes or 1
         counts = [*(size + 2 for size in sizes), *(size + 1 for size in CALENDAR * num_dates)]
         linear = nn.Linear(columns.width + sum(counts), num_outputs)
         layers = perceptron_layers(VECTOR * (len(quantiles) + len(counts)), hidden, num_outputs, nn.SiLU)
         layers[1:1] = [nn.Dropout(DROPOUT)] if hidden else []
-        super().__init__(columns, linear, nn.Sequential(*layers), None if num_classes else TargetScaler(*scale))
+        ridges = Ridges(ridge_scales, sizes, num_classes, scale) if ridge_scales else None
+        super().__init__(columns, linear, nn.Sequential(*layers), None if num_classes else TargetScaler(*scale), ridges)
         self.num_numbers, self.sizes = len(quantiles), tuple(sizes)
         self._num_dates = num_dates
         self.num_rows = math.inf  # of the site that trains

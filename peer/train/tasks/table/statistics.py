@@ -30,6 +30,8 @@ MAX_GROUPS = 256  # of a histogram
 SPREADS_PER_DOUBLING = 8  # the values that a rounded spread can have
 FINEST_MEAN = 1 / 16  # in spreads
 SHARES = 16  # the values that the rounded share of filled cells can have
+EXACT = 1e-10  # of the largest eigenvalue; a smaller one is a rounding error
+CORRELATED_CELLS = 500_000  # suffice for `condition_of`
 MANY_PERSONS = 50  # the inner range of fewer understates how far values usually are
 
 
@@ -58,6 +60,21 @@ def summary_of(values_NK: NDArray[np.floating]) -> Summary:
         offset_K = shifted_NK.sum(axis=0) / count_K
         variance_K = np.maximum(np.square(shifted_NK).sum(axis=0) / count_K - offset_K**2, 0.0)
     return Summary(low_K, high_K, first_K + offset_K, variance_K)
+
+
+def condition_of(values_NK: NDArray[np.floating]) -> float:
+    """Return the ratio of the largest eigenvalue of the columns' correlations to the smallest.
+
+    An exact dependence, such as a total, does not count. Neither do the eigenvalues that are small for lack of rows.
+    """
+    if min(values_NK.shape) < 2:
+        return 1.0
+    summary = summary_of(values_NK)
+    is_near_NK = (values_NK >= summary.low) & (values_NK <= summary.high) & (summary.variance > 0)
+    with np.errstate(all="ignore"):
+        normal_NK = np.where(is_near_NK, (values_NK - summary.mean) / np.sqrt(summary.variance), 0.0)
+    values = np.linalg.svd(normal_NK, compute_uv=False)[: len(normal_NK) // 3 + 1] ** 2
+    return float((values[0] / values[values > EXACT * values[0]]).max(initial=1.0))
 
 
 class FilledCells:

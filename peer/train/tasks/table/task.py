@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from peer.config.column_map import SwarmColumn
@@ -175,6 +176,8 @@ class TableTask(LocalTask):
             "num_classes": len(config.classes),
             "scale": (config.mean, config.spread),
         }
+        if config.correlated:
+            common["ridge_scales"] = [config.correlated[name] for name in (*config.numbers, *config.dates)]
         if config.embeds:
             quantiles = [config.as_input(name, config.quantiles[name]) for name in (*config.numbers, *config.dates)]
             return {"quantiles": quantiles, "num_dates": len(config.dates), **common}
@@ -279,9 +282,12 @@ class TableTask(LocalTask):
         from peer.train.tasks.table.model import Blend
 
         assert isinstance(model, Blend), "the task needs unseen rows"
-        outputs, targets = zip(*((model.parts(batch[0]), batch[1]) for batch in batches), strict=True)
-        targets_N = torch.cat(targets)
-        model.fit_shares(torch.cat(outputs, dim=1), lambda blend: self._loss_of(blend, targets_N))
+        rows, targets = zip(*batches, strict=True)
+        outputs = torch.cat([model.parts(some) for some in rows], dim=1)
+        loss_of = partial(self._loss_of, targets=torch.cat(targets))
+        if model.ridges is not None:
+            model.ridges.fit_shares(torch.cat(rows), model.blend_of(outputs), loss_of)
+        model.fit_shares(outputs, loss_of)
 
     def sorted_places(self, written: Mapping[str, Any], space: ParamSpace) -> Tensor | None:
         from peer.train.tasks.table.model import sorted_places
