@@ -43,11 +43,11 @@ measure = { every_rounds = 1000000, save_model = true }
 
 
 class Source(NamedTuple):
-    """A table of R. `count` is a column with the number of cases that each row stands for."""
+    """A table of R. `cases` is a column with the number of cases that each row stands for."""
 
     package: str
     target: str
-    count: str = ""
+    cases: str = ""
     ignored: tuple[str, ...] = ()
     num_sites: int = 3
 
@@ -88,8 +88,8 @@ def table_of(name: str, rng: np.random.Generator) -> Table:
 
     source = TABLES[name]
     rows = data(source.package, name).drop(columns=["rownames", *source.ignored]).dropna(subset=source.target)
-    if source.count:
-        rows = rows.loc[rows.index.repeat(rows[source.count])].drop(columns=source.count)
+    if source.cases:
+        rows = rows.loc[rows.index.repeat(rows[source.cases])].drop(columns=source.cases)
     places = np.arange(len(rows))
     return Table(
         rows.iloc[rng.permutation(places)], places % source.num_sites, source.target, places < TEST_SHARE * len(rows)

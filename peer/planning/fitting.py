@@ -100,7 +100,7 @@ def adapt_defaults(swarm: SwarmFile, task: ComponentSpec) -> SwarmFile:
         swarm = msgspec.structs.replace(swarm, rounds=rounds)
     elif issubclass(kind, LocalTask) and _takes_step_count(swarm):
         method = msgspec.structs.replace(method, step_count=kind.step_count_for(task.params))
-    if task.name == "table":
+    if task_traits(task.name).has_columns:
         method = msgspec.structs.replace(method, edition=NEWEST)
     if method.selector == plain.selector:
         method = msgspec.structs.replace(method, selector=ComponentSpec("trained"))

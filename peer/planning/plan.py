@@ -200,7 +200,8 @@ def draft_plan(
     if old is None and _may_fit_ridges(swarm, task, request):
         from peer.train.tasks.table.defaults import with_correlated
 
-        task = task._replace(piece=ComponentSpec("table", dict(with_correlated(swarm.task.params, str(task.data)))))
+        params = with_correlated(swarm.task.params, str(task.data))
+        task = task._replace(piece=ComponentSpec(swarm.task.name, dict(params)))
         swarm = replace(swarm, task=task.piece)
     _check_size(swarm)
     is_settled = old is not None or bool(request.epsilon)  # a trial would reveal the number of records
@@ -212,7 +213,7 @@ def _may_fit_ridges(swarm: SwarmFile, task: ChosenTask, request: SwarmRequest) -
     start = task.files.get("start")
     is_open = request.params.get("embeds", True) and "correlated" not in swarm.task.params
     suits_start = start is None or b'"ridges.weights"' in start.content
-    is_averaged_table = swarm.task.name == "table" and swarm.recipe in WITH_NETWORK
+    is_averaged_table = task_traits(swarm.task.name).has_columns and swarm.recipe in WITH_NETWORK
     return bool(edition_of(swarm.method).fits_ridges and is_averaged_table and task.data and is_open and suits_start)
 
 

@@ -77,7 +77,8 @@ def completed(params: Params, path: str) -> Params:
 
 def with_correlated(params: Params, path: str) -> Params:
     """Return valid `params` with the scales for ridge regressions, if columns are strongly correlated."""
-    config = msgspec.convert(params, TableTaskConfig)
+    fields = TableTaskConfig.__struct_fields__  # a plug-in may have more
+    config = msgspec.convert({name: params[name] for name in fields if name in params}, TableTaskConfig)
     names = (*config.numbers, *config.dates)
     if len(names) < 2 or config.scales or not config.with_linear:
         return params
