@@ -1,4 +1,4 @@
-"""Answers a script's calls of `all_gather` and its helpers, and explains each wait, error and doubtful result."""
+"""Answers a script's calls of `all_gather` and its helpers, and explains each wait and error."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.device_parts import DeviceParts
 from peer.pooling.files import PoolFiles
 from peer.pooling.member import REPLACE_DEVICE, TWO_RESULTS, PoolMember
+from peer.pooling.notices import RENAME, note_results
 from peer.pooling.server import serve_calls
-from peer.quoting import escape_unprintable, listed
+from peer.quoting import escape_unprintable
 from peer.status.failures import POOLING
 from peer.status.waiting import Wait
 from peer.train.client.pool_socket import PoolRequest
@@ -26,9 +27,6 @@ from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.files import VersionFiles
 from peer.versions.posts import PostBoard
 from peer.versions.retries import Retries
-
-ALONE, OTHER_INPUTS, OTHER_SITES = "pooled alone", "pooled inputs", "pooled sites"  # topics of notices
-RENAME = "give the call a new name at all sites, or start a new swarm"
 
 log = structlog.get_logger()
 
@@ -93,10 +91,13 @@ class PoolService:
         with trio.CancelScope() as self._idle:
             await self._board.changed()
 
-    def _joined_with(self) -> frozenset[str] | None:
+    def _forget_earlier_start(self) -> None:
         if self._script is not None and self._script.num_starts != self._num_starts:
             self._num_starts, self._inputs, self._changed = self._script.num_starts, {}, set()
             self._show_notices()
+
+    def _joined_with(self) -> frozenset[str] | None:
+        self._forget_earlier_start()
         has_joined = self._script is not None and self._script.has_joined
         return frozenset(self._inputs.keys() & self._files.results.keys()) if has_joined else None
 
@@ -170,28 +171,4 @@ class PoolService:
 
     def _show_notices(self) -> None:
         used = [result for name, result in self._files.results.items() if name in self._inputs]
-        self._show(
-            ALONE,
-            [result for result in used if len(result.inputs) == 1],
-            "The result of {} has the data of only one site, and is fixed for all later ones.",
-            "To pool over N sites, start a new swarm with `murmuration swarm new --start-members N`.",
-        )
-        self._show(
-            OTHER_INPUTS,
-            [result for result in used if result.call.name in self._changed],
-            "This site has other inputs for {} than at first, but the script gets the fixed result.",
-            f"The model has learned with that result. To pool again, {RENAME}.",
-        )
-        lists = [result for result in used if result.call.function == "all_gather" and not result.error]
-        self._show(
-            OTHER_SITES,
-            lists if len({frozenset(result.inputs) for result in lists}) > 1 else [],
-            "The lists of {} have different sites.",
-            "If these values belong together, gather them in one dictionary with a new name.",
-        )
-
-    def _show(self, topic: str, results: list[PoolResult], says: str, do: str) -> None:
-        if results:
-            self._notices.say(topic, says.format(listed([str(result.call) for result in results])), do)
-        else:
-            self._notices.end(topic)
+        note_results(self._notices, used, self._changed)

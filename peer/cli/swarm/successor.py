@@ -29,6 +29,7 @@ from peer.planning.chosen_task import (
     with_start,
 )
 from peer.planning.plan import SwarmRequest
+from peer.store.pooled import read_pooled
 from peer.train.local_task import Ask
 from peer.train.task import tasks
 from peer.train.tasks.prompts import for_other_classes, listed
@@ -104,6 +105,11 @@ def _write_mean_model(
     if keeps_optimizer:
         model_of += " and the optimizer's state" if moments else " (the optimizer has no state to keep)"
     click.echo(f"begins  with the {model_of} of {old.swarm.name!r}, round {stored.round}", err=True)
+    if pooled := read_pooled(old.peer.store.folder).results:
+        click.echo(
+            f"note    the new swarm pools {listed([result.call.name for result in pooled])} again; if the sites or "
+            "their data have changed, the model must relearn the scales and the numbers of the categories"
+        )
     return source
 
 

@@ -151,6 +151,7 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
         at = f", version {provenance.version}{at}"
     largest_first = sorted(provenance.measured, key=lambda found: -found.samples)
     measured = [f"- {in_markdown(_in_words(found))}" for found in largest_first] or ["- not measured"]
+    classes = ", and the names of the classes" if provenance.classes else ""
     origin = f"by the members of swarm {provenance.swarm_id[:16]}."
     if provenance.version_hash:
         origin += f" The version's hash is {provenance.version_hash}."
@@ -166,7 +167,7 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
             *measured,
             *([STATISTICS[provenance.statistics]] if provenance.statistics else []),
             "- it can reveal some of the data that it was trained on",
-            f"- `{PROVENANCE_FILE}` has these facts for programs, and the names of the classes",
+            f"- `{PROVENANCE_FILE}` has these facts for programs{classes}",
             "",
             *usage,
         ]

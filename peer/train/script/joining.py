@@ -63,11 +63,11 @@ def join_swarm(
         return ScriptSession(LoopState(keep))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_distributed():
         raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
+    check_no_local_results()
     state = LoopState(keep, averages, is_resumed=is_resumed)
     model = as_one_module(model)
     trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
     if is_distributed() and dist.get_rank() > 0:  # it ends when its connection to rank 0 does
-        check_no_local_results()
         _sessions.append(FollowerSession(FollowerRank(model, evaluate, state, unfreezes)))
         return _sessions[-1]
     connection = connect_to_daemon(address)

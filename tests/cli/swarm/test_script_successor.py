@@ -11,7 +11,11 @@ from peer.cli.main import EXIT_CONFIG
 from peer.cli.model.source import ModelSource
 from peer.config.changes import differing
 from peer.config.reading import read_swarm_file
+from peer.core.pooling.posts import PoolCall
+from peer.core.pooling.results import PoolResult
 from peer.errors import TrainerError
+from peer.store.pooled import PoolRecord
+from peer.store.record import write_record
 from peer.train.models.layout import space_of
 from peer.train.script.script import Script
 from peer.train.team.task_files import with_absolute_paths
@@ -27,7 +31,9 @@ def test_the_newest_edition_keeps_the_model_and_the_settings(says, monkeypatch, 
         model=trained, space=space_of(trained, old.method), task=SimpleNamespace(classes=[]), round=5
     )
     monkeypatch.setattr(ModelSource, "load", lambda _: stored)
-    says(*SUCCESSOR, "--newest-edition", "--", "true")
+    Path("old/state").mkdir(exist_ok=True)
+    write_record(Path("old/state/pooled"), PoolRecord((PoolResult(PoolCall("pooled_categories", "breeds"), {}),)))
+    assert "breeds" in says(*SUCCESSOR, "--newest-edition", "--", "true")
     new = read_swarm_file(Path("new/swarm.toml"))
     assert set(differing(old, new)) == {"name", "task", "method.edition", "membership.founder"}
 

@@ -1,17 +1,22 @@
 """Real scripts pool values, and keep them in backups and exports."""
 
 import json
+from contextlib import aclosing
 
 import pytest
+import trio
 
 from netsim.local_swarm import LocalSwarm, log_events
 from peer.cli.device.backup import backup_files
 from peer.cli.main import exit_code_of
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_peer_file
+from peer.errors import TrainerError
 from peer.planning.plan import SwarmRequest, plan_swarm
+from peer.train.client.script_executor import ScriptExecutor
 from tests.processes.whole_run import until
 from tests.system.daemons.test_scripts import printed
+from tests.system.trainers.test_script import config
 
 pytestmark = pytest.mark.processes
 
@@ -55,3 +60,12 @@ def test_all_sites_and_ranks_get_one_result(tmp_path, launcher):
     assert exported == {"inputs": {"mean": 8, "std": 5}, "classes": {"categories": [1, 7, 9, 15]}}
     settings = south.folder / "peer.toml"
     assert "state/pooled" in backup_files(read_peer_file(settings), settings, swarm.swarm, with_model=False)
+
+
+async def test_the_wait_for_other_sites_is_no_hang(tmp_path):
+    script = ScriptExecutor(config(tmp_path), ["sleep", "600"], hang_timeout_s=0.1, start_timeout_s=0.1)
+    async with aclosing(script):
+        with script.waiting(), trio.move_on_after(1):
+            await script.open()
+        with pytest.raises(TrainerError, match="no sign of life"):
+            await script.open()

@@ -6,7 +6,9 @@ import re
 import runpy
 import signal
 import sys
+from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -90,6 +92,17 @@ def test_the_script_of_the_guide_gives_a_version(devices, monkeypatch):
     output = typed(devices, demo)
     assert float(re.search(r"Version 1 is ready: 2 members; accuracy ([\d.]+) %", output)[1]) > 90
     torch.testing.assert_close(torch.load("north.pt"), torch.load("south.pt"))
+
+    sites = [np.load(f"data/{name}.npz") for name in ("north", "south")]
+    monkeypatch.chdir("demo-output/model")
+    model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
+    readme, scores = {"model": model}, []
+    exec("".join(re.findall(r"```python\n(.*?)```", Path("README.md").read_text(), re.DOTALL)), readme)
+    for site in sites:
+        with site:
+            outputs = model(readme["standardise"]("inputs", torch.tensor(site["x"][::10]).float()))
+            scores.append(np.mean(site["y"][::10] == readme["decode"]("classes", outputs.argmax(-1))))
+    assert f"2 members; accuracy {100 * np.mean(scores):.1f} %" in output, "the README repeats the version's score"
 
 
 def test_two_scripts_survive_a_crash_and_save_one_model(devices):

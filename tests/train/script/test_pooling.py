@@ -14,6 +14,7 @@ from peer.store.pooled import PoolRecord
 from peer.train.client.pool_socket import PoolAnswer
 from peer.train.export.pooled import write_pooled
 from peer.train.script.pooling import exchange
+from peer.train.team.running import run_user_file
 from tests.wording import mentions
 
 ROWS = [[1.0, 0.1, np.nan], [np.nan, 0.1, np.nan], [5.0, 0.1, np.nan]]
@@ -151,6 +152,12 @@ def test_a_rank_that_has_pooled_without_the_daemon_cannot_join():
     all_gather("x", 1)
     with pytest.raises(MurmurationError, match="init_process_group"):
         exchange.check_no_local_results()
+
+
+def test_the_file_of_a_task_gets_no_local_result(tmp_path):
+    (tmp_path / "task.py").write_text("import murmuration\nmurmuration.all_gather('x', 1)")
+    with pytest.raises(MurmurationError, match="only a training script"):
+        run_user_file(tmp_path / "task.py", "")
 
 
 def test_the_readme_of_an_export_applies_the_results(requests, tmp_path, monkeypatch):

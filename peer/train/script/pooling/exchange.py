@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
+import traceback
 import zlib
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
@@ -19,8 +21,9 @@ from peer.train.client.pool_socket import POOL_VARIABLE, PoolAnswer, PoolRequest
 from peer.train.hardware.defaults import own_defaults
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.process import is_distributed
+from peer.train.team.running import MODULE
 
-_local_calls: list[PoolCall] = []  # that had neither a daemon nor other ranks
+_local_calls: list[PoolCall] = []  # the last one that had no daemon
 
 
 @contextlib.contextmanager
@@ -42,11 +45,11 @@ def check_size(size_bytes: int) -> None:
 
 
 def check_no_local_results() -> None:
-    """Raise `TrainerError` if this rank of a swarm's member has had results without the swarm."""
+    """Raise `TrainerError` if this process of a swarm's member has had results without the swarm."""
     if _local_calls:
         raise TrainerError(
             f"murmuration.{_local_calls[0]} has used only this machine's data; on several machines, "
-            "call it after torch.distributed.init_process_group"
+            f"call it after torch.distributed.init_process_group, and let a launcher pass on {POOL_VARIABLE}"
         )
 
 
@@ -59,8 +62,6 @@ def result_of(call: PoolCall, value: bytes, *, form: str, content: str) -> bytes
     else:
         rank = next((os.environ[name] for name in ("RANK", "LOCAL_RANK", "SLURM_PROCID") if name in os.environ), "0")
         answer = _answer(replace(request, rank=rank))
-        if POOL_VARIABLE not in os.environ:
-            _local_calls[:] = [call]
     if answer.error:
         raise TrainerError(answer.error)
     return answer.value
@@ -75,6 +76,10 @@ def _shortened(form: str) -> str:
 def _answer(request: PoolRequest) -> PoolAnswer:
     if path := os.environ.get(POOL_VARIABLE):
         return request_result(path, request)
+    stack = traceback.walk_stack(inspect.currentframe())
+    if any(frame.f_globals.get("__name__", "").startswith(MODULE) for frame, _ in stack):
+        return PoolAnswer(error="only a training script can pool values; use constants in a task's Python file")
+    _local_calls[:] = [request.call]
     return PoolAnswer(combined(request.call.function, [request.value]))
 
 
