@@ -15,7 +15,7 @@ SLEEP_S, SLEEP_ROUNDS = 10.0, 10
 
 
 def longest_pause_s(round_s: float) -> float:
-    """Return the pause after which a site counts as offline. Nobody waits for it then, and it skips epochs later."""
+    """Return the pause after which a site counts as offline. No site waits for it then, and it skips epochs later."""
     return max(SLEEP_S, SLEEP_ROUNDS * round_s)
 
 

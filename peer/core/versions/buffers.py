@@ -19,7 +19,7 @@ ENTRY_BYTES = KEY_BYTES + VALUE_BYTES
 
 
 class BufferChecksum(NamedTuple):
-    """A buffer of the local model. `key` stands for its name, shape and type."""
+    """A buffer of the local model. `key` is a hash of its name, shape and type."""
 
     name: str
     key: bytes
@@ -41,7 +41,7 @@ class BufferChecksums(msgspec.Struct, frozen=True, array_like=True):
         return cls(b"".join(one.key + one.value for one in buffers))
 
     def differing(self, own: Sequence[BufferChecksum]) -> list[str]:
-        """Return the names of the local buffers for which this member has other values."""
+        """Return the names of the local buffers that have other values at this member."""
         entries = (self.entries[start : start + ENTRY_BYTES] for start in range(0, len(self.entries), ENTRY_BYTES))
         values = {entry[:KEY_BYTES]: entry[KEY_BYTES:] for entry in entries}
         return [one.name for one in own if values.get(one.key, one.value) != one.value]

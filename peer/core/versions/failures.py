@@ -57,7 +57,7 @@ class Withdrawal:
 
 
 class FailedStarts:
-    """Finds the members for which the first round no longer waits."""
+    """Finds the members that the first round no longer waits for."""
 
     def __init__(self) -> None:
         self._since: dict[PeerId, float] = {}

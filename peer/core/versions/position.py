@@ -17,7 +17,7 @@ from peer.core.versions.log import Stamp
 
 MAX_STEPS, MAX_SCHEDULERS = 10**10, 8
 COMMON_PASS = 1000  # the steps of a pass when sites are compared
-DRIFT = 0.02  # of the steps, by which a post without a pace may be outdated
+DRIFT = 0.02  # a post without a pace may lag by this share of the steps
 
 Steps = Annotated[float, msgspec.Meta(ge=0, le=MAX_STEPS)]
 Positive = Annotated[int, msgspec.Meta(ge=1, le=MAX_STEPS)]
@@ -39,7 +39,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     cycle: Annotated[Positive, Source.PUBLIC] = 1  # rounds; above 1 with pieces
     pass_steps: Annotated[Positive, Source.SIZE] = 1
     epoch_steps: Annotated[Positive, Source.SIZE] = 1
-    parts: Annotated[Count, Source.PUBLIC] = 0  # above 0: cycles end at so many equal parts of a pass
+    parts: Annotated[Count, Source.PUBLIC] = 0  # above 0: cycles end at this number of equal parts of a pass
     follows_rows: Annotated[bool, Source.PUBLIC] = True  # otherwise all sites take the same steps
     batch_size: Annotated[Positive, Source.PUBLIC] = 1  # the samples of a step
     accumulated: Annotated[Positive, Source.PUBLIC] = 1  # its batches

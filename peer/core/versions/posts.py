@@ -83,7 +83,7 @@ class Candidates(msgspec.Struct, frozen=True, array_like=True):
     epoch: Annotated[Count, Source.PUBLIC]
     models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=3), Source.MODEL]
     parent: Annotated[Digest | None, Source.MODEL] = None
-    awaited: Annotated[Marks, Source.PUBLIC] = frozenset()  # lost sites, for which the members keep these models
+    awaited: Annotated[Marks, Source.PUBLIC] = frozenset()  # the members keep the models for these lost sites
 
 
 class WholeModel(msgspec.Struct, frozen=True, array_like=True):

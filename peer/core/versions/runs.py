@@ -1,4 +1,4 @@
-"""Decides to which run a script belongs. A *run* is one pass of all sites' scripts through their loops.
+"""Finds the run of each script. A *run* is one pass of all sites' scripts through their loops.
 
 The sites' scripts have different arguments, so no hash can name a run. A script that starts again at step 0 makes a new
 *attempt* instead. Its member posts a question, and waits:

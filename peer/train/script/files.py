@@ -87,7 +87,7 @@ class ScriptFiles:
         name = script.hex()[:16]
         self._state, self.end = self.folder / f"{name}.state", self.folder / f"{name}.end"
         self._run = self.folder / f"{name}.run"
-        self.attempt = b""  # changes each time that a script starts anew with a trained model
+        self.attempt = b""  # changes each time that a script starts again with a trained model
 
     def open(self, *, has_checkpoint: bool) -> bool:
         """Remove the files of other scripts, and return whether there were any. Without a checkpoint, remove all."""

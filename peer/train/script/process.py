@@ -71,7 +71,7 @@ class ScriptProcess:
         """Note the tensors that the trainer mixes. Some selectors include frozen parameters."""
 
     def guide(self, guidance: Guidance) -> None:
-        """Tell all processes where the swarm is."""
+        """Give all processes the swarm's position."""
         self.state.cursor.guidance = guidance
 
     def spread_squares(self) -> None:

@@ -20,7 +20,7 @@ from peer.train.script.plan import why_not_counted
 from peer.train.script.script import Script
 from peer.train.trainer.learner import Learner
 
-CATCH_UP = 2  # the most by which the rounds of a loop that is behind are longer
+CATCH_UP = 2  # a loop that is behind has rounds of up to this many times the usual length
 NOTICEABLE = 2  # the factor between the real and the assumed batches from which a notice names it
 
 

@@ -1,4 +1,4 @@
-"""What one process of a script needs to resume, besides the model. Imports torch."""
+"""The state that one process of a script needs to resume, besides the model. Imports torch."""
 
 from __future__ import annotations
 

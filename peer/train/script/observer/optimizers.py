@@ -70,7 +70,7 @@ class ScriptOptimizers:
 
     @torch.no_grad()
     def recover(self) -> None:
-        """Start the optimizers anew after NaN, which would stay in their state for good."""
+        """Reset the optimizers after NaN, which would stay in their state for good."""
         for optimizer in live_optimizers():
             tensors = [local_part(one) for one in tensors_in(optimizer.state)]
             if type(optimizer) not in self._eager:

@@ -78,7 +78,7 @@ class _Flow:
         return any(getattr(one, "lineno", 0) == self._line for one in ast.walk(node))
 
     def _is_session(self, node: ast.expr) -> bool:
-        """Tell `swarm.steps` from `args.steps`."""
+        """Distinguish `swarm.steps` from `args.steps`."""
         return hasattr(type(self._value_of(node)), "num_mixes")
 
     def _assignments(self, node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
@@ -152,7 +152,7 @@ def _tests_of(loop: ast.AST) -> list[ast.Compare]:
 
 
 def _steps_in(loop: ast.For | ast.While) -> bool:
-    """Tell a training loop from one that only winds a scheduler forward."""
+    """Distinguish a training loop from one that only winds a scheduler forward."""
     return any(isinstance(one, ast.Call) and (one.args or _name_of(one.func) != "step") for one in ast.walk(loop))
 
 

@@ -118,7 +118,7 @@ class StartCheck(Part):
             learner.on_notice(SHARED_BUFFERS, says)
 
     def _is_notable(self, segment: Segment, start_D: Tensor) -> bool:
-        """Return whether a buffer differs by more than rounding, and the steps will not estimate it anew."""
+        """Return whether a buffer differs by more than rounding, and the steps will not estimate it again."""
         if segment.name.rpartition(".")[2] in ESTIMATED:
             return False
         own = self._learner.x[segment.span]

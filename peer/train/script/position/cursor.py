@@ -45,7 +45,7 @@ class Place:
 
 
 class Guidance(NamedTuple):
-    """What rank 0 tells all processes before a round."""
+    """Rank 0 sends this to all processes before a round."""
 
     goal: Position | None = None  # of the swarm, if this site may be behind
     pass_steps: int = 0

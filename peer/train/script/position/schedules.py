@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler
 from peer.core.versions.position import Cadence
 from peer.train.failures import Attempt
 
-SKIPPED = 0.05  # the share of the steps in which mixed precision may leave a scheduler out
+SKIPPED = 0.05  # mixed precision may leave a scheduler out in this share of the steps
 SCHEDULED = ("lr", "momentum", "betas")  # keys of a group of parameters
 UNKNOWN, EACH_EPOCH = Cadence(), Cadence(per_epoch=1)
 
