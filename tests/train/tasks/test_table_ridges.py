@@ -96,3 +96,12 @@ def test_an_older_swarm_gets_a_notice_instead(tmp_path, edition, topics):
     assert ("correlated" in task.params) == bool(edition)
     trainer = new_trainer(site(task, tmp_path / "rows.csv", tmp_path / "state", edition=edition))
     assert [notice.topic for notice in trainer.open().data.notices] == topics
+
+
+def test_the_shares_of_slightly_useful_regressions_do_not_overshoot():
+    ridges, (rows, amounts) = mixed([spectra(100, own=1.0)]), spectra(500, seed=1, own=1.0)
+    others, targets = torch.zeros(500), 0.02 * amounts + 0.2 * rows[:, -1].roll(1)
+    ridges.shares.zero_()
+    for _ in range(6):
+        ridges.fit_shares(rows, others, lambda output: functional.mse_loss(output, targets))
+        assert functional.mse_loss(ridges(rows, others), targets) <= targets.square().mean()

@@ -81,9 +81,15 @@ class Ridges(nn.Module):
         return blend_NC.clamp_min(1e-30).log() if self.num_classes else blend_NC[:, 0]
 
     def fit_shares(self, rows: Tensor, others: Tensor, loss_of: Callable[[Tensor], Tensor]) -> None:
-        """Move the shares one gradient step on held-out rows, as `Blend.fit_shares` does."""
+        """Move the shares one gradient step on held-out rows, as `Blend.fit_shares` does.
+
+        A rise is at most Newton's step, because poor regressions would otherwise swing far above their best shares.
+        """
         with torch.enable_grad():
             shares_R = self.shares.clamp(0.0, 1.0).requires_grad_()
             loss = loss_of(self._blended(rows, others, shares_R))
-            (slopes_R,) = torch.autograd.grad(loss if self.num_classes else loss.log(), shares_R)
+            unit = 1.0 if self.num_classes else loss.detach()
+            (slopes_R,) = torch.autograd.grad(loss / unit, shares_R, create_graph=True)
+            (curvatures_R,) = torch.autograd.grad(slopes_R.sum(), shares_R)
+        slopes_R = slopes_R.maximum(slopes_R / curvatures_R.abs().clamp_min(1.0)).detach()
         self.shares.copy_(shares_R.detach() - slopes_R.nan_to_num(0.0).clamp(-MAX_SHIFT, MAX_SHIFT))
