@@ -22,7 +22,7 @@ def loss_buffers(model: nn.Module) -> dict[str, Tensor]:
 
 
 def _is_loss(name: str, layer: nn.Module) -> bool:
-    """A class such as `ModelWithLoss` has trained parameters, and its buffers may affect predictions."""
+    """A class with trained parameters may be a network with its loss, and its buffers may affect predictions."""
     if LOSS_ATTRIBUTE.search(name):
         return True
     has_name = any(LOSS_CLASS.search(kind.__name__) for kind in type(layer).__mro__)
