@@ -34,7 +34,7 @@ def main(file: str, site: str, scale: str, seed: str) -> None:
     optimizer = torch.optim.Adam(model.parameters(), 1e-3)
     with murmuration.join(model, samples=len(local), keep=[optimizer]) as swarm:
         for _ in swarm.epochs(30):
-            for batch in local[torch.randperm(len(local))].split(128):
+            for batch in torch.split(local[torch.randperm(len(local))], 128):
                 loss = nn.functional.mse_loss(model(x[batch]), y[batch])
                 optimizer.zero_grad()
                 torch.autograd.backward(loss)

@@ -42,7 +42,7 @@ class Site:
         await self.nursery.start(self._run)
         await trio.sleep(5)
 
-    async def _run(self, task_status):
+    async def _run(self, task_status):  # noqa: ASYNC128  # the daemon calls `started`
         with trio.CancelScope() as self.scope:
             await self.daemon.run(task_status=task_status)
 
@@ -131,6 +131,19 @@ async def test_different_calls_fail_at_both_sites_until_one_is_corrected(sites, 
     south.script.has_joined = west.script.has_joined = True
     await trio.sleep(5)
     assert mentions(west.notices, "south uses other pooled values")
+
+
+async def test_a_banned_member_stays_in_fixed_results_and_leaves_open_ones(sites, autojump_clock):
+    north, south, west = sites(2)
+    await north.start()
+    await south.start()
+    await south.gather(2)
+    assert await north.gather(1) == [1, 2]
+    await south.gather(2, "y")
+    await north.daemon.admission.ban(south.identity.peer_id, "", with_invited=False, keeps_model=False)
+    assert mentions(await north.gather(1, "y"), "1 more of 2")
+    await west.start()
+    assert (await west.gather(3), await west.gather(3, "y")) == ([1, 2], [1, 3])
 
 
 async def test_a_founder_that_is_restored_alone_finds_its_second_result(sites, autojump_clock):

@@ -22,7 +22,7 @@ from peer.core.pooling.posts import PoolCall, PoolFunction
 
 MAX_VALUE_BYTES = 16_000_000  # of one site
 MAX_TOTAL_BYTES = 128_000_000  # of all results
-MAX_RESULTS = 100  # each costs a member two posts, and members accept only so many at once
+MAX_RESULTS = 100  # each costs a member two posts, and members limit the rate of posts
 ROUNDING = 1e-14  # a deviation below this share of the mean is an error of float64
 
 Categories = list[bool | int | float | str]
