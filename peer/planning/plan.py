@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from aggregation.algorithms import registry as algorithms
 from aggregation.recipes import recipe_name
 from peer.config.components import SCRIPT_TASK, check_versions
+from peer.config.disclosure import Disclosure
 from peer.config.editions import edition_of
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import traits_of
@@ -209,12 +210,14 @@ def draft_plan(
 
 
 def _may_fit_ridges(swarm: SwarmFile, task: ChosenTask, request: SwarmRequest) -> bool:
-    """They need a method that averages. A founder who shares no quantiles shares no scales either."""
+    """They need averaging and held-out losses. A founder who shares no quantiles shares no scales either."""
+    if not edition_of(swarm.method).fits_ridges or Disclosure.for_swarm(swarm).why_hidden:
+        return False
     start = task.files.get("start")
     is_open = request.params.get("embeds", True) and "correlated" not in swarm.task.params
     suits_start = start is None or b'"ridges.weights"' in start.content
     is_averaged_table = task_traits(swarm.task.name).has_columns and swarm.recipe in WITH_NETWORK
-    return bool(edition_of(swarm.method).fits_ridges and is_averaged_table and task.data and is_open and suits_start)
+    return bool(is_averaged_table and task.data and is_open and suits_start)
 
 
 def _fit_task(task: ChosenTask, method: str, request: SwarmRequest) -> ChosenTask:
