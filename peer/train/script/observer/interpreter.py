@@ -49,6 +49,13 @@ def running_variables() -> Iterator[tuple[str, Any]]:
         yield from list(frame.f_locals.items())
 
 
+def running_modules() -> Iterator[str]:
+    """Yield the name of each running function's module."""
+    frame = inspect.currentframe()
+    while (frame := frame and frame.f_back) is not None:
+        yield frame.f_globals.get("__name__", "")
+
+
 def at_exit(handler: Callable[[], None]) -> None:
     """Call `handler` when this process ends, and not when its forked children do."""
     pid = os.getpid()

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import os
-import traceback
 import zlib
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
@@ -20,6 +18,7 @@ from peer.errors import TrainerError
 from peer.train.client.pool_socket import POOL_VARIABLE, PoolAnswer, PoolRequest, request_result
 from peer.train.hardware.defaults import own_defaults
 from peer.train.script.gloo import new_gloo_group
+from peer.train.script.observer.interpreter import running_modules
 from peer.train.script.process import is_distributed
 from peer.train.team.running import MODULE
 
@@ -76,8 +75,7 @@ def _shortened(form: str) -> str:
 def _answer(request: PoolRequest) -> PoolAnswer:
     if path := os.environ.get(POOL_VARIABLE):
         return request_result(path, request)
-    stack = traceback.walk_stack(inspect.currentframe())
-    if any(frame.f_globals.get("__name__", "").startswith(MODULE) for frame, _ in stack):
+    if any(name.startswith(MODULE) for name in running_modules()):
         return PoolAnswer(error="only a training script can pool values; use constants in a task's Python file")
     _local_calls[:] = [request.call]
     return PoolAnswer(combined(request.call.function, [request.value]))
