@@ -131,10 +131,10 @@ class LeaderSession(ScriptSession):
 
     def _interruption(self) -> str:
         """Note new signals, and return why the loop is unfinished if it ends now, or ""."""
-        taken = self._state.steps - self._state.cursor.place.missed
+        steps, missed = self._state.steps, self._state.cursor.place.missed
         if name := self._signals.take():
-            self._life.note_signal(name, taken, self._trainer.epoch_steps)
-        return self._life.interruption(taken)
+            self._life.note_signal(name, steps - missed, self._trainer.epoch_steps)
+        return self._life.interruption(steps, missed)
 
     def _count(self, command: protocol.Command, loss: Tensor | float) -> None:
         trainer = self._trainer

@@ -67,11 +67,11 @@ class Lifecycle:
     def note_signal(self, name: str, steps: int, epoch_steps: int) -> None:
         self._signal = name, steps + SIGNAL_EPOCHS * epoch_steps
 
-    def interruption(self, steps: int) -> str:
-        """Return why a loop that ends after `steps` is unfinished, or ""."""
+    def interruption(self, steps: int, missed: int = 0) -> str:
+        """Return why a loop that ends after `steps` is unfinished, or "". The `missed` ones do not age a signal."""
         name, last_step = self._signal
-        is_cause = name and steps <= last_step and self.phase is Phase.LOOP
-        return f"{name} has interrupted the script's loop after {steps} steps" if is_cause else ""
+        is_cause = name and steps - missed <= last_step and self.phase is Phase.LOOP
+        return f"{name} has interrupted the script's loop at step {steps}" if is_cause else ""
 
     @property
     def answers_daemon(self) -> bool:

@@ -55,3 +55,10 @@ def test_a_loop_that_goes_on_for_epochs_has_ignored_its_signal():
     life = Lifecycle(ScriptEndRecord())
     life.note_signal("SIGHUP", steps=15, epoch_steps=10)
     assert [bool(life.interruption(steps)) for steps in (15, 20, 36)] == [True, True, False]
+
+
+def test_skipped_epochs_do_not_age_a_signal():
+    life = Lifecycle(ScriptEndRecord())
+    life.note_signal("SIGTERM", 5, epoch_steps=10)
+    assert life.interruption(106, missed=100)
+    assert not life.interruption(106)
