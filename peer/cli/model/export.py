@@ -31,7 +31,6 @@ from peer.control.client import NoAnswerError, RequestRefusedError
 from peer.errors import need
 from peer.evaluation.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES
 from peer.evaluation.metrics import EvaluationResult
-from peer.store.pooled import read_pooled
 from peer.system.atomic import atomic_path, is_taken
 from peer.train.failures import describe_error
 
@@ -146,6 +145,7 @@ def _header_of(file: Path) -> bytes:
 def _write_file(
     device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
 ) -> PreparedExport:
+    from peer.store.pooled import read_pooled
     from peer.train.export.onnx_file import is_large
     from peer.train.export.pooled import exported_results
     from peer.train.export.writing import prepare_export, write_file
@@ -162,6 +162,7 @@ def _write_file(
 def _write_folder(
     device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
 ) -> PreparedExport:
+    from peer.store.pooled import read_pooled
     from peer.train.export.card import Provenance, write_card
     from peer.train.export.writing import prepare_export, write_folder
 

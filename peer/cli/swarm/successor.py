@@ -29,7 +29,6 @@ from peer.planning.chosen_task import (
     with_start,
 )
 from peer.planning.plan import SwarmRequest
-from peer.store.pooled import read_pooled
 from peer.train.local_task import Ask
 from peer.train.task import tasks
 from peer.train.tasks.prompts import for_other_classes, listed
@@ -84,6 +83,8 @@ def _write_mean_model(
     devices: Sequence[ModelSource], chosen: ChosenTask, folder: Path, *, keeps_optimizer: bool
 ) -> Source:
     """Write the mean of the devices' trained parameters to a file in `folder`."""
+    from peer.store.pooled import read_pooled
+
     old, *others = devices
     with running_user_code():
         from peer.train.stored.model import load_moments
