@@ -63,7 +63,7 @@ def main() -> int:
         print(f"| {seed} |", *(f"{coast:.3f}, {inland:.3f} |" for coast, inland in found.values()), flush=True)
         gaps += [abs(one - other) for one, other in zip(found["pooled"], found["numpy"], strict=True)]
     print(f"The largest gap to numpy is {max(gaps):.4f}. The late site has the same bits.")
-    return int(max(gaps) > MAX_GAP)
+    return int(not all(gap <= MAX_GAP for gap in gaps))  # NaN is a miss
 
 
 if __name__ == "__main__":

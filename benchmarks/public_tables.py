@@ -164,7 +164,8 @@ def main() -> None:
             metric, (*scores, gap, margin) = compared(table, rng)
             shown = " | ".join(f"{score:.3f}" for score in scores)
             print(f"| {name} | {len(table.rows):,} | {metric} | {shown} | {gap:.3f} ± {margin:.3f} |", flush=True)
-            misses += [name] * (gap > max(MAX_GAP, margin))
+            if np.isnan(gap) or gap > max(MAX_GAP, margin):
+                misses.append(name)
     sys.exit(f"too far behind: {', '.join(misses)}" if misses else 0)
 
 

@@ -34,6 +34,7 @@ class Edition:
     fits_ridges: bool = False  # `swarm new` gives ridge regressions to a table with strongly correlated columns
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
+    tasks_without_values: tuple[str, ...] = ()  # by name, because a swarm's id must not depend on installed plug-ins
 
 
 NEWEST: Final = 1
@@ -70,6 +71,7 @@ EDITIONS: Mapping[int, Edition] = {
                 "half_start": True,
             },
         },
+        tasks_without_values=("table",),
     ),
 }
 
@@ -84,10 +86,11 @@ def edition_values(given: Table) -> dict[str, Any]:
     method, task = given.get("method"), given.get("task")
     if not isinstance(method, Mapping) or not isinstance(number := method.get("edition"), int):
         return {}
-    if isinstance(task, Mapping) and task.get("name") == "table":  # it has only behaviours
-        return {}
     edition = EDITIONS.get(number, Edition())
-    is_script = isinstance(task, Mapping) and task.get("name") == SCRIPT_TASK and not task.get("flower")
+    task = task if isinstance(task, Mapping) else {}
+    if task.get("name") in edition.tasks_without_values:
+        return {}
+    is_script = task.get("name") == SCRIPT_TASK and not task.get("flower")
     values = dict(edition.of_scripts) if is_script else {}
     for feature, implied in edition.of_features.items():
         if method.get(feature):

@@ -41,6 +41,7 @@ class RecordTest(msgspec.Struct, frozen=True, kw_only=True):
     counts: tuple[RecordCount, ...] = ()
     untested: tuple[str, ...] = ()  # parts of the messages
     why_not: str = ""  # why there was no search
+    revealed_targets: int = 0  # the records whose targets a table's ridge regressions reproduce
 
     @property
     def has_matches(self) -> bool:

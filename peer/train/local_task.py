@@ -180,9 +180,6 @@ class LocalTask(ABC):
     own_columns: ColumnMap = SAME
     """Maps the swarm's columns to the columns of this device's tables."""
 
-    splits_equal_rows = False
-    """`Edition.splits_equal_rows` of the swarm."""
-
     step: ClassVar[ComponentSpec] = ComponentSpec("adam", {"lr": 0.001})
     """The default local step of a new swarm."""
 

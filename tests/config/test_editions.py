@@ -52,6 +52,7 @@ def new_swarm(**options):
 
 def test_a_released_edition_never_changes():
     assert edition_values(file_with(edition=1, **FEATURES)) == FIRST_EDITION
+    assert not edition_values(file_with(edition=1, **FEATURES) | {"task": {"name": "table"}})
 
 
 def test_a_file_without_the_key_gets_nothing():

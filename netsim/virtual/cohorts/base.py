@@ -33,6 +33,7 @@ from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.stacked.model import StackedModel
 from netsim.virtual.stacked.oracle import StackedEvaluator, StackedOracle, num_steps
 from netsim.virtual.stacked.training import train_rows
+from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError
 from peer.train.conventions.recognition import recognise
@@ -95,7 +96,13 @@ class UserDataset:
     """
 
     def __init__(
-        self, task: LocalTask, settings: SplitSettings, *, is_by_file: bool = False, sites: Sequence[Site] = ()
+        self,
+        task: LocalTask,
+        settings: SplitSettings,
+        edition: Edition,
+        *,
+        is_by_file: bool = False,
+        sites: Sequence[Site] = (),
     ) -> None:
         self._task = task
         path, test = Path(settings.path), Path(settings.test) if settings.test else None
@@ -106,7 +113,7 @@ class UserDataset:
         else:
             self._files = entries(path) if self.is_by_file else [path]
         found = [
-            split_data(task, DataSettings(path=file, test=None if place else test, holdout=0.0))
+            split_data(task, DataSettings(path=file, test=None if place else test, holdout=0.0), edition)
             for place, file in enumerate(self._files)
         ]
         if any(sets.is_stream for sets in found):
@@ -115,7 +122,7 @@ class UserDataset:
         self._samples = _joined([sets.train for sets in found])
         self._loader = found[0].loader
         in_files = zip(self._files, found, strict=True)
-        masks = [fresh_split(task, str(file), sets.train, settings.holdout)[0] for file, sets in in_files]
+        masks = [fresh_split(task, str(file), sets.train, settings.holdout, edition)[0] for file, sets in in_files]
         self._is_unseen = np.concatenate(masks)
         self._is_held_out = np.zeros_like(self._is_unseen) if test else self._is_unseen
         self.free: Indices = np.flatnonzero(~self._is_held_out)

@@ -272,10 +272,10 @@ class _CohortBuilder:
     def of_files(self, task: LocalTask) -> Cohort:
         """Split the data set in `data.path`."""
         data, partition = self.scenario.data, partition_of(self.scenario)
-        task.splits_equal_rows = edition_of(self.scenario.method).splits_equal_rows
+        is_by_file = partition is not None and partition.names_files
         sites = self.scenario.peers.sites
         with self._seeded("data"), _each_note_once() if sites else nullcontext():
-            own = UserDataset(task, data, is_by_file=partition is not None and partition.names_files, sites=sites)
+            own = UserDataset(task, data, edition_of(self.scenario.method), is_by_file=is_by_file, sites=sites)
         model, space = self._model_of(task)
         for warning in own.recognise(model):
             warn_once(warning)

@@ -98,6 +98,16 @@ def show_records(test: RecordTest, *, has_epsilon: bool) -> None:
 
 def records_meaning(test: RecordTest) -> str:
     """Return the verdict of the search for records."""
+    if not test.revealed_targets:
+        return _search_meaning(test)
+    warning = (
+        f"The ridge regressions reveal the targets of {test.revealed_targets:,} of this device's records to a member "
+        "who knows their inputs. `murmuration swarm new --param 'correlated={}'` leaves them out."
+    )
+    return f"{_search_meaning(test)}\n{warning}" if test.has_matches or not test.counts else warning
+
+
+def _search_meaning(test: RecordTest) -> str:
     if not test.counts:
         reason = test.why_not or "the audit cannot read those of this method"
         return f"The messages may show records. They were not searched, because {reason}."

@@ -92,7 +92,7 @@ class ModelSource(NamedTuple):
         from peer.train.stored.model import usual_sets
 
         data = DataSettings() if self.swarm.privacy.epsilon else self.peer.data  # no records are held out then
-        return usual_sets(stored.task, data, self.peer.store.folder / "snapshots")
+        return usual_sets(stored, data, self.peer.store.folder / "snapshots")
 
     def load_fitted(self) -> StoredModel:
         """Return the model with batch normalisation statistics that suit this device's data.
@@ -115,7 +115,7 @@ class ModelSource(NamedTuple):
             return stored
         try:
             stored = stored.moved_to(self.peer.train.device)
-            samples = calibration_subset(split_data(stored.task, self.peer.data).train)
+            samples = calibration_subset(split_data(stored.task, self.peer.data, stored.edition).train)
             batches = list(in_order(stored, samples, self.batch_size, lambda _: None, NUM_SAMPLES))
             if fit_statistics(stored.model, layers, batches, stored.task.loss, choice):
                 stored = stored._replace(statistics="local")

@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 from torch.utils.data.sampler import BatchSampler, RandomSampler, SequentialSampler
 
+from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.train.data.equal_rows import MIN_DIFFERENT
@@ -62,7 +63,7 @@ def is_indexable(samples: Any) -> bool:
     return hasattr(samples, "__getitem__") and hasattr(samples, "__len__") and not isinstance(samples, IterableDataset)
 
 
-def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = None) -> LocalSets:
+def split_data(task: LocalTask, settings: DataSettings, edition: Edition, folder: Path | None = None) -> LocalSets:
     """Read `data.path`, and hold out a share of the samples. The `SavedSplit` in the trainer's `folder` has priority.
 
     If `data.test` names a test set, samples are held out only if the task needs them for `fit`. Raises `TrainerError`
@@ -88,7 +89,7 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
     if not len(samples):
         raise TrainerError(f"{settings.path}: no samples")
     own = own_indices(task, samples, settings)
-    mask, present = fresh_split(task, str(settings.path), samples, share)
+    mask, present = fresh_split(task, str(settings.path), samples, share, edition)
     unseen_keys, doubt = None, 0.0
     if folder is not None and present is not None:
         saved = earlier.extended(present, mask, share)
@@ -104,7 +105,7 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
 
 
 def fresh_split(
-    task: LocalTask, path: str, samples: Any, share: float
+    task: LocalTask, path: str, samples: Any, share: float, edition: Edition
 ) -> tuple[NDArray[np.bool_], PresentSamples | None]:
     """Return the mask of the held-out samples on a new device, and what recognises the samples later, if anything.
 
@@ -115,7 +116,7 @@ def fresh_split(
     present = present_samples(samples)
     if (named := _named_groups(task, path, len(samples))) is not None:
         return _lowest_share(named, share), present and present._replace(groups=named)
-    if task.splits_equal_rows and present is not None and hasattr(samples, "split_ranking"):
+    if edition.splits_equal_rows and present is not None and hasattr(samples, "split_ranking"):
         rank, groups = samples.split_ranking()
         return _lowest_share(rank, share), present._replace(groups=groups, has_guessed_groups=True)
     rank = _ranks(samples)

@@ -21,7 +21,7 @@ def exported_figures(stored: StoredModel, peer: PeerFile, swarm: SwarmFile, batc
         return [evaluate_set(stored, common, COMMON, batch_size, at_most=data.measured)]
     if data.path is None or swarm.privacy.epsilon:  # no records are held out under ε
         return []
-    releases = Releases(split_data(stored.task, data, peer.store.folder / "snapshots"), data.measured)
+    releases = Releases(split_data(stored.task, data, stored.edition, peer.store.folder / "snapshots"), data.measured)
     if releases.held_out.samples is None:
         return []
     found = evaluate_set(stored, releases.held_out.samples, HELD_OUT, batch_size, at_most=data.measured)

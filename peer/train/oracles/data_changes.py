@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peer.config.column_map import on_one_line
+from peer.config.editions import Edition
 from peer.errors import ConfigError
 from peer.status.device import Notice
 from peer.store.record import read_record, write_record
@@ -105,7 +106,9 @@ class DataSummary(msgspec.Struct, frozen=True, array_like=True):
         yield from (f"{on_one_line(name)} {change}" for name, change in islice(columns.items(), MAX_NAMED))
 
 
-def data_notices(oracle: LocalOracle, summary: DataSummary, paths: Sequence[Path]) -> Iterator[Notice]:
+def data_notices(
+    oracle: LocalOracle, summary: DataSummary, paths: Sequence[Path], edition: Edition
+) -> Iterator[Notice]:
     """Yield the problems of the loaded data with which training goes on."""
     if summary.changes:
         do = "Training goes on with it. If that is a mistake, correct the file. This notice ends with its next change."
@@ -119,7 +122,7 @@ def data_notices(oracle: LocalOracle, summary: DataSummary, paths: Sequence[Path
         elif not isinstance(oracle.task, PretrainedTask):
             do += " Or let groups(path) in the task's file name each sample's patient or week."
         yield Notice(topic="held-out data", says=f"Figures may be too high, because {leak}.", do=do)
-    if isinstance(oracle.task, TableTask) and not oracle.task.splits_equal_rows:
+    if isinstance(oracle.task, TableTask) and not edition.splits_equal_rows:
         yield from _risks_without_edition(oracle, oracle.task)
 
 

@@ -25,6 +25,7 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import rows_rng
 from aggregation.stages import best_model
+from peer.config.editions import edition_of
 from peer.errors import TrainerError
 from peer.evaluation.audits import AttackResult, AuditResult
 from peer.train.client.settings import TrainConfig
@@ -97,7 +98,8 @@ class DryRun:
         if not isinstance(task, LocalTask):
             train, test = share_of_public_set(self._learner.setup, task, self._learner.config)
             return AuditSamples((train.inputs[some].cpu(), train.targets[some].cpu()), len(seen), (test.inputs.cpu(),))
-        sets = split_data(task, self._learner.config.data, self._learner.config.folder)
+        config = self._learner.config
+        sets = split_data(task, config.data, edition_of(config), config.folder)
         if not is_indexable(sets.train):
             raise TrainerError("data() returns a stream: audits need to know the samples of a round")
         others = sets.held_out

@@ -24,7 +24,7 @@ def gain_on(stored: StoredModel, samples: Any, peer: PeerFile) -> Gain | None:
         return list(in_order(stored, rows, BATCH_SIZE, lambda _: None, at_most))
 
     task = stored.task
-    train = split_data(task, peer.data, peer.store.folder / "snapshots").train
+    train = split_data(task, peer.data, stored.edition, peer.store.folder / "snapshots").train
     tested = batches(samples, MAX_TESTED)
     baselines = baselines_for(task, lambda count: batches(train, count), tested)
     return baselines.compare(as_array(task, [task.answers(stored.model, batch) for batch in tested]))

@@ -30,7 +30,7 @@ from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.store import MessageLayout
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
-from peer.config.editions import edition_of
+from peer.config.editions import EDITIONS, Edition, edition_of
 from peer.config.features import features_of
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -123,6 +123,7 @@ class StoredModel(NamedTuple):
     version: Version | None = None
     notes: tuple[str, ...] = ()  # that a user must know, such as the sites that the model lacks
     data_path: Path | None = None  # of this device
+    edition: Edition = EDITIONS[0]  # decides which of that data is held out
 
     def moved_to(self, name: str) -> StoredModel:
         """Move the model, in place, to the torch device `name` (as in `train.device`)."""
@@ -153,7 +154,6 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     spec = with_absolute_paths(swarm.task, peer.swarm.file.parent, peer.train.model)
     task = as_local(tasks.build(spec.name, spec.params), spec.name)
     task.own_columns = peer.data.column_map
-    task.splits_equal_rows = edition_of(swarm.method).splits_equal_rows
     with torch_seeded(derived_seed(swarm.seed, swarm_id(swarm), "", 0, "model")):  # as on every device
         model = task.model()
     space = space_of(model, swarm.method)
@@ -169,7 +169,14 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     notes = [f"It has this site's personal layers {named(personal.trained)}."] if personal.trained else []
     notes += filter(None, [personal.warning])
     return StoredModel(
-        task, in_evaluation(model), space, round, version=version, notes=tuple(notes), data_path=peer.data.path
+        task,
+        in_evaluation(model),
+        space,
+        round,
+        version=version,
+        notes=tuple(notes),
+        data_path=peer.data.path,
+        edition=edition_of(swarm.method),
     )
 
 
@@ -267,7 +274,7 @@ class _WeightLoader:
         places = self._task.sorted_places(self._swarm.task.params, self._space)
         if places is None or self._data.path is None or not Disclosure.for_swarm(self._swarm).data_may_steer:
             return None
-        samples = split_data(self._task, self._data).train
+        samples = split_data(self._task, self._data, edition_of(self._swarm.method)).train
         if not is_indexable(samples):
             return None
         batch = self._task.collate([samples[place] for place in range(min(len(samples), MAX_EVAL_SAMPLES))])
@@ -378,13 +385,13 @@ def recognise_outputs(stored: StoredModel, other: Any) -> None:
         note(f"warning {doubt}")
 
 
-def usual_sets(task: LocalTask, settings: DataSettings, folder: Path) -> Iterator[tuple[str, Any]]:
+def usual_sets(stored: StoredModel, settings: DataSettings, folder: Path) -> Iterator[tuple[str, Any]]:
     """Yield the name and the samples of the common test set and of the held-out set. `folder` is the trainer's."""
-    common = task.common_test()
+    common = stored.task.common_test()
     if common is not None:
         yield COMMON, common
     if settings.path is not None:
-        held_out = split_data(task, settings, folder).held_out
+        held_out = split_data(stored.task, settings, stored.edition, folder).held_out
         if held_out is not None:
             yield HELD_OUT, held_out
 

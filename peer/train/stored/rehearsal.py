@@ -19,6 +19,7 @@ from torch.utils.data import TensorDataset
 from aggregation.algorithms.shared_squares import SHARED, SharedSquares
 from aggregation.sites import UNWEIGHTED, SiteRule
 from aggregation.stages import best_model
+from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
 from peer.core.messages import Manifest
 from peer.core.sources import Source
@@ -28,8 +29,11 @@ from peer.train.client.settings import TrainConfig
 from peer.train.data.loaders import is_float64, to_device
 from peer.train.data.splits import is_indexable, split_data
 from peer.train.local_task import LocalTask
+from peer.train.oracles.local import LocalOracle
 from peer.train.stored.model import as_local
 from peer.train.stored.records import MIN_INPUTS, RecordSearch, Trace
+from peer.train.tasks.table.model import Blend
+from peer.train.tasks.table.ridge_step import RidgeStep
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.parts.deltas import ChangeFormat
 from peer.train.trainer.setup import share_of_public_set, task_setup
@@ -55,7 +59,7 @@ def search_messages(
     config = replace(config, overlap=False)
     rehearsal = Rehearsal(config)
     try:
-        found = rehearsal.search(rule, seconds, on_round)
+        found = rehearsal.with_ridges(rehearsal.search(rule, seconds, on_round))
     finally:
         rehearsal.close()
     return replace(found, untested=found.untested + untested)
@@ -99,6 +103,17 @@ class Rehearsal:
             untested=tuple(sorted(untested)),
         )
 
+    def with_ridges(self, found: RecordTest) -> RecordTest:
+        """Add the findings on a table's ridge regressions, which the search does not cover."""
+        model, oracle = self._learner.model, self._learner.oracle
+        if not (isinstance(model, Blend) and model.ridges and isinstance(oracle, LocalOracle)):
+            return found
+        samples, persons_N = oracle.releases.training
+        if not len(samples):
+            return found
+        step = RidgeStep(model.ridges.cpu(), [samples.__getitems__(list(range(len(samples))))], persons_N)
+        return replace(found, untested=(*found.untested, Source.RIDGES.value), revealed_targets=step.num_revealed())
+
     def _records(self) -> tuple[Any, Any]:
         """Return the records that the rounds train on, and others of the same kind or None."""
         task = self._learner.task
@@ -108,7 +123,8 @@ class Rehearsal:
 
             return cast(PrivateOracle, self._learner.oracle).hold_back_control()
         if isinstance(task, LocalTask):
-            sets = split_data(task, self._learner.config.data, self._learner.config.folder)
+            config = self._learner.config
+            sets = split_data(task, config.data, edition_of(config), config.folder)
             return sets.train, sets.held_out
         train, test = share_of_public_set(self._learner.setup, task, self._learner.config)
         return TensorDataset(*train), TensorDataset(*test)

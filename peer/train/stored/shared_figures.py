@@ -36,8 +36,7 @@ def shared_figures(config: TrainConfig, swarm: SwarmFile) -> tuple[SharedFigure,
     counts: PersonCounts = {}
     if isinstance(task, LocalTask) and not config.privacy.epsilon:  # noise protects any number of persons
         task.own_columns = config.data.column_map
-        task.splits_equal_rows = edition_of(config).splits_equal_rows
-        counts = _persons(task, split_data(task, config.data, config.folder), config)
+        counts = _persons(task, split_data(task, config.data, edition_of(config), config.folder), config)
     unused = _unused(task, swarm)
     return tuple(_figure(source, counts.get(source), config.disclosure) for source in Source if source not in unused)
 

@@ -29,6 +29,7 @@ from aggregation.sites import Weighting
 from aggregation.stages.pieces import Piece, Turns
 from aggregation.store import MessageLayout, Store, fits_one_row
 from aggregation.vector_pool import empty_like
+from peer.config.editions import edition_of
 from peer.core.sources import Source
 from peer.errors import StoreError, TrainerError
 from peer.status.device import DataStatus
@@ -312,7 +313,7 @@ class Learner:
             return TrainingData(oracle, public, class_sums, DataStatus(samples=oracle.num_samples), split=None)
         split = oracle.split.of_version(version)
         summary = before.next(oracle, stamps, version)
-        notices = data_notices(oracle, summary, files)
+        notices = data_notices(oracle, summary, files, edition_of(self.config))
         status = DataStatus(
             samples=oracle.num_samples,
             held_out=oracle.num_held_out,

@@ -84,7 +84,6 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notic
     task = tasks.build(config.task.name, config.task.params)
     if isinstance(task, LocalTask):
         task.own_columns = config.data.column_map
-        task.splits_equal_rows = edition_of(config).splits_equal_rows
     method = build_method(config, config.features, config.total_rounds)
     attacker = build_attacker(config)
 
@@ -166,7 +165,7 @@ def _load_files(
         from peer.train.private.oracle import PrivateOracle  # Opacus needs seconds to load
 
         return LoadedData(PrivateOracle(setup.model, setup.space, task, config, setup.device, on_progress, on_notice))
-    sets = split_data(task, config.data, config.folder)
+    sets = split_data(task, config.data, edition_of(config), config.folder)
     common_test = task.common_test()
     public = None
     if num_public := _num_public(setup):

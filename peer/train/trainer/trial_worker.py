@@ -15,6 +15,7 @@ from aggregation.algorithms.base import PublicCopies
 from aggregation.codecs.exact_tensors import is_huge, is_small
 from aggregation.features import PLAIN_GOSSIP
 from aggregation.store import MessageLayout, Store
+from peer.config.editions import edition_of
 from peer.store.privacy_ledger import PrivacyLedger
 from peer.train.client import protocol
 from peer.train.client.notices import NoticeHook
@@ -72,7 +73,7 @@ class TrialTrainer:
             PrivacyLedger().write(config.folder.parent)
         if config.privacy.epsilon or not isinstance(task, LocalTask):
             return load_task_data(setup, config, on_step, on_notice)
-        sets, common = split_data(task, config.data), task.common_test()
+        sets, common = split_data(task, config.data, edition_of(config)), task.common_test()
         self._has_own_batches = sets.loader is not None and sets.loader.batch_size is not None
         if self._fits_batches and not sets.is_stream:
             config = msgspec.structs.replace(config, batch_size=batch_size_for(len(sets.train)))

@@ -13,6 +13,7 @@ from netsim.virtual.cohorts.build import shares_of
 from netsim.virtual.cohorts.sequential import SequentialCohort
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
+from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError
 from peer.train.data.splits import split_data
@@ -194,7 +195,7 @@ def rows(samples):
 )
 def test_a_device_trains_on_the_samples_of_its_peer(task, tmp_path, path, how, test):
     settings = SplitSettings(path=str(tmp_path / path), how=how, test=str(tmp_path / test) if test else "")
-    own = UserDataset(task, settings)
+    own = UserDataset(task, settings, Edition())
     shares = shares_of(settings, [True] * 3, own.labels(), own.groups, seed=1)
     seen = []
     for share in shares:
@@ -203,7 +204,9 @@ def test_a_device_trains_on_the_samples_of_its_peer(task, tmp_path, path, how, t
         file = tmp_path / "samples.txt"
         file.write_text("\n".join(map(str, listed.numbers.tolist())))
         device = split_data(
-            task, DataSettings(path=listed.path, test=tmp_path / test if test else None, samples=file, holdout=0.1)
+            task,
+            DataSettings(path=listed.path, test=tmp_path / test if test else None, samples=file, holdout=0.1),
+            Edition(),
         )
         assert torch.equal(rows(device.train), rows(own.of(numbers).train))
         assert len(device.held_out) > 0
@@ -218,7 +221,7 @@ def test_a_batch_from_one_file_is_read_at_once(tmp_path):
     for name, word in (("a", "rain"), ("b", "snow")):
         (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{n}.5,{word}\n" for n in range(4)))
     table = tasks.build("table", {"target": "y", "classes": ["rain", "snow"], "numbers": ["x"]})
-    own = UserDataset(table, SplitSettings(path=str(tmp_path / "*.csv"), how="groups", holdout=0.25))
+    own = UserDataset(table, SplitSettings(path=str(tmp_path / "*.csv"), how="groups", holdout=0.25), Edition())
     samples = own.of(torch.arange(8)).train
     mixed, one = samples.__getitems__([0, 5]), samples.__getitems__([7, 5])
     assert isinstance(mixed, list)
@@ -227,7 +230,7 @@ def test_a_batch_from_one_file_is_read_at_once(tmp_path):
 
 
 def test_a_daemon_reads_one_file(task, tmp_path):
-    own = UserDataset(task, SplitSettings(path=str(tmp_path / "sites"), how="groups"))
+    own = UserDataset(task, SplitSettings(path=str(tmp_path / "sites"), how="groups"), Edition())
     assert np.unique(own.groups).tolist() == [0, 1, 2]
     assert own.listed(torch.empty(0, dtype=torch.int64)).numbers.tolist() == []
     with pytest.raises(ConfigError, match=r"peers\.count: .*data\.path: write 3"):
@@ -236,8 +239,10 @@ def test_a_daemon_reads_one_file(task, tmp_path):
 
 def test_what_cannot_be_dealt_out_or_measured_is_refused(task, tmp_path):
     with pytest.raises(ConfigError, match=r"nothing is left"):
-        UserDataset(task, SplitSettings(path=str(tmp_path / "patients.csv"), holdout=0.0))
+        UserDataset(task, SplitSettings(path=str(tmp_path / "patients.csv"), holdout=0.0), Edition())
     stream = "\ndef data(path):\n    return type('Rows', (torch.utils.data.IterableDataset,), {'__iter__': iter})()\n"
     (tmp_path / "stream.py").write_text(PATIENTS + stream)
     with pytest.raises(ConfigError, match=r"returns a stream"):
-        UserDataset(tasks.build("file", {"file": str(tmp_path / "stream.py")}), SplitSettings(path=str(tmp_path)))
+        UserDataset(
+            tasks.build("file", {"file": str(tmp_path / "stream.py")}), SplitSettings(path=str(tmp_path)), Edition()
+        )

@@ -62,10 +62,11 @@ def test_all_sites_and_ranks_get_one_result(tmp_path, launcher):
     assert "state/pooled" in backup_files(read_peer_file(settings), settings, swarm.swarm, with_model=False)
 
 
-async def test_the_wait_for_other_sites_is_no_hang(tmp_path):
-    script = ScriptExecutor(config(tmp_path), ["sleep", "600"], hang_timeout_s=0.1, start_timeout_s=0.1)
+async def test_the_wait_for_other_sites_is_no_hang(tmp_path, autojump_clock):
+    script = ScriptExecutor(config(tmp_path), ["sleep", "600"], hang_timeout_s=60, start_timeout_s=60)
     async with aclosing(script):
-        with script.waiting(), trio.move_on_after(1):
+        with script.waiting(), trio.move_on_after(600) as wait:
             await script.open()
+        assert wait.cancelled_caught
         with pytest.raises(TrainerError, match="no sign of life"):
             await script.open()

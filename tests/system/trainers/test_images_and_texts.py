@@ -11,6 +11,7 @@ from PIL import Image
 from peer.cli.main import EXIT_CONFIG, exit_code_of
 from peer.cli.swarm.columns import map_columns
 from peer.config.column_map import SAME
+from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_swarm_file
 from peer.train.data.splits import split_data
@@ -50,7 +51,9 @@ def test_x_rays_in_parts_from_the_founder_to_the_export(capsys, monkeypatch: pyt
     map_columns(task, Path("scans"), SAME)
     assert mentions(capsys.readouterr().err, shown)
 
-    sets = split_data(tasks.build(task.name, task.params), DataSettings(path=Path("scans")), tmp_path / "state")
+    sets = split_data(
+        tasks.build(task.name, task.params), DataSettings(path=Path("scans")), Edition(), tmp_path / "state"
+    )
     assert [Path(sets.held_out.dataset.names[place]).stem for place in sets.held_out.indices] == ["5", "6"]
     assert len(sets.train) == 5
 

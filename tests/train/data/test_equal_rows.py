@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from peer.config.editions import EDITIONS
 from peer.config.peer_file import DataSettings
 from peer.train.data.leaks import leak_in
 from peer.train.data.splits import split_data
@@ -29,8 +30,7 @@ def written(folder, rows):
 
 def held_out(folder, rows, *, saves=False, is_new=True):
     task = tasks.build("table", PARAMS)
-    task.splits_equal_rows = is_new
-    sets = split_data(task, DataSettings(path=written(folder, rows)), folder)
+    sets = split_data(task, DataSettings(path=written(folder, rows)), EDITIONS[is_new], folder)
     if saves:
         sets.split.write(folder)
     else:

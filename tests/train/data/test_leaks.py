@@ -8,6 +8,7 @@ import torch
 from PIL import Image
 from torch.utils.data import IterableDataset, TensorDataset
 
+from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.train.data.fingerprints import present_samples
@@ -57,7 +58,7 @@ def test_a_stored_split_stays_and_its_copies_are_named(tmp_path):
     samples = TensorDataset(ROWS.repeat(3, 1))
     by_position = held_out_mask(samples, 0.1)
     SavedSplit().extended(present_samples(samples), by_position, 0.1).write(tmp_path)
-    sets = split_data(Given(samples), DataSettings(path=Path("here")), tmp_path)
+    sets = split_data(Given(samples), DataSettings(path=Path("here")), Edition(), tmp_path)
     assert list(sets.held_out.indices) == np.flatnonzero(by_position).tolist()
     assert "are copies" in leak_in(sets, reads_samples=False)
 

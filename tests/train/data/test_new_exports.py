@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.store.record import write_record
 from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
@@ -47,7 +48,7 @@ def as_list(rows):
 
 def load(folder, samples, **settings):
     """Load and save as a trainer does. Return the held-out places, and whether the site reports unmatched samples."""
-    sets = split_data(Given(samples), DataSettings(path=Path("here"), **settings), folder)
+    sets = split_data(Given(samples), DataSettings(path=Path("here"), **settings), Edition(), folder)
     sets.split.of_version("a version").write(folder)
     return set(sets.held_out.indices), sets.has_unmatched_samples
 
@@ -130,7 +131,7 @@ def test_a_split_of_release_0_5_0_stays_and_gains_sketches(tmp_path):
         keys: bytes
         is_held_out: bytes
 
-    keys = split_data(Given(as_table(patients())), DataSettings(path=Path("here")), tmp_path).split.keys
+    keys = split_data(Given(as_table(patients())), DataSettings(path=Path("here")), Edition(), tmp_path).split.keys
     removed = np.arange(200, dtype="<u8").tobytes()
     write_record(tmp_path / SPLIT_FILE, Released("v", 1.0, 0.1, keys + removed, (np.arange(N + 200) < 40).tobytes()))
     for rows in (patients(), EDITS["a year older"](patients())):
@@ -208,5 +209,7 @@ def test_a_deleted_record_leaves_the_sketches(tmp_path, settings):
     first = as_table(rows).sample_sketches()[0].astype("<u2").tobytes()
     load(tmp_path, as_table(rows))
     assert first in (tmp_path / SKETCHES_FILE).read_bytes()
-    split_data(Given(as_table(rows[1:])), DataSettings(path=Path("here"), **settings), tmp_path).split.write(tmp_path)
+    split_data(Given(as_table(rows[1:])), DataSettings(path=Path("here"), **settings), Edition(), tmp_path).split.write(
+        tmp_path
+    )
     assert first not in (tmp_path / SKETCHES_FILE).read_bytes()

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, WeightedRandomSampler
 
+from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.train.data.splits import LocalSets, held_out_mask, split_data
@@ -31,7 +32,7 @@ class Given(LocalTask):
 
 
 def split(given: Any, others: Any = None, /, **settings: Any) -> LocalSets:
-    return split_data(Given(given, others), DataSettings(path=Path("here"), **settings))
+    return split_data(Given(given, others), DataSettings(path=Path("here"), **settings), Edition())
 
 
 def numbered(count: int, classes: int = 4) -> TensorDataset:

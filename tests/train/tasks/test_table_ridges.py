@@ -2,14 +2,19 @@
 
 import numpy as np
 import pytest
+import safetensors.torch
 import torch
 from torch.nn import functional
 
+from peer.cli.model.audit_view import records_meaning
 from peer.planning.plan import SwarmRequest, plan_swarm
+from peer.train.stored.rehearsal import search_messages
+from peer.train.tasks.prompts import for_other_classes
 from peer.train.tasks.table.ridge import Ridges
 from peer.train.tasks.table.ridge_step import RidgeStep
 from peer.train.trainer.kinds import new_trainer
 from tests.train.sites import site
+from tests.wording import mentions
 
 WIDTH = 12
 
@@ -79,15 +84,18 @@ def test_few_persons_change_no_weight():
     assert weights[0, :, 2 * WIDTH : -1].any(dim=0).tolist() == [True, True, False]
 
 
-def planned(folder, own=0.003, **wishes):
+def planned(folder, own=0.003, count=80, **wishes):
     header = ",".join([*(f"x{place}" for place in range(WIDTH)), "y"])
-    np.savetxt(folder / "rows.csv", np.column_stack(spectra(80, own=own)), "%.6f", ",", header=header, comments="")
+    np.savetxt(folder / "rows.csv", np.column_stack(spectra(count, own=own)), "%.6f", ",", header=header, comments="")
     return plan_swarm(SwarmRequest(data=folder / "rows.csv", **wishes), tries=False).swarm
 
 
-@pytest.mark.parametrize("wishes", [{"own": 3.0}, {"params": {"embeds": False}}, {"method": "monna"}, {"epsilon": 3}])
+@pytest.mark.parametrize(
+    "wishes",
+    [{"own": 3.0}, {"params": {"embeds": False}}, {"params": {"correlated": {}}}, {"method": "monna"}, {"epsilon": 3}],
+)
 def test_other_swarms_get_none(tmp_path, wishes):
-    assert "correlated" not in planned(tmp_path, **wishes).task.params
+    assert not planned(tmp_path, **wishes).task.params.get("correlated")
 
 
 @pytest.mark.parametrize(("edition", "topics"), [(0, ["correlated columns"]), (1, [])])
@@ -105,3 +113,32 @@ def test_the_shares_of_slightly_useful_regressions_do_not_overshoot():
     for _ in range(6):
         ridges.fit_shares(rows, others, lambda output: functional.mse_loss(output, targets))
         assert functional.mse_loss(ridges(rows, others), targets) <= targets.square().mean()
+
+
+@pytest.mark.parametrize(("count", "copies", "revealed"), [(9, 1, 0), (12, 1, 12), (12, 2, 24), (100, 1, 0)])
+def test_few_rows_for_the_columns_reveal_their_targets(count, copies, revealed):
+    rows, targets = spectra(count, own=0.1)
+    batch = rows.repeat(copies, 1), targets.repeat(copies)
+    ridges = mixed([batch])
+    assert RidgeStep(ridges, [batch], None).num_revealed() == revealed
+    assert ridges(rows, torch.zeros(count)).allclose(targets, atol=0.01) == bool(revealed)
+
+
+def test_the_audit_gives_no_all_clear_for_revealed_targets(tmp_path):
+    task = planned(tmp_path, own=0.1, count=12).task
+    found = search_messages(site(task, tmp_path / "rows.csv", tmp_path / "state"), None, 0.0, lambda _: None)
+    assert mentions(records_meaning(found), "targets of 12 … correlated={}")
+    assert "no record" not in records_meaning(found)
+
+
+def test_sites_with_low_and_high_targets_reach_the_fit_of_all_rows():
+    rows, targets = spectra(60)
+    assert error_of(mixed([(rows[half], targets[half]) for half in targets.argsort().chunk(2)])) < 0.05
+
+
+def test_an_added_class_keeps_the_regressions_of_the_others():
+    rows, amounts = spectra(100)
+    old, new = mixed([(rows, (amounts > 0).long())], 2), Ridges([(0.0, 1.0)] * WIDTH, (), 3, (0.0, 1.0))
+    content = for_other_classes(safetensors.torch.save(old.state_dict()), "ac", "abc", new)
+    new.load_state_dict(safetensors.torch.load(content))
+    assert new(rows, torch.zeros(100, 3)).argmax(1).equal(2 * old(rows, torch.zeros(100, 2)).argmax(1))

@@ -13,7 +13,7 @@ import signal
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -44,16 +44,19 @@ class SignalWatch:
 
 def running_variables() -> Iterator[tuple[str, Any]]:
     """Yield the variables of all running functions. The outermost function comes last."""
-    frame = inspect.currentframe()
-    while (frame := frame and frame.f_back) is not None:
+    for frame in _callers(inspect.currentframe()):
         yield from list(frame.f_locals.items())
 
 
 def running_modules() -> Iterator[str]:
     """Yield the name of each running function's module."""
-    frame = inspect.currentframe()
-    while (frame := frame and frame.f_back) is not None:
+    for frame in _callers(inspect.currentframe()):
         yield frame.f_globals.get("__name__", "")
+
+
+def _callers(frame: FrameType | None) -> Iterator[FrameType]:
+    while (frame := frame and frame.f_back) is not None:
+        yield frame
 
 
 def at_exit(handler: Callable[[], None]) -> None:

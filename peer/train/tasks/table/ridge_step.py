@@ -5,7 +5,7 @@
 X has the site's features, and r their residuals. This is a damped Newton step on a ridge regression with the penalty
 d·μ, so correlations do not slow it. μ is the variance of the noise over that of the weights, as in empirical Bayes. It
 falls as the mixed model improves, so small sites together reach a fit for which each has too few rows. For classes,
-the bound ½ replaces the curvature of cross-entropy. XᵀX stays at the site.
+the bound ½ replaces the curvature of cross-entropy. XᵀX is not sent.
 
 Shapes: N rows, F features that the site has, U those that it fits, E singular values, R regressions, C outputs.
 """
@@ -29,6 +29,7 @@ from peer.train.tasks.table.statistics import FilledCells, Persons
 DAMPING = (10.0, 1.0, 0.1, 0.0)  # m of each regression; only the last finds a target that no large direction shows
 DECAY = (0.1, 0.05, 0.03, 0.03)  # d; both are from trials on small tables
 MIN_DAMPING = 1e-4  # of μ, so that single precision can hold the result
+HIGH_LEVERAGE = 0.9  # the error on such a row is at most a tenth of that of a fit without it
 MAX_CELLS = 2_000_000  # of X, to bound time and memory
 MIN_COMPLETE = 0.8  # with this share of complete rows, the others are left out, because a mean breaks the correlations
 
@@ -47,6 +48,7 @@ class RidgeStep:
         is_used_N = is_near_N & _are_ordinary(rows.cpu(), targets_N, persons_N)
         features, targets_N, persons_N = features[is_used_N], targets_N[is_used_N], persons_N[is_used_N.numpy()]
         self.num_persons = len(np.unique(persons_N))
+        self._has_few_persons = self.num_persons < RULES[Source.RIDGES].min_persons
         self._places_F = features.any(dim=0).nonzero()[:, 0]
         self._features_NF = features[:, self._places_F].double()
         if ridges.num_classes:
@@ -57,9 +59,18 @@ class RidgeStep:
         _, values_E, self._axes_EU = torch.linalg.svd(self._features_NF[:, self._is_fitted_F], full_matrices=False)
         self._curvatures_E = values_E.square()
 
+    def num_revealed(self) -> int:
+        """Count the rows whose targets the weakest regression reproduces only because it has fitted them."""
+        if self._has_few_persons:
+            return 0
+        _, group_N, copies = torch.unique(self._features_NF, dim=0, return_inverse=True, return_counts=True)
+        along_NE = self._features_NF[:, self._is_fitted_F] @ self._axes_EU.T
+        leverages_N = copies[group_N] * (along_NE.square() / (self._curvatures_E + MIN_DAMPING)).sum(dim=1)
+        return int((leverages_N >= HIGH_LEVERAGE).sum())
+
     def apply(self) -> None:
         """Change the weights in place, unless too few persons would be behind the change."""
-        if self.num_persons < RULES[Source.RIDGES].min_persons:
+        if self._has_few_persons:
             return
         weights = WEIGHT_UNIT * self._ridges.weights.cpu().double()
         weights_CRF = weights[:, :, self._places_F]
