@@ -26,6 +26,7 @@ from peer.cli.main import EXIT_CONFIG, EXIT_FAILED
 from peer.config.swarm_file import MethodSettings
 from peer.config.template import change_setting
 from peer.planning.chosen_task import chosen_task
+from peer.planning.plan import SwarmRequest, plan_swarm
 from tests.cli.model.test_content import Says, says
 from tests.cli.trained_device import file_task, make_device, output_of, trained
 from tests.train.pretrained import image_model, language_model, text_model, write_digits, write_sentences
@@ -179,6 +180,21 @@ def test_a_network_with_dates_and_missing_cells_answers_alike(form: str, says: S
     found = by_readme(RUNTIME if form == "onnx" else TORCH, out, f"predict({str(own)!r})")
     assert found == close_to(predicted(says, folder, own))
     assert len({row["value"] for row in found}) > 80
+
+
+@slow
+@pytest.mark.parametrize("form", ["safetensors", "onnx"])
+def test_a_classifier_with_ridges_and_no_categories_answers_alike(form: str, says: Says, tmp_path: Path) -> None:
+    own, folder, out = tmp_path / "own.csv", tmp_path / "lab", tmp_path / "out"
+    pairs = np.random.default_rng(0).normal(size=(150, 2))
+    rows = [f"{level:.4f},{level + gap / 50:.4f},{'up' if gap > 0 else 'down'}" for level, gap in pairs]
+    own.write_text("\n".join(["before,after,trend", *rows, ",1,up"]))
+    task = plan_swarm(SwarmRequest(data=own), tries=False).swarm.task
+    trainer = trained(make_device(folder, task, data=own, method=METHOD), rounds=3)
+    assert trainer.learner.model.ridges.shares.max() > 0.1
+    export_apart(folder, "-o", out, "--as", form)
+    found = by_readme(RUNTIME if form == "onnx" else TORCH, out, f"predict({str(own)!r})")
+    assert found == close_to(predicted(says, folder, own))
 
 
 def test_onnx_names_the_missing_packages(says: Says, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

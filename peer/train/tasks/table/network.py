@@ -164,6 +164,8 @@ class NetworkBlend(Blend):
 
     def parts(self, rows: Tensor) -> Tensor:
         numbers, ranks, places = self.encoded(rows)
+        if torch.compiler.is_compiling() and not len(self.starts):  # ONNX fails on the empty tensors of no categories
+            return self._outputs(LINEAR_GAIN * self.linear(numbers), self.perceptron(self._vectors_of(numbers, ranks)))
         weights_NC = functional.embedding(places.T, self.category_weights()).sum(dim=0)
         return self.parts_of(numbers, ranks, weights_NC, functional.embedding(places, self.vectors).flatten(1))
 
