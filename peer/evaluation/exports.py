@@ -18,6 +18,9 @@ SUFFIXES = {
 }
 """The format for each file suffix."""
 
+PROGRAM = "predict.py"
+"""The program in the export of a table model."""
+
 EXPORT_MARK = "murmuration-export"
 """A key in the metadata of a model file. A later export may replace a file with this key."""
 

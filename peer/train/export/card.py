@@ -11,13 +11,12 @@ from typing import Any
 import msgspec
 
 from peer.config.column_map import ABSENT
-from peer.evaluation.exports import FILES, HUGGINGFACE, ONNX, PROVENANCE_FILE
+from peer.evaluation.exports import FILES, HUGGINGFACE, ONNX, PROGRAM, PROVENANCE_FILE
 from peer.evaluation.metrics import EvaluationResult
 from peer.quoting import in_markdown
 from peer.store.pooled import PoolRecord
 from peer.train.export.bundle import bundle
 from peer.train.export.pooled import write_pooled
-from peer.train.export.table_program import PROGRAM
 from peer.train.export.writing import ADAPTERS, PreparedExport, has_adapters, is_sentence_classifier
 from peer.train.local_task import LocalTask
 from peer.train.stored.model import PublicSet

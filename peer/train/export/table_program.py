@@ -31,7 +31,6 @@ from peer.train.tasks.table.network import NetworkBlend
 if TYPE_CHECKING:
     from peer.train.tasks.table.task import TableTask
 
-PROGRAM = "predict.py"
 ABOUT = """Applies the model in this folder to each row of a table. Needs only {package}.
 
     python predict.py new.csv > answers.csv

@@ -14,9 +14,8 @@ from torch import Tensor, nn
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX
+from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX, PROGRAM
 from peer.train.export.onnx_file import Batch, example_batches, write_onnx
-from peer.train.export.table_program import PROGRAM, program_for
 from peer.train.local_task import LocalTask
 from peer.train.stored.model import StoredModel
 from peer.train.stored.script_model import ScriptWeights
@@ -141,6 +140,8 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
     if isinstance(task, ScriptWeights):
         task.write_adapter(model, folder)
     if isinstance(task, TableTask):
+        from peer.train.export.table_program import program_for  # it imports pandas
+
         (folder / PROGRAM).write_text(program_for(task, ready.form, each_class=each_class), encoding="utf-8")
     if isinstance(task, TextTask):
         task.processor.model_max_length = task.config.max_tokens  # `truncation=True` then cuts as in training

@@ -87,7 +87,12 @@ def running_epochs(samples: int) -> set[int]:
 
 
 def _running() -> list[Batches]:
-    return [one for one in gc.get_objects() if issubclass(type(one), Batches)]
+    """Find the iterators by their references to their classes, which is faster than a look at each object."""
+    return [one for one in gc.get_referrers(*_with_subclasses(Batches)) if issubclass(type(one), Batches)]
+
+
+def _with_subclasses(kind: type) -> list[type]:
+    return [kind, *(one for child in kind.__subclasses__() for one in _with_subclasses(child))]
 
 
 def _length_of(batches: Batches, samples: int) -> int:
