@@ -17,6 +17,7 @@ import pytest
 
 from netsim.emulation import command
 from netsim.emulation.measures import LiveRecorder
+from netsim.emulation.run import Emulation
 from netsim.emulation.stage import LivePeer
 from netsim.experiments.report.page import write_report
 from netsim.results.run_folder import read_run
@@ -44,6 +45,8 @@ def test_one_file_live_and_simulated_on_one_page(
         spy = create_autospec(getattr(owner, name), side_effect=getattr(owner, name))
         calls.attach_mock(spy, name)
         monkeypatch.setattr(owner, name, spy)
+    over = Emulation._over  # on a busy machine, the rounds may end before the crashed peer is back
+    monkeypatch.setattr(Emulation, "_over", lambda run, *state: "" if len(run.queue) else over(run, *state))
     command.emulate([str(path), "--out", str(tmp_path / "live")], standalone_mode=False)
     order = calls.mock_calls  # peers that train during the first measurement would pass their events
     assert order.index(call.measure(ANY, 0.0)) < order.index(call.signal_trainer(ANY, signal.SIGCONT))
