@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -45,6 +46,7 @@ from topology.registry import ComponentSpec
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _LIBC = ctypes.CDLL(None)
+START_S = 300.0
 ON_LOOPBACK = PeerFile(net=NetSettings(profile="local"))
 
 
@@ -87,6 +89,18 @@ def ends_all_on_second_interrupt() -> Iterator[list[Killable]]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+@contextlib.contextmanager
+def _reserved_port() -> Iterator[int]:
+    """Yield a free TCP port on loopback. During the block, Linux gives it only to a process that names it."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        _, port = holder.getsockname()
+        if sys.platform != "linux":  # there the daemon could not bind it either
+            holder.close()
+        yield port
 
 
 def round_lines(log_path: Path) -> Iterator[dict[str, Any]]:
@@ -261,20 +275,37 @@ class LocalSwarm:
     def __exit__(self, *_exc: object) -> None:
         self.stop()
 
-    def start(self, *, timeout_s: float = 300.0) -> str:
+    def start(self, *, timeout_s: float = START_S) -> str:
         """Start the first daemon, then all others with its address as the only one they know; return that address."""
-        first, *others = self.daemons
-        first.start()
+        self.daemons[0].start()
+        bootstrap = self._first_address(timeout_s)
+        self._start_others(bootstrap)
+        return bootstrap
+
+    def start_together(self) -> str:
+        """Like `start`, but the others do not wait for the first daemon, because it gets a known port on loopback."""
+        first = self.daemons[0]
+        with _reserved_port() as port:
+            address = f"/ip4/127.0.0.1/tcp/{port}"
+            self._write_settings(first.folder, first.index, (), listen=(address,))
+            first.start()
+            self._start_others(f"{address}/p2p/{first.peer_id}")
+            return self._first_address(START_S)
+
+    def _start_others(self, bootstrap: str) -> None:
+        for daemon in self.daemons[1:]:
+            self.tell(daemon, (bootstrap,))
+            daemon.start()
+
+    def _first_address(self, timeout_s: float) -> str:
+        """Wait until the first daemon listens. Raises `SwarmError`."""
+        first = self.daemons[0]
         deadline = time.monotonic() + timeout_s
         while not (status := first.status()) or not status.addresses:
             if not first.is_running or time.monotonic() > deadline:
                 raise SwarmError(f"the first daemon did not start; its log ends with:\n{first.log_tail()}")
             time.sleep(0.05)
-        bootstrap = status.addresses[0]
-        for daemon in others:
-            self.tell(daemon, (bootstrap,))
-            daemon.start()
-        return bootstrap
+        return status.addresses[0]
 
     def tell(self, daemon: LocalDaemon, bootstrap: tuple[str, ...]) -> None:
         """Write bootstrap addresses into a daemon's settings, for its next start."""
@@ -325,10 +356,13 @@ class LocalSwarm:
         for daemon, grants in zip(self.daemons, [(), *((grant,) for grant in signed)], strict=True):
             write_card(daemon.folder / self._device.swarm.card, MembershipCard(door_key=door_key, grants=grants))
 
-    def _write_settings(self, folder: Path, index: int, bootstrap: tuple[str, ...]) -> None:
+    def _write_settings(
+        self, folder: Path, index: int, bootstrap: tuple[str, ...], listen: tuple[str, ...] = ()
+    ) -> None:
         settings = replace(
             self._device,
             identity=IdentitySettings(name=self._names[index][:MAX_NAME]),
+            net=replace(self._device.net, listen=listen or self._device.net.listen),
             swarm=SwarmSettings(bootstrap=bootstrap),
             train=replace(self._device.train, enabled=self._trains, checkpoint_every_s=self._checkpoint_every_s),
             data=self.data_of(index),

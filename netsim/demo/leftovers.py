@@ -46,16 +46,19 @@ class _Entry(NamedTuple):
     session: int
 
 
-def _living() -> Iterator[_Entry]:
+def _living(since_s: float) -> Iterator[_Entry]:
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            if process.status() != psutil.STATUS_ZOMBIE:
+            if process.create_time() >= since_s and process.status() != psutil.STATUS_ZOMBIE:
                 yield _Entry(process, process.ppid(), os.getsid(process.pid))
 
 
-def _family(demo: int, sessions: set[int], spared: set[int]) -> list[_Entry]:
-    """Return the members of `sessions`, and of all sessions that they or the process `demo` have started."""
-    entries = [entry for entry in _living() if entry.session not in spared]
+def _family(demo: int, sessions: set[int], spared: set[int], since_s: float = 0.0) -> list[_Entry]:
+    """Return the members of `sessions`, and of all sessions that they or the process `demo` have started.
+
+    Processes from before the Unix time `since_s` are skipped, which keeps frequent looks cheap.
+    """
+    entries = [entry for entry in _living(since_s) if entry.session not in spared]
     family: list[_Entry] = []
     while True:
         parents = {demo, *(entry.process.pid for entry in family)}
@@ -68,8 +71,10 @@ def _family(demo: int, sessions: set[int], spared: set[int]) -> list[_Entry]:
 def _watch(demo: int, demo_session: int) -> None:
     spared = {demo_session, os.getsid(0)}
     sessions: set[int] = set()
+    since_s = psutil.Process().create_time()
     while not select.select([sys.stdin], [], [], LOOK_S)[0]:
-        sessions = {entry.session for entry in _family(demo, sessions, spared)}  # an empty one's number may be reused
+        family = _family(demo, sessions, spared, since_s)
+        sessions = {entry.session for entry in family}  # an empty one's number may be reused
     deadline = time.monotonic() + END_S
     while (family := _family(demo, sessions, spared)) and time.monotonic() < deadline:
         sessions = {entry.session for entry in family}

@@ -107,7 +107,7 @@ class DemoRun:
             trainers = training_alone(settings, test, [daemon.folder for daemon in self.honest], self.alone_log)
         with ends_all_on_second_interrupt() as ended, self.swarm, trainers as self._alone:
             ended.append(self.swarm)
-            yield self.swarm.start()
+            yield self.swarm.start_together()
 
     def polls(self) -> Iterator[list[Status | None]]:
         """Yield the status of all daemons without end. Raises `SwarmError` if a process cannot go on."""

@@ -8,12 +8,13 @@ A real daemon restarts a script that fails. The demo ends at the first failure i
 from __future__ import annotations
 
 import contextlib
+import importlib
 import io
 import os
 import re
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import click
@@ -23,6 +24,7 @@ from rich.table import Table
 from rich.text import Text
 
 from netsim.demo.leftovers import ending_leftovers
+from netsim.demo.outage import SCRIPT_INTERVAL_S
 from netsim.demo.outcome import REPORT_FILE, VERSION_LIMIT_S, MissedTargetError, activation_line, common_version
 from netsim.demo.results import STATE_STYLES, say
 from netsim.demo.run import MARKER, DemoOptions, DemoRun, check_members, show_notes
@@ -46,6 +48,7 @@ from peer.quoting import escape_unprintable, listed
 from peer.status.device import Notice, Status
 from peer.status.versions import VersionRow
 from peer.system.atomic import atomic_write
+from peer.system.imports import long_lived_objects
 
 SITE = "{site}"
 NUM_SITES, MAX_SITES = 3, 64
@@ -127,6 +130,8 @@ def plan_script(options: ScriptOptions) -> SwarmPlan:
     check_members(plan, request)
     if plan.swarm.rounds.start_members != options.num_devices:
         raise ConfigError("--set rounds.start_members: all sites of the demo start together; use --peers")
+    if options.kill_one and not plan.swarm.rounds.interval_s:
+        plan = plan_swarm(replace(request, settings={"rounds.interval_s": SCRIPT_INTERVAL_S, **request.settings}))
     return plan.founded_by("the first daemon", request)  # `LocalSwarm` fills in its peer id
 
 
@@ -190,6 +195,8 @@ def _until_finished(run: DemoRun, sites: Sequence[ScriptSite], console: Console)
         _show_news(run, sites, console)
         _show_progress(run, sites, statuses)
         online = [status for status in statuses if status is not None]
+        if any(status.state == "done" for status in online) or common_version(statuses):
+            _import_export()
         if len(online) == len(sites) and _is_resting(online):
             unfinished = [(site, status) for site, status in zip(sites, online, strict=True) if not site.has_finished]
             if not unfinished:
@@ -205,6 +212,12 @@ def _until_finished(run: DemoRun, sites: Sequence[ScriptSite], console: Console)
         elif now_s > last_change[1] + VERSION_LIMIT_S:
             raise SwarmError(f"no progress for {VERSION_LIMIT_S:.0f} s; logs are in {sites[0].daemon.folder.parent}")
     raise AssertionError("the polls never end")
+
+
+def _import_export() -> None:
+    """Import torch for the export, while the daemons agree on their version and the scripts end."""
+    with long_lived_objects():
+        importlib.import_module("peer.train.export.card")
 
 
 def _is_resting(statuses: Sequence[Status]) -> bool:

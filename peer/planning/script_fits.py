@@ -32,6 +32,19 @@ def for_script(swarm: SwarmFile, recipe: str) -> SwarmFile:
     return replace(swarm, method=method)
 
 
+def without_interval(swarm: SwarmFile) -> SwarmFile:
+    """Let the rounds of scripts that start together follow each other at once.
+
+    A founder that starts alone keeps the interval, or its loop would end before others join. It also stays if rounds
+    do not wait for all neighbours, because the fast sites would leave the others behind.
+    """
+    is_script = swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)
+    waits_for_all = traits_of(swarm.protocol.name).mixes_in_rounds and swarm.rounds.quorum == 1
+    if is_script and waits_for_all and swarm.rounds.start_members > 1:
+        return replace(swarm, rounds=replace(swarm.rounds, interval_s=0.0))
+    return swarm
+
+
 def _step_for_script(step: ComponentSpec) -> ComponentSpec:
     """Return the part of a recipe's local step that the script's optimizer does not replace."""
     if step.name != "sam":

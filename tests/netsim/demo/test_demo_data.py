@@ -284,7 +284,7 @@ def test_a_slow_or_interrupted_run_ends_with_results(
     monkeypatch.setattr(user_data, "_conclude", lambda found, *_: (found, None))
     monkeypatch.setattr(user_data, "round_lines", lambda _: ())
     monkeypatch.setattr("netsim.demo.run.raise_if_stuck", lambda *_: None)
-    monkeypatch.setattr("netsim.local_swarm.LocalSwarm.start", lambda _: "")
+    monkeypatch.setattr("netsim.local_swarm.LocalSwarm.start_together", lambda _: "")
     monkeypatch.setattr("sys.executable", shutil.which("true"))
     monkeypatch.setattr("netsim.demo.run.time", type("Clock", (), {"sleep": sleep}))
     monkeypatch.setattr("netsim.demo.results.Display.elapsed_s", property(lambda _: now_s))

@@ -78,6 +78,14 @@ def test_wrong_options_get_one_line_and_keep_earlier_results(
     assert all(path.exists() for path in earlier)
 
 
+@pytest.mark.parametrize(
+    ("kill_one", "settings", "interval_s"), [(False, (), 0), (True, (), 1), (True, ("rounds.interval_s=0",), 0)]
+)
+def test_rounds_wait_only_for_a_killed_site(kill_one: bool, settings: tuple[str, ...], interval_s: float) -> None:
+    options = ScriptOptions(script=("python",), sites=("0", "1", "2"), kill_one=kill_one, settings=settings)
+    assert plan_script(options).swarm.rounds.interval_s == interval_s
+
+
 def made(*names: str) -> list[Path]:
     paths = list(map(Path, names))
     for path in paths:

@@ -44,7 +44,7 @@ def test_scripts_run_to_their_last_line_and_give_a_version(
     monkeypatch.chdir(tmp_path)
     for site in "01":  # a forked script gets no arguments
         Path(f"train{site}.py").write_text(SCRIPT)
-    assert exit_code_of(["demo", "--peers", "2", "--set", "rounds.interval_s=0", "--", "python", "train{site}.py"]) == 0
+    assert exit_code_of(["demo", "--peers", "2", "--", "python", "train{site}.py"]) == 0
     out, err = capsys.readouterr()
     for site in "01":
         assert mentions(out, f"[{site}] last line of train{site}.py … Version 1 is ready: 2 members … join TICKET")

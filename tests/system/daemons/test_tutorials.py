@@ -67,14 +67,14 @@ def last_row(devices, world):
 
 @pytest.mark.usefixtures("forked_commands")
 def test_the_script_of_the_readme_learns_the_digits_of_both_sites(tmp_path, monkeypatch, capsys):
-    """Unlike the reader, the test has seeds, and no pause between rounds."""
+    """Unlike the reader, the test has seeds."""
     (script,) = blocks("README.md", "python")
     (command,) = blocks("README.md", "shell")
     monkeypatch.chdir(tmp_path)
     for site in "01":  # a forked script gets no arguments
         start = f"import sys, torch; sys.argv.append('{site}'); torch.manual_seed({site})\n"
         (tmp_path / f"train{site}.py").write_text(start + script)
-    words = command.replace("-- python train.py {site}", "--set rounds.interval_s=0 -- python train{site}.py").split()
+    words = command.replace("-- python train.py {site}", "-- python train{site}.py").split()
     assert words[0] == "murmuration"
     assert exit_code_of(words[1:]) == 0
     first, second = map(int, re.findall(r"\[[01]\] accuracy on all ten digits: (\d+)%", capsys.readouterr().out))
@@ -111,11 +111,11 @@ def test_two_scripts_survive_a_crash_and_save_one_model(devices):
     save_files(page, devices.folder)
     new, join, status, export, *stops = commands_of(page)
 
-    def start(name, words, *options):
+    def start(name, words):
         end = words.index("--")
-        devices.starts(name, *words[:end], *options, *LISTEN, "--", sys.executable, *words[end + 2 :])
+        devices.starts(name, *words[:end], *LISTEN, "--", sys.executable, *words[end + 2 :])
 
-    start("north", new, "--set", "rounds.interval_s=0.4")
+    start("north", [word.replace("interval_s=1", "interval_s=0.4") for word in new])
     start("south", [devices.printed("north", TICKET) if word == "TICKET" else word for word in join])
     pid = int(devices.printed("south", STARTS))
     devices.until(lambda: devices.status("south").round > 10)
