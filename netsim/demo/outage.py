@@ -13,7 +13,7 @@ from peer.status.device import Status
 
 KILLED_FROM, AWAY_ROUNDS = 1 / 3, 8  # killed after this share of the rounds, restarted this many rounds later
 KILLED_IN, AWAY_S = 3, 5.0  # if the number of rounds is unknown, because a script may end at any time
-SCRIPT_INTERVAL_S = 1.0  # between two rounds, because a small script would otherwise end before its site is back
+SCRIPT_INTERVAL_S = 1.0  # between two rounds, because a small script would otherwise end before its site reconnects
 
 
 class Outage:

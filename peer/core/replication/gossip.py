@@ -68,7 +68,7 @@ QUEUE_FACTOR = 1.25
 
 RESERVE_BYTES = int(QUEUE_FACTOR * MAX_BODY_BYTES)
 OWN = b""
-PROMPT_BURST, PROMPT_S = 16, 5.0  # so many local entries skip the batching, and then one in this time
+PROMPT_BURST, PROMPT_S = 16, 2.0  # so many local entries skip the batching, and then one in this time
 
 
 class PublishThrottle:

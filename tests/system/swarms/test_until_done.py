@@ -76,7 +76,7 @@ def test_no_step_of_a_version_waits_for_a_timer(monkeypatch):
             nursery.start_soon(job.submit)
         await trio.sleep(10)
         monkeypatch.setattr("peer.versions.posts.LOOK_S", 50.0)
-        while any(job.daemon.current.learning.round < 6 for job in jobs):
+        while any(job.daemon.current.learning.round < 6 for job in jobs):  # noqa: ASYNC110  # rounds raise no event
             await trio.sleep(0.1)
         await trio.sleep(3)
         assert all(job.daemon.versions.status().state == "ready" for job in jobs)

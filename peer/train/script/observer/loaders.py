@@ -91,7 +91,7 @@ def _running() -> list[Batches]:
     return [one for one in gc.get_referrers(*_with_subclasses(Batches)) if issubclass(type(one), Batches)]
 
 
-def _with_subclasses(kind: type) -> list[type]:
+def _with_subclasses(kind: type[Batches]) -> list[type[Batches]]:
     return [kind, *(one for child in kind.__subclasses__() for one in _with_subclasses(child))]
 
 
