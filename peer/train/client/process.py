@@ -129,7 +129,7 @@ class ProcessExecutor:
 
     def hurry(self) -> None:
         if self._worker is not None and self.state != "starting":
-            self._worker.send_nowait(protocol.Hurry(0))
+            self._worker.send(protocol.Hurry(0))
 
     async def over(self) -> None:
         if self._worker is not None:

@@ -170,11 +170,11 @@ class ScriptExecutor(ProcessExecutor):
     async def _end_training(self, script: WorkerProcess) -> None:
         total_rounds, self._is_over = self._config.total_rounds, True
         if self._ends_process and script is self._worker:
-            await script.send(protocol.EndTraining(0, awaits_version=True))
+            script.send(protocol.EndTraining(0, awaits_version=True))
             await trio.sleep(VERSION_WAIT_S)
         if script is self._worker and total_rounds == self._config.total_rounds:
             self._note_last_round()
-            await script.send(protocol.EndTraining(0))
+            script.send(protocol.EndTraining(0))
 
     def _command_for(self, worker: WorkerProcess, request: AnyRequest) -> protocol.RunRequest:
         return replace(super()._command_for(worker, request), position=self.swarm_position())

@@ -28,7 +28,7 @@ from peer.train.failures import describe_exit
 
 _READ_BYTES = 1 << 16
 _DRAIN_S = 0.5  # limit for reading a dead process's pipe, which its children may keep open
-_SEND_S = 0.05  # between two checks whether a command has been sent
+
 _LAUNCHER_S = 60.0  # from the end of rank 0 to that of its launcher; torchrun gives the other ranks 30 s
 _REAP_S = 5.0  # SIGKILL is immediate, except in a system call that hangs (a dead network disk)
 
@@ -106,7 +106,7 @@ class WorkerProcess:
         self._frames = protocol.FrameDecoder()
         self._answer: protocol.CommandDone | protocol.CommandFailed | None = None  # the newest one
         self._last_id = self._num_reads = 0
-        self._is_sending = False
+        self._unsent = bytearray()  # frames that the socket has not taken yet
         self._reading, self._receiving = trio.Lock(), trio.Lock()
 
     @classmethod
@@ -177,18 +177,21 @@ class WorkerProcess:
             await self._process.wait()
             nursery.cancel_scope.cancel()
 
-    def send_nowait(self, command: protocol.Command) -> None:
-        """Send a small command that has no answer. It is lost if the socket is full."""
-        if self._connection is None or self._is_sending:  # it would corrupt the frame that is being sent
-            return
-        with contextlib.suppress(OSError):
-            os.write(self._connection.socket.fileno(), protocol.encode_frame(command))
+    def send(self, command: protocol.Command) -> None:
+        """Send `command` after all earlier ones, and wait for nothing."""
+        self._unsent += protocol.encode_frame(command)
+        self._flush()
 
-    async def send(self, command: protocol.Command) -> None:
-        """Do the same as `send_nowait`, as soon as the socket is free."""
-        while self._connection is None or self._is_sending:  # noqa: ASYNC110  # rare and short
-            await trio.sleep(_SEND_S)
-        self.send_nowait(command)
+    def _flush(self) -> None:
+        """Write as much as the socket takes now."""
+        if self._connection is None or not self._unsent:
+            return
+        try:
+            del self._unsent[: os.write(self._connection.socket.fileno(), self._unsent)]
+        except BlockingIOError:
+            return
+        except OSError:  # the process is ending, but its last reports may still be unread
+            self._unsent.clear()
 
     async def end(self) -> int | None:
         """Kill the process and its descendants, read its last output, and close the pipes. Cannot be cancelled."""
@@ -232,13 +235,13 @@ class WorkerProcess:
         return why or ("closed its pipe" if self.returncode is None else describe_exit(self.returncode))
 
     async def _ask(self, command: protocol.Command, patience: SilenceTimeout) -> None:
-        frame = protocol.encode_frame(command)
+        await trio.lowlevel.checkpoint_if_cancelled()
+        self.send(command)
         while self._connection is None:
             await self._receive(patience)
-        self._is_sending = True
-        with contextlib.suppress(trio.BrokenResourceError):  # its last reports may still be unread
-            await self._connection.send_all(frame)
-        self._is_sending = False
+        while self._unsent:
+            await self._connection.wait_send_all_might_not_block()
+            self._flush()
         while self._answer is None or self._answer.id != command.id:  # the caller of another one was cancelled
             await self._receive(patience)
 
@@ -285,6 +288,7 @@ class WorkerProcess:
             self._connection = _stream_of(self._script_socket.listener.accept()[0])
             self._script_socket.close()
             return
+        self._flush()
         if not (data := await self._connection.receive_some(_READ_BYTES)):
             raise trio.BrokenResourceError
         for report in map(protocol.decode_report, self._frames.feed(bytes(data))):
