@@ -3,7 +3,8 @@
 `murmuration demo` runs `busy_script.py` with the settings of `swarm new`, rounds of a fixed length, and a limit on each
 upload. The script itself times its loop, in all rounds. `status` divides the stops into their parts, and its share of
 training must agree with the script's. Disk and memory are the peaks of a site, in model sizes. The memory is that of
-the script without mapped files. The run ends with the loops, before the version. Prints a table and one JSON line.
+the script without mapped files. `written` is a site's share of all real writes to the machine's disks, so nothing else
+should run. The run ends with the loops, before the version. Prints a table and one JSON line.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -26,6 +28,7 @@ from rich.console import Console
 from rich.table import Table
 
 from aggregation.stages.pieces import MAX_PIECES
+from benchmarks.disk_written import written_to_disks
 from peer.control.client import NoAnswerError, http_get
 from peer.core.rounds.round_time import RoundTime
 from peer.status.device import Status
@@ -41,6 +44,7 @@ class Observed:
     times: dict[tuple[str, int], RoundTime] = field(default_factory=dict)  # by site and finished rounds
     sent_bytes: dict[str, int] = field(default_factory=dict)  # by site
     disk_bytes: int = 0  # of all sites
+    written_bytes: int = 0  # to all disks of the machine
     memory_bytes: int = 0  # of one script
     num_pieces: int = 1  # the swarm's rounds in one of the script's
 
@@ -71,6 +75,8 @@ def observe(given: argparse.Namespace, folder: Path) -> Observed:
     script += [given.parameters, given.steps, given.rounds, given.step_s, folder]
     command = [Path(sys.executable).with_name("murmuration"), "demo", *options, "--", *script]
     found, used_before = Observed(), shutil.disk_usage(folder).used
+    os.sync()
+    written_before = written_to_disks()
     with subprocess.Popen(list(map(str, command)), cwd=folder, stdout=sys.stderr) as demo:
         while len(timed_rounds(folder)) < given.sites * given.rounds:
             if demo.poll() is not None:
@@ -79,6 +85,7 @@ def observe(given: argparse.Namespace, folder: Path) -> Observed:
             for device in folder.glob("demo/peers/*/"):
                 found.look_at(device)
             found.disk_bytes = max(found.disk_bytes, shutil.disk_usage(folder).used - used_before)
+        found.written_bytes = written_to_disks() - written_before
         demo.send_signal(signal.SIGINT)
     return found
 
@@ -98,6 +105,7 @@ def figures_of(given: argparse.Namespace, folder: Path) -> dict[str, float]:
         "seconds a round": all_s / len(rounds),
         "sent": sum(found.sent_bytes.values()) / given.sites / model_bytes,
         "disk": found.disk_bytes / given.sites / model_bytes,
+        "written": found.written_bytes / given.sites / model_bytes,
         "memory": found.memory_bytes / model_bytes,
     }
 

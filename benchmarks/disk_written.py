@@ -16,6 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import psutil
 from rich.console import Console
 from rich.table import Table
 
@@ -48,6 +49,12 @@ def measure(seconds: float, folder: Path) -> dict[str, float]:
     rates = {f"{name}_bytes_per_s": (after[name] - before[name]) / lasted_s for name in pids}
     total = sum(rates.values())
     return {**rates, "rounds_per_s": rounds / lasted_s, "gb_a_day": total * DAY_S / 1e9}
+
+
+def written_to_disks() -> int:
+    """Return the bytes that the machine's disks have written so far. That includes the pages of mapped files."""
+    counters = psutil.disk_io_counters()
+    return counters.write_bytes if counters else 0
 
 
 def _written(pids: dict[str, int]) -> dict[str, int]:

@@ -12,7 +12,8 @@ parameters (25 M, 100 MB) after each local step. The first round does not count.
     hash_per_hivemind  CPU seconds of SHA-256 alone, for the sent and the received model, of those of hivemind
     peak_per_model     most memory that the trainer had, without that of an idle one, in models (float32)
     change_per_half    bytes of a change without its squares, of those of the whole model in half precision
-    written_per_model  bytes written to files, in models (float32)
+    written_per_model  bytes written to files, in models (float32); it lacks mapped files
+    disk_per_model     bytes that have reached the machine's disks, in models; it includes other programs
 
 With `--adam`, the step is that of `swarm new`, so every fourth round shares squares. The plain local step is then
 that of torch's fused Adam, which is its fastest.
@@ -49,6 +50,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import large_task
+from benchmarks.disk_written import written_to_disks
 from benchmarks.large_hivemind import measure_hivemind
 from netsim.local_swarm import LocalDaemon
 from peer.config.net_settings import DiscoverySettings, NetSettings, ReachSettings
@@ -217,6 +219,7 @@ class Round(NamedTuple):
     written_bytes: float
     peak_bytes: int
     change_bytes: int  # of the first round; 0: the swarm sends whole models
+    disk_bytes: float
 
 
 class Choices(NamedTuple):
@@ -235,11 +238,14 @@ def measure(side: int, rounds: int, devices: int, folder: Path, choices: Choices
         wait_for_rounds(daemons, 1)
         change_bytes = max((path.stat().st_size for path in daemons[0].folder.rglob("changes/newest")), default=0)
         before, began = [_usage(daemon) for daemon in daemons], time.monotonic()
+        disk_before = written_to_disks()
         wait_for_rounds(daemons, 1 + rounds)
+        disk_bytes = (written_to_disks() - disk_before) / len(daemons) / rounds
         after, wall_s = [_usage(daemon) for daemon in daemons], time.monotonic() - began
     spent = [[b - a for a, b in zip(*pair, strict=True)] for pair in zip(before, after, strict=True)]
     daemon_s, trainer_s, written, _ = (sum(column) / len(daemons) / rounds for column in zip(*spent, strict=True))
-    return Round(wall_s / rounds, daemon_s, trainer_s, written, max(usage.peak_bytes for usage in after), change_bytes)
+    peak_bytes = max(usage.peak_bytes for usage in after)
+    return Round(wall_s / rounds, daemon_s, trainer_s, written, peak_bytes, change_bytes, disk_bytes)
 
 
 @contextmanager
@@ -357,6 +363,7 @@ def ratios(found: Round, step: Cost, exchange: Cost, side: int, hivemind_cpu_s: 
         "peak_per_model": (found.peak_bytes - idle) / model_bytes,
         "change_per_half": found.change_bytes / (model_bytes / 2),
         "written_per_model": found.written_bytes / model_bytes,
+        "disk_per_model": found.disk_bytes / model_bytes,
         "transfer_mb_per_cpu_s": 2 * model_bytes / MB / found.daemon_cpu_s,
     }
 

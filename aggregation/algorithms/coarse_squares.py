@@ -9,86 +9,103 @@ Each tensor is treated separately. Its *size* is the mean of its squares.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
-from aggregation.param_space import ParamSpace
+from aggregation.param_space import ParamSpace, Segment
 from aggregation.vector_pool import PIECE_ENTRIES, in_pieces
 
 # B nodes, M members of a mix with the local one first, D entries of the model, E entries of a tensor, U its units,
-# I inputs of a unit
+# I inputs of a unit, C entries of a piece
 
 SMALL = 0.03  # of a tensor's size
 OCTAVES = 4  # squares are powers of 16, so their roots are powers of 4
 ROUNDING_GAIN = 1.35  # the mean factor of that rounding, (4 − 1/4) / ln 16, which would shorten all steps
+FRACTION_BITS = 23  # of a float32, below the eight of its exponent
 MAX_EXPONENT = 120  # of 2, within the normal numbers of float32
 MAX_RATIO = 200.0  # of a size to the median; a bound of 30 weakens a class that only one small site has
 FAULTY_RATIO = 1000.0  # beyond it, a mistake is likelier than a rare class
 MIN_KEPT = 0.01  # of the local squares, so that no message makes a step more than ten times as long
 
 
-def rounded(squares: Tensor, octaves: int) -> Tensor:
+def rounded(squares: Tensor, octaves: int, out: Tensor | None = None) -> Tensor:
     """Round to the nearest power of 2^`octaves`, which must be 1, 2, 4 or 8. Zeros stay.
 
     The bits of a positive float32 rise with its logarithm, and rounding them is five times as fast as `log2`.
     """
     one, middle, power = (_bits_of(2.0**exponent) for exponent in (0, octaves / 2, octaves))
     step = power - one
-    powers = torch.empty_like(squares)
+    powers = torch.empty_like(squares, dtype=torch.float32) if out is None else out
     if kernels.on_entries("nearest_powers", (squares, powers), (middle, step, 2.0**MAX_EXPONENT)):
         return powers
     bits = squares.clamp(2.0**-MAX_EXPONENT, 2.0**MAX_EXPONENT).float().view(torch.int32)
     bits.add_(step - middle).bitwise_and_(-step).add_(one)
-    return bits.view(torch.float32).mul_(squares.sign().relu_())
+    return powers.copy_(bits.view(torch.float32).mul_(squares.sign().relu_()))
 
 
 def _bits_of(value: float) -> int:
     return int.from_bytes(struct.pack(">f", value))
 
 
-def coarse(squares_BD: Tensor, space: ParamSpace) -> Tensor:
-    """Return the squares that may leave a site. A withheld one is 0."""
-    coarse_BD = disclosed(squares_BD, space)
-    for piece in in_pieces(slice(0, space.width)):
-        coarse_BD[:, piece] = rounded(coarse_BD[:, piece], OCTAVES)
+def exponents_of(powers: Tensor) -> Tensor:
+    """Return a byte for each float32 that is 0 or a power of 2."""
+    exponents = torch.empty_like(powers, dtype=torch.uint8)
+    if not kernels.on_entries("exponents_of", [powers[None]], exponents=exponents):
+        exponents.copy_(powers.view(torch.int32) >> FRACTION_BITS)
+    return exponents
+
+
+def powers_of_two(exponents: Tensor) -> Tensor:
+    """Undo `exponents_of`."""
+    powers = torch.empty_like(exponents, dtype=torch.float32)
+    if not kernels.on_entries("powers_of_two", [powers[None]], exponents=exponents):
+        powers.view(torch.int32).copy_(exponents).bitwise_left_shift_(FRACTION_BITS)
+    return powers
+
+
+def coarse(squares_BD: Tensor, space: ParamSpace, out: Tensor | None = None) -> Tensor:
+    """Return the squares that may leave a site. A withheld one is 0. `out` may be the input."""
+    coarse_BD = torch.empty_like(squares_BD) if out is None else out
+    for segment in space.segments:
+        for piece, kept_BC in disclosed(squares_BD, segment):
+            rounded(kept_BC, OCTAVES, out=coarse_BD[:, piece])
     return coarse_BD
 
 
-def disclosed(squares_BD: Tensor, space: ParamSpace) -> Tensor:
-    """Return the `coarse` squares before their rounding.
+def disclosed(squares_BD: Tensor, segment: Segment) -> Iterator[tuple[slice, Tensor]]:
+    """Yield the `coarse` squares of one tensor before their rounding, in pieces with their columns.
 
     Rounding does not hide a record of zeros and ones, and at a small site its unit is not small. So each unit below
     the tensor's size gets the mean pattern of all units.
     """
-    kept_BD = torch.empty_like(squares_BD)
-    for segment in (one for one in space.segments if one.size):
-        num_units = segment.shape[0] if segment.shape else 1
-        squares_BUI = squares_BD[:, segment.span].reshape(len(squares_BD), num_units, -1)
-        _disclose(squares_BUI, kept_BD[:, segment.span].view(squares_BUI.shape))
-    return kept_BD
-
-
-def _disclose(squares_BUI: Tensor, kept_BUI: Tensor) -> None:
-    """Write the `disclosed` squares of one tensor to `kept_BUI`."""
-    _, num_units, num_inputs = squares_BUI.shape
+    if not segment.size:
+        return
+    num_units = segment.shape[0] if segment.shape else 1
+    num_inputs = segment.size // num_units
+    squares_BUI = squares_BD[:, segment.span].reshape(len(squares_BD), num_units, num_inputs)
     unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
     size_B11 = unit_BU1.mean(dim=1, keepdim=True)
     pattern_B1I = squares_BUI.mean(dim=1, keepdim=True)  # of all units
-    small_B11 = SMALL * size_B11
-    vectors = squares_BUI, unit_BU1, pattern_B1I, kept_BUI
-    if kernels.on_entries("disclose", vectors, (size_B11, small_B11, ROUNDING_GAIN, num_inputs)):
-        return
     num_at_once = max(1, PIECE_ENTRIES // num_inputs)  # so that the passes stay in the cache
-    for units in (slice(first, first + num_at_once) for first in range(0, num_units, num_at_once)):
-        some_BUI, unit_of_some_BU1 = kept_BUI[:, units], unit_BU1[:, units]
-        torch.mul(unit_of_some_BU1 / size_B11, pattern_B1I, out=some_BUI)
-        torch.where(unit_of_some_BU1 < size_B11, some_BUI, squares_BUI[:, units], out=some_BUI)
-        some_BUI.mul_(some_BUI.minimum(unit_of_some_BU1).ge_(small_B11)).div_(ROUNDING_GAIN)
+    for first in range(0, num_units, num_at_once):
+        units, start = slice(first, first + num_at_once), segment.offset + first * num_inputs
+        kept_BC = _disclosed_units(squares_BUI[:, units], unit_BU1[:, units], pattern_B1I, size_B11).flatten(1)
+        yield slice(start, start + kept_BC.shape[1]), kept_BC
 
 
-def bounded_mean(members: Sequence[Tensor], w_BM: Tensor) -> Tensor:
-    """Return the weighted mean [B, E] of the members' squares of one tensor.
+def _disclosed_units(squares_BUI: Tensor, unit_BU1: Tensor, pattern_B1I: Tensor, size_B11: Tensor) -> Tensor:
+    kept_BUI, small_B11 = torch.empty_like(squares_BUI), SMALL * size_B11
+    vectors = squares_BUI, unit_BU1, pattern_B1I, kept_BUI
+    if not kernels.on_entries("disclose", vectors, (size_B11, small_B11, ROUNDING_GAIN, kept_BUI.shape[2])):
+        torch.mul(unit_BU1 / size_B11, pattern_B1I, out=kept_BUI)
+        torch.where(unit_BU1 < size_B11, kept_BUI, squares_BUI, out=kept_BUI)
+        kept_BUI.mul_(kept_BUI.minimum(unit_BU1).ge_(small_B11)).div_(ROUNDING_GAIN)
+    return kept_BUI
+
+
+def bounded_mean(members: Sequence[Tensor], w_BM: Tensor, out: Tensor | None = None) -> Tensor:
+    """Return the weighted mean [B, E] of the members' squares of one tensor. `out` may be one of them.
 
     Its size is at most `MAX_RATIO` times the median, because larger squares are scaled down.
     A member beyond `FAULTY_RATIO`, in either direction, also loses weight.
@@ -105,10 +122,14 @@ def bounded_mean(members: Sequence[Tensor], w_BM: Tensor) -> Tensor:
     scale_BM = (MAX_RATIO / ratio_BM).clamp_max(1.0)
     trusted_BM = w_BM * (FAULTY_RATIO / ratio_BM.maximum(1 / ratio_BM)).clamp_max(1.0)
     factor_BM = (scale_BM * trusted_BM / trusted_BM.nansum(dim=1, keepdim=True)).nan_to_num()
-    mean_BE = torch.zeros_like(members[0])
-    for squares_BE, factor_B in zip(members, factor_BM.to(mean_BE).unbind(1), strict=True):
-        for piece in in_pieces(slice(0, mean_BE.shape[1])):  # in a fixed order, so that empty slots change no bit
-            mean_BE[:, piece] += factor_B[:, None] * squares_BE[:, piece]
+    mean_BE = torch.empty_like(members[0]) if out is None else out
+    factors = factor_BM.to(mean_BE).split(1, dim=1)
+    for piece in in_pieces(slice(0, mean_BE.shape[1])):
+        sum_BC = torch.zeros_like(mean_BE[:, piece])
+        for squares_BE, factor_B1 in zip(members, factors, strict=True):  # in order, so that empty slots change no bit
+            if not kernels.on_entries("add_share", (sum_BC, squares_BE[:, piece]), (factor_B1,)):
+                sum_BC += factor_B1 * squares_BE[:, piece]
+        mean_BE[:, piece] = sum_BC
     return mean_BE
 
 

@@ -100,10 +100,10 @@ class SharedSquares(Gossip):
             received = inbox.channels["s"].columns(span)
             for part in (segment.span for segment in bundle.segments):
                 last_BE = shared_BC[:, part]
-                mean_BE = bounded_mean(
-                    [own_BC[:, part], *_slots(received.columns(part), has_squares_BK, last_BE)], w_BM
-                )
+                members = [own_BC[:, part], *_slots(received.columns(part), has_squares_BK, last_BE)]
+                mean_BE = bounded_mean(members, w_BM, out=last_BE if has_any_B.all() else None)
                 last_BE.copy_(_chosen(has_any_B, mean_BE, last_BE))
+                del members  # before the next ones are made
             release_files()
         st[SUMMED_FOR] = (st[STEPS] + 1).where(has_any_B.cpu(), st.state(SUMMED_FOR, st[STEPS].cpu()))
 
@@ -120,11 +120,12 @@ class SharedSquares(Gossip):
         own_part_B1 = own_part_B1 * is_held_B[:, None].to(filled_B1)
         for span, bundle in ctx.space.bundles:
             shared_BC, local_BC = st.resting(SHARED)[:, span], self.local_squares(st, span)
-            vectors = shared_BC, local_BC, disclosed(local_BC, bundle), st[SQUARES][:, span], st[ADDED][:, span]
-            for part in (segment.span for segment in bundle.segments):
-                numbers = least_share(shared_BC[:, part], local_BC[:, part]), own_part_B1, filled_B1
-                for piece in in_pieces(part):
-                    _pass_to_adam([one[:, piece] for one in vectors], numbers, gets_them_B)
+            vectors = shared_BC, local_BC, st[SQUARES][:, span], st[ADDED][:, span]
+            for segment in bundle.segments:
+                numbers = least_share(shared_BC[:, segment.span], local_BC[:, segment.span]), own_part_B1, filled_B1
+                for piece, kept_BC in disclosed(local_BC, segment):
+                    _pass_to_adam([kept_BC, *(one[:, piece] for one in vectors)], numbers, gets_them_B)
+            release_files()
             del local_BC, vectors  # before the next ones are made
         st[MIXED_AT] = st[STEPS].where(gets_them_B, st[MIXED_AT])
         st[SUMMED_FOR] = torch.zeros_like(st[SUMMED_FOR])
@@ -147,7 +148,8 @@ class SharedSquares(Gossip):
         has_trained_B = (_steps_since_mix(st) > 0) & ~has_sum(st)
         if not has_trained_B.any():
             return shared_BC
-        return _chosen(has_trained_B, coarse(self.local_squares(st, span), bundle), shared_BC)
+        local_BC = self.local_squares(st, span)
+        return _chosen(has_trained_B, coarse(local_BC, bundle, out=local_BC), shared_BC)
 
     def _left_after(self, steps_B: Tensor) -> Tensor:
         """Return the share of Adam's mean that is left after these steps, float64 [B, 1]."""
@@ -173,7 +175,7 @@ def _pass_to_adam(vectors: Sequence[Tensor], numbers: Sequence[Tensor], gets_the
     """
     if kernels.on_entries("pass_to_adam", vectors, numbers):
         return
-    shared_BC, local_BC, disclosed_BC, squares_BC, added_BC = vectors
+    disclosed_BC, shared_BC, local_BC, squares_BC, added_BC = vectors
     least_B1, own_part_B1, filled_B1 = numbers
     share_BC = disclosed_BC.le_(0.0).clamp_min_(least_B1)  # as numbers, because torch is slow with masks
     used_BC = share_BC.mul_(local_BC).clamp_min_(shared_BC).clamp_min_(local_BC * own_part_B1)
@@ -186,8 +188,8 @@ def _slots(received: Values, has_squares_BK: Tensor, last_BE: Tensor) -> Iterato
     for slot in range(received.shape[1]):
         squares_BE = torch.empty_like(last_BE)
         for piece in in_pieces(slice(0, last_BE.shape[1])):
-            sent_BC = received.slot(slot, piece, last_BE.device).clamp_min(0.0)
-            squares_BE[:, piece] = _chosen(has_squares_BK[:, slot], sent_BC, last_BE[:, piece])
+            sent_BC = received.slot(slot, piece, last_BE.device)
+            squares_BE[:, piece].copy_(_chosen(has_squares_BK[:, slot], sent_BC, last_BE[:, piece])).clamp_min_(0.0)
         yield squares_BE
 
 

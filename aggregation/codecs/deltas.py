@@ -33,7 +33,7 @@ from aggregation.vector_pool import empty_like, in_pieces, release_files
 
 # B nodes, D entries of the model, P rounded parameters, M blocks, C entries of a piece
 
-BLOCK, LEVELS = 64, 7  # as in kernels.c
+BLOCK, LEVELS = 64, 7  # as in changes.c
 MAX_HALF = 65_504.0
 PIECE_ENTRIES = 1 << 21  # enough for several threads
 NAME_ENTRIES = 1024  # whose bits are added up before they are hashed

@@ -1,56 +1,7 @@
 /* The passes of mixing rules over float32 vectors. Each reads a vector once, and gives the bits of the torch code named
 at it. A pass returns 0 if it meets NaN or infinity, or cannot do the work. The caller then uses torch. */
 
-#include <math.h>
-#include <pthread.h>
-#include <stdint.h>
-#include <stdlib.h>
-#include <string.h>
-#include <sys/mman.h>
-#include <unistd.h>
-#if defined(__AVX2__) && defined(__FMA__)
-#include <immintrin.h>
-#define IS_AVX2 1
-#endif
-
-typedef float vec __attribute__((vector_size(32), aligned(4)));
-typedef int32_t ivec __attribute__((vector_size(32), aligned(4)));
-typedef double dvec __attribute__((vector_size(32), aligned(8)));
-#define AT(p) (*(vec *)(p))
-#define WIDE(p) (*(dvec *)(p))
-#define EACH(i, to) for (int64_t i = 0; i < (to); i++)
-
-enum {
-    LANES = 8,
-    TILE = 8 * LANES,     /* columns that stay in registers */
-    BLOCK = 1024,         /* `stats.BLOCK` */
-    STRIPE = 16 * BLOCK,  /* columns of one job */
-    PER_THREAD = 1 << 20, /* a thread is started for this many entries */
-    LONG_ROW = 1 << 18,   /* a result of this many columns often has new pages */
-    MAX_THREADS = 64,
-    MAX_SLOTS = 1024, /* `kernels.MAX_SLOTS` */
-};
-
-/* The argument of every pass: a piece of B nodes with K slots of W columns. `kernels._run` writes it. Strides count floats. */
-typedef struct {
-    int64_t K, width, threads;
-    void *out; /* contiguous, for all pieces unless the pass states otherwise */
-    union {
-        const double *a; /* of `mean` and `exact_mean`: the coefficients of all nodes */
-        struct {         /* of `middle` */
-            const int32_t *wires;
-            int64_t num_wires, trim;
-        };
-    };
-    const uint8_t *ok; /* [K] for all nodes */
-    int64_t top, left, B, W;
-    const float *own;
-    int64_t own_stride;
-    const int64_t *rows; /* [B][K]: the row of a slot's matrix that a node reads. NULL: node b reads row b */
-    int64_t num_rows, stride, step;
-    int64_t is_listed; /* whether `slots` has each slot's matrix. Otherwise they follow the first one, `step` apart */
-    const float *slots[];
-} neighbourhood;
+#include "kernels.h"
 
 static inline const float *own_of(const neighbourhood *h, int64_t b) { return h->own + b * h->own_stride; }
 static inline float *out_of(const neighbourhood *h, int64_t b) { return (float *)h->out + (h->top + b) * h->width + h->left; }
@@ -61,9 +12,6 @@ static inline const float *slot_of(const neighbourhood *h, int64_t b, int64_t k)
     if (!is_ok(h, b, k)) return own_of(h, b);
     return h->slots[h->is_listed ? k : 0] + k * h->step + (h->rows ? h->rows[b * h->K + k] : b) * h->stride;
 }
-
-static inline int64_t fewer(int64_t a, int64_t b) { return a < b ? a : b; }
-static inline vec all(float a) { return (vec){a, a, a, a, a, a, a, a}; }
 
 #ifdef IS_AVX2
 static inline vec fma8(vec a, vec b, vec c) { return _mm256_fmadd_ps(a, b, c); }
@@ -91,9 +39,6 @@ static inline int32_t is_finite(vec zeros) {
 
 /* Threads ------------------------------------------------------------------------------------------------------------ */
 
-/* A job is one stripe of one node. Jobs are independent, so the number of threads changes no bit. */
-typedef int32_t (*job)(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to);
-
 typedef struct {
     const neighbourhood *h;
     job run;
@@ -112,7 +57,7 @@ static void *work(void *given) {
     return NULL;
 }
 
-static int32_t in_threads(const neighbourhood *h, job run, const void *with) {
+int32_t in_threads(const neighbourhood *h, job run, const void *with) {
     EACH(i, h->rows ? h->B * h->K : 0) if (h->rows[i] < 0 || h->rows[i] >= h->num_rows) return 0;
     jobs j = {h, run, with, 0, 0};
     pthread_t others[MAX_THREADS];
@@ -230,176 +175,6 @@ int32_t exact_mean(const neighbourhood *h) {
     return in_threads(h, exact_mean_job, NULL);
 }
 
-/* The changes of `codecs.deltas`. The compiler vectorizes the loops over one block ------------------------------------- */
-
-enum { CHANGE_BLOCK = 64, LEVELS = 7, MAX_HALF = 0x477fe000, MIN_NORMAL_HALF = 113 << 23, SIGN = INT32_MIN };
-
-/* `kernels._change` writes it. A pointer that a pass does not need is NULL. */
-typedef struct {
-    int64_t num, threads, adds_error;
-    float *x, *error;
-    const float *base;
-    uint16_t *values;
-    float *scale;
-    uint8_t *levels;
-} change;
-
-static inline int32_t bits_of(float a) { return ((union { float f; int32_t i; }){.f = a}).i; }
-static inline float float_of(int32_t a) { return ((union { int32_t i; float f; }){.i = a}).f; }
-
-/* Round to float16, and write the bits of that. Adding 2^13 times the entry's power of two drops the further digits. */
-static inline float in_half(float a, int32_t *half) {
-    int32_t sign = bits_of(a) & SIGN, size = bits_of(a) & ~SIGN;
-    size = size < MAX_HALF ? size : MAX_HALF;
-    int32_t power = size & 0x7f800000;
-    power = power > MIN_NORMAL_HALF ? power : MIN_NORMAL_HALF;
-    float large = float_of(power + (13 << 23)), sum = float_of(size) + large;
-    *half = (int32_t)((uint32_t)sign >> 16) | (((power - MIN_NORMAL_HALF) >> 13) + bits_of(sum) - bits_of(large));
-    return float_of(bits_of(sum - large) | sign);
-}
-
-static inline __attribute__((always_inline)) void round_block(const change *c, int64_t at, int64_t num) {
-    float exact[CHANGE_BLOCK], v[CHANGE_BLOCK];
-    int32_t q[CHANGE_BLOCK] = {0}, half[CHANGE_BLOCK];
-    float *restrict x = c->x + at, *restrict error = c->error + at;
-    if (c->adds_error) EACH(i, num) exact[i] = x[i] + error[i];
-    else EACH(i, num) exact[i] = x[i];
-    if (c->base) {
-        const float *base = c->base + at;
-        int32_t most = 0;
-        EACH(i, num) {
-            int32_t size = bits_of(v[i] = exact[i] - base[i]) & ~SIGN;
-            most = size > most ? size : most;
-        }
-        float m = float_of(most), divisor = most ? m : 1, whole = 12582912; /* 1.5 * 2^23 has no digits after the point */
-        EACH(i, num) q[i] = (int32_t)(v[i] / divisor * LEVELS + whole - whole);
-        EACH(i, num) v[i] = in_half(base[i] + (float)q[i] / LEVELS * m, half + i);
-        if (c->scale) {
-            uint8_t *restrict levels = c->levels + at / 2;
-            c->scale[at / CHANGE_BLOCK] = m;
-            EACH(i, CHANGE_BLOCK / 2) levels[i] = (q[2 * i] & 15) | (q[2 * i + 1] & 15) << 4;
-        }
-    } else EACH(i, num) v[i] = in_half(exact[i], half + i);
-    uint16_t *values = c->values;
-    if (values) EACH(i, num) values[at + i] = half[i];
-    else if (c->adds_error) EACH(i, num) error[i] = exact[i] - v[i], x[i] = v[i];
-    else EACH(i, num) error[i] += exact[i] - v[i], x[i] = v[i];
-}
-
-static inline __attribute__((always_inline)) void add_block(const change *c, int64_t at, int64_t num) {
-    int32_t q[CHANGE_BLOCK], half;
-    const uint8_t *levels = c->levels + at / 2;
-    const float *restrict base = c->base + at;
-    float *restrict out = c->x + at, m = c->scale[at / CHANGE_BLOCK];
-    EACH(i, CHANGE_BLOCK / 2) q[2 * i] = ((levels[i] & 15) ^ 8) - 8, q[2 * i + 1] = ((levels[i] >> 4) ^ 8) - 8;
-    EACH(i, num) out[i] = in_half(base[i] + (float)q[i] / LEVELS * m, &half);
-}
-
-static int32_t round_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
-    for (; from + CHANGE_BLOCK <= to; from += CHANGE_BLOCK) round_block(with, from, CHANGE_BLOCK);
-    if (from < to) round_block(with, from, to - from);
-    return 1;
-}
-
-static int32_t add_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
-    for (; from + CHANGE_BLOCK <= to; from += CHANGE_BLOCK) add_block(with, from, CHANGE_BLOCK);
-    if (from < to) add_block(with, from, to - from);
-    return 1;
-}
-
-/* `in_threads` counts K + 1 vectors to choose the number of threads. */
-static int32_t run_change(const change *c, job run) {
-    return in_threads(&(neighbourhood){.K = 7, .threads = c->threads, .B = 1, .W = c->num}, run, c);
-}
-
-int32_t round_change(const change *c) { return run_change(c, round_job); }
-int32_t add_change(const change *c) { return run_change(c, add_job); }
-
-/* The shared squares of one node. The compiler vectorizes the loops ---------------------------------------------------- */
-
-/* `kernels.on_entries` writes it. Each pass names its vectors and its numbers. */
-typedef struct {
-    int64_t num, threads;
-    float *vectors[5];
-    double numbers[4];
-} entries;
-
-#define SPAN(i) for (int64_t i = from; i < to; i++)
-
-/* `is_a ? a : b` without a branch, which would keep a loop from being vectorized. */
-static inline float either(int32_t is_a, float a, float b) { return float_of((bits_of(a) & -is_a) | (bits_of(b) & (is_a - 1))); }
-
-/* `torch.maximum`, which keeps NaN. */
-static inline float larger(float a, float b) { return either((a > b) | (a != a), a, b); }
-
-/* `SharedSquares.local_squares` */
-static int32_t local_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
-    const entries *e = with;
-    float *restrict squares = e->vectors[0], *restrict added = e->vectors[1], *restrict out = e->vectors[2];
-    float left = e->numbers[0], filled = e->numbers[1], precision = e->numbers[2];
-    int32_t fine = 1;
-    SPAN(i) {
-        out[i] = larger(squares[i] - added[i] * left, precision * squares[i]) / filled;
-        fine &= out[i] - out[i] == 0;
-    }
-    return fine;
-}
-
-/* `coarse_squares._disclose` */
-static int32_t disclose_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
-    const entries *e = with;
-    float size = e->numbers[0], small = e->numbers[1], gain = e->numbers[2];
-    for (int64_t inputs = e->numbers[3], first = from / inputs * inputs; first < to; first += inputs) {
-        float *restrict squares = e->vectors[0] + first, *restrict pattern = e->vectors[2], *restrict out = e->vectors[3] + first;
-        float unit = e->vectors[1][first / inputs], factor = unit < size ? unit / size : 1;
-        const float *source = unit < size ? pattern : squares;
-        for (int64_t i = from > first ? from - first : 0, end = fewer(inputs, to - first); i < end; i++) {
-            float shown = factor * source[i];
-            out[i] = shown * either((shown >= small) & (unit >= small), 1, 0) / gain;
-        }
-    }
-    return 1;
-}
-
-/* `coarse_squares.rounded` */
-static int32_t powers_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
-    const entries *e = with;
-    float *restrict squares = e->vectors[0], *restrict out = e->vectors[1];
-    int32_t one = bits_of(1), middle = e->numbers[0], step = e->numbers[1], low = bits_of(1 / e->numbers[2]), high = bits_of(e->numbers[2]);
-    int32_t fine = 1;
-    SPAN(i) {
-        int32_t bits = bits_of(squares[i]), within = bits < low ? low : bits > high ? high : bits;
-        out[i] = either(bits > 0, float_of(((within + (step - middle)) & -step) + one), 0);
-        fine &= squares[i] == squares[i];
-    }
-    return fine;
-}
-
-/* `shared_squares._pass_to_adam` */
-static int32_t adam_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
-    const entries *e = with;
-    float *restrict shared = e->vectors[0], *restrict local = e->vectors[1], *restrict disclosed = e->vectors[2];
-    float *restrict squares = e->vectors[3], *restrict added = e->vectors[4];
-    float least = e->numbers[0], own_part = e->numbers[1], filled = e->numbers[2];
-#pragma GCC ivdep
-    SPAN(i) {
-        float own = local[i], share = larger(either(disclosed[i] <= 0, 1, 0), least);
-        float used = larger(larger(share * own, shared[i]), own * own_part);
-        squares[i] = used * filled;
-        added[i] = (used - own) * filled;
-    }
-    return 1;
-}
-
-static int32_t run_entries(const entries *e, job run) {
-    return in_threads(&(neighbourhood){.K = 3, .threads = e->threads, .B = 1, .W = e->num}, run, e);
-}
-
-int32_t local_squares(const entries *e) { return run_entries(e, local_job); }
-int32_t disclose(const entries *e) { return run_entries(e, disclose_job); }
-int32_t nearest_powers(const entries *e) { return run_entries(e, powers_job); }
-int32_t pass_to_adam(const entries *e) { return run_entries(e, adam_job); }
-
 /* The squared lengths of `stats._add_lengths` -------------------------------------------------------------------------- */
 
 /* The sum of a block's squared differences. The second half is added to the first, until one number remains. */
@@ -506,7 +281,7 @@ int32_t middle(const neighbourhood *h) { return in_threads(h, middle_job, NULL);
 /* Whether this processor has the instructions that this file is compiled for. */
 int32_t runs_here(void) {
 #if defined(__x86_64__)
-    return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
+    return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma") && __builtin_cpu_supports("f16c");
 #else
     return 1;
 #endif

@@ -1,4 +1,8 @@
-"""Calls the C code in `kernels.c`, which does the passes of mixing and rounding over float32 vectors on the CPU.
+"""Calls the C code in this folder, which does passes over float32 vectors on the CPU.
+
+    kernels.c    mixing rules
+    changes.c    the rounding of changes
+    entries.c    Adam, momentum, the running mean and shared squares
 
 Each function returns None or False if C cannot do the work, also for NaN and infinity. The caller then uses torch,
 which gives the same bits. The C code uses as many threads as torch, and their number changes no bit.
@@ -30,7 +34,7 @@ _library: ctypes.CDLL | None = None
 
 
 def use(library: ctypes.CDLL | None) -> None:
-    """Use this compiled `kernels.c` from now on. With None, torch does all the work."""
+    """Use this compiled library from now on. With None, torch does all the work."""
     global _library
     _library = library
 
@@ -75,16 +79,32 @@ def _change(num_entries: int, *fields: int) -> bytes:
     return array("q", (num_entries, torch.get_num_threads(), *fields)).tobytes()
 
 
-def on_entries(name: str, vectors: Sequence[Tensor], numbers: Sequence[Tensor | float]) -> bool:
-    """Run the pass `name` over the entries of the first vector. The C code lists the `vectors` and `numbers` of each.
+def takes_entries(*vectors: Tensor) -> bool:
+    """Return whether `on_entries` accepts these vectors. The first axis is that of the nodes, and C does only one."""
+    is_possible = _library is not None and vectors[0].shape[0] == 1
+    return is_possible and all(_is_plain(one) and one.is_contiguous() for one in vectors)
 
-    The first axis of all tensors is that of the nodes, and C does only a single node.
+
+def on_entries(
+    name: str,
+    vectors: Sequence[Tensor],
+    numbers: Sequence[Tensor | float] = (),
+    *,
+    exponents: Tensor | None = None,
+    models: Sequence[Tensor] = (),
+) -> bool:
+    """Run the pass `name` over the entries of the first vector. `entries.c` lists the `vectors` and `numbers` of each.
+
+    `exponents` is a further, last vector of bytes. `models` are the changed vectors whose norm or name may be cached.
     """
-    if _library is None or len(vectors[0]) != 1 or not all(_is_plain(one) and one.is_contiguous() for one in vectors):
+    if not takes_entries(*vectors) or not (exponents is None or exponents.is_contiguous()):
         return False
-    pointers = array("q", (*(one.data_ptr() for one in vectors), 0, 0, 0)[:5])
-    given = array("q", (vectors[0].numel(), torch.get_num_threads())).tobytes() + pointers.tobytes()
-    return bool(getattr(_library, name)(given + array("d", (*map(float, numbers), 0)[:4]).tobytes()))
+    for model in models:
+        torch.autograd.graph.increment_version(model)
+    pointers = [one.data_ptr() for one in (*vectors, exponents) if one is not None]
+    given = array("q", (vectors[0].numel(), torch.get_num_threads(), *pointers, 0, 0, 0)[:7])
+    factors = array("d", (*map(float, numbers), 0, 0, 0, 0)[:4])
+    return bool(getattr(_library, name)(given.tobytes() + factors.tobytes()))
 
 
 def lengths(h: Neighbourhood, block: int) -> Tensor | None:

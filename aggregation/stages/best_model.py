@@ -37,6 +37,7 @@ from typing import cast
 
 from aggregation.features import Features
 from aggregation.lazy_torch import Tensor, torch
+from aggregation.mixers import kernels
 from aggregation.neighbourhood import Ctx, HeldOutEvaluator
 from aggregation.param_space import ParamSpace
 from aggregation.stages.base import Stage
@@ -44,7 +45,7 @@ from aggregation.stages.momentum import LAST_MEAN, NEXT_ROUND, momentum_at
 from aggregation.store import ITERATE, Store
 from aggregation.vector_pool import in_pieces, release_files
 
-# B nodes, D entries of the model
+# B nodes, D entries of the model, C entries of a piece
 
 VOTES = "held_out_votes"
 WARM_UP = 8  # rounds before a model without votes is averaged, because early models are soon outdated
@@ -148,8 +149,10 @@ def _keep_mean(st: Store, rounds: float) -> None:
     rate_B1 = (WARM_UP / (st[MIXES] + 1)).clamp(1 / rounds, 1.0)[:, None]
     st[MIXES] += 1
     for piece in in_pieces(slice(0, x_BD.shape[1])):
-        iterate_BD[:, piece] = x_BD[:, piece]
-        x_BD[:, piece] = mean_BD[:, piece].lerp_(x_BD[:, piece], rate_B1)
+        x_BC, iterate_BC, mean_BC = vectors = [one[:, piece] for one in (x_BD, iterate_BD, mean_BD)]
+        if not kernels.on_entries("keep_mean", vectors, (rate_B1,), models=[x_BC, iterate_BC]):
+            iterate_BC.copy_(x_BC)
+            x_BC.copy_(mean_BC.lerp_(x_BC, rate_B1))
 
 
 def _keep_mean_of_two(st: Store, ctx: Ctx, features: Features) -> None:
@@ -160,12 +163,15 @@ def _keep_mean_of_two(st: Store, ctx: Ctx, features: Features) -> None:
     weight_B = ((ctx.t - 1).to(x_BD) * momentum_B.clamp_min(MIN_LEAD) / 2).clamp(0.0, 0.5)
     weight_B1 = (weight_B * (mixes_B > 0).to(x_BD) * bool(features.mean_of_two))[:, None]
     has_momentum = NEXT_ROUND in st and bool(momentum_B.any())
-    y_BD = st.resting(LAST_MEAN) if has_momentum else iterate_BD
+    y_BD = st.resting(LAST_MEAN) if has_momentum else x_BD
     mixes_B += 1
     for piece in in_pieces(slice(0, x_BD.shape[1])):
-        iterate_BD[:, piece] = x_BD[:, piece]
-        torch.lerp(y_BD[:, piece], last_BD[:, piece], weight_B1, out=x_BD[:, piece])
-        last_BD[:, piece] = y_BD[:, piece]
+        x_BC, iterate_BC, last_BC, y_BC = vectors = [one[:, piece] for one in (x_BD, iterate_BD, last_BD, y_BD)]
+        if not kernels.on_entries("keep_mean_of_two", vectors, (weight_B1,), models=[x_BC, iterate_BC]):
+            kept_BC = y_BC.lerp(last_BC, weight_B1)
+            last_BC.copy_(y_BC)
+            iterate_BC.copy_(x_BC)
+            x_BC.copy_(kept_BC)
 
 
 def rounds_without_progress(st: Store) -> int | None:

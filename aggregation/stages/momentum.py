@@ -17,6 +17,8 @@ Training with Intra-block Parallel Optimization and Blockwise Model-Update Filte
 from __future__ import annotations
 
 from aggregation.features import Features
+from aggregation.lazy_torch import Tensor
+from aggregation.mixers import kernels
 from aggregation.neighbourhood import Ctx
 from aggregation.sites import Weighting
 from aggregation.stages.base import Stage
@@ -59,11 +61,21 @@ class Momentum(Stage):
         st[NEXT_ROUND] = ctx.t + 1
         for span in ctx.space.untrained:
             last_BD[:, span] = y_BD[:, span]
+        move = _move_exactly if self.features.changes else _move
         for piece in in_pieces(*ctx.space.trained):
-            y_BC, last_BC = y_BD[:, piece], last_BD[:, piece]
-            if self.features.changes:  # all processors must get the same bits
-                moved_BC = (y_BC - last_BC).mul_(momentum_B1).add_(y_BC)
-            else:
-                moved_BC = y_BC.lerp(last_BC, -momentum_B1)
-            last_BC.copy_(y_BC)
-            y_BC.copy_(moved_BC)
+            move(y_BD[:, piece], last_BD[:, piece], momentum_B1)
+
+
+def _move(y_BC: Tensor, last_BC: Tensor, momentum_B1: Tensor) -> None:
+    """Add the momentum to y, and keep the former y as the last mean."""
+    moved_BC = y_BC.lerp(last_BC, -momentum_B1)
+    last_BC.copy_(y_BC)
+    y_BC.copy_(moved_BC)
+
+
+def _move_exactly(y_BC: Tensor, last_BC: Tensor, momentum_B1: Tensor) -> None:
+    """Do `_move` with the same bits on all processors."""
+    if not kernels.on_entries("momentum", (y_BC, last_BC), (momentum_B1,), models=[y_BC]):
+        moved_BC = (y_BC - last_BC).mul_(momentum_B1).add_(y_BC)
+        last_BC.copy_(y_BC)
+        y_BC.copy_(moved_BC)

@@ -25,6 +25,7 @@ from typing import NamedTuple, Protocol
 from aggregation.algorithms import shared_squares
 from aggregation.codecs.deltas import base_of
 from aggregation.lazy_torch import Tensor, torch
+from aggregation.mixers import kernels
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.param_space import ParamSpace
 from aggregation.stages.base import Stage
@@ -184,7 +185,8 @@ def base(st: Store) -> Tensor:
 def correct(local_C: Tensor, sent_C: Tensor, base_C: Tensor, space: ParamSpace) -> None:
     """Move a piece of z as its mix has moved `sent_C`. Statistics are replaced, so that variances stay positive."""
     for span in space.parameters:
-        local_C[span] += base_C[span] - sent_C[span]
+        if not kernels.on_entries("correct", [one[None, span] for one in (local_C, sent_C, base_C)]):
+            local_C[span] += base_C[span] - sent_C[span]
     for span in space.buffers:
         local_C[span] = base_C[span]
 

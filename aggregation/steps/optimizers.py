@@ -8,6 +8,7 @@ import msgspec
 
 from aggregation.errors import build_nested, check_nested
 from aggregation.lazy_torch import Tensor, torch
+from aggregation.mixers import kernels
 from aggregation.neighbourhood import Ctx
 from aggregation.steps import registry
 from aggregation.steps.gradient_step import (
@@ -22,6 +23,7 @@ from aggregation.steps.gradient_step import (
     widened,
 )
 from aggregation.store import Store
+from aggregation.vector_pool import in_pieces
 from topology.parameters import Parameters
 from topology.traits import Trait
 
@@ -137,6 +139,33 @@ class Adam(GradientStep):
     config: Config
     decays_gradient = False
     moments = ("adam.k", "adam.m", "adam.s")
+
+    def follow(self, st: Store, g: Tensor, ctx: Ctx, direction: Direction | None = None) -> None:
+        is_plain = type(self) is Adam and direction is None  # a subclass may change `update`
+        if not (is_plain and self._follow_in_c(st, g, ctx)):
+            super().follow(st, g, ctx, direction)
+
+    def _follow_in_c(self, st: Store, g: Tensor, ctx: Ctx) -> bool:
+        """Do `follow` in one pass, if C can. torch takes the root, because its last bit differs from that of C."""
+        x_BD, c = st["x"], self.config
+        k_B = st.state("adam.k", torch.zeros(len(x_BD), dtype=torch.int64))
+        vectors = x_BD, g, st.state("adam.m", x_BD), st.state("adam.s", x_BD)
+        if not kernels.takes_entries(*vectors) or g.shape != x_BD.shape:
+            return False
+        stride = 1 if ctx.stride is None else int(ctx.stride)
+        k_B += stride
+        start_m, start_s = (1.0 - float(beta ** k_B.double()) for beta in (c.beta1, c.beta2))
+        decays = [(slice(0, x_BD.shape[1]), 0.0)]
+        if c.weight_decay:
+            decays = [(span, c.weight_decay) for span in ctx.space.trained]
+            decays += [(span, 0.0) for span in ctx.space.untrained]
+        for span, decay in decays:
+            for columns in in_pieces(span):
+                x, gradient, m, s = (one[:, columns] for one in vectors)
+                root = torch.empty_like(x)
+                kernels.on_entries("adam_moments", (gradient, m, s, root), (c.beta1**stride, c.beta2**stride, start_s))
+                kernels.on_entries("adam_move", (x, m, root.sqrt_()), (start_m, c.epsilon, decay, ctx.lr), models=[x])
+        return True
 
     def update(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:
         x_BD, c = st["x"], self.config

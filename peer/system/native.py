@@ -20,7 +20,7 @@ from aggregation.mixers import kernels
 from aggregation.vector_pool import LARGE_BYTES
 
 FLAGS = ("-std=gnu11", "-O3", "-ffp-contract=off", "-fPIC", "-shared", "-pthread")
-BY_MACHINE = {"x86_64": ("-mavx2", "-mfma")}  # processors older than about ten years run without the libraries
+BY_MACHINE = {"x86_64": ("-mavx2", "-mfma", "-mf16c")}  # processors from before 2013 run without the libraries
 COMPILE_S = 120.0
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # see mallopt(3)
 
@@ -121,7 +121,7 @@ MIXING = Library("mixing", Path(kernels.__file__).parent)
 
 
 def keep_freed_memory() -> None:
-    """Let glibc reuse the memory of freed tensors. Otherwise each batch of a simulation pays for new pages."""
+    """Let glibc reuse the memory of freed tensors. Otherwise each batch pays for new pages."""
     if platform.libc_ver()[0] == "glibc":
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)

@@ -31,6 +31,7 @@ from aggregation.param_space import ParamSpace, chunk_norm
 from aggregation.store import MessageLayout, Store
 from peer.errors import TrainerError
 from peer.store.tensor_file import FileLayout, TensorData, TensorFile, TensorShape, snapshot_size
+from peer.system.memory import is_ample
 from peer.train.hardware.devices import CPU
 from peer.train.models.layout import unwrapped
 from peer.train.models.statistics import BoundedSpace
@@ -88,10 +89,9 @@ def tensor_data(tensors: Mapping[str, Tensor]) -> dict[str, TensorData]:
 def copy_to_file(store: Store, folder: Path, unchanged: Collection[str] = ()) -> Store:
     """Copy the CPU tensors of `store` into an unnamed file in `folder`, and map the copies. Raises `OSError`.
 
-    The file disappears with the last of the copies, or with the process. Tensors that rest in files are not copied,
-    because local steps never write them. Nor are those named in `unchanged`.
+    The file disappears with the last of the copies, or with the process. The `unchanged` tensors are not copied.
     """
-    resting = {name: tensor for name, tensor in store.items() if vector_pool.is_in_file(tensor) or name in unchanged}
+    resting = {name: tensor for name, tensor in store.items() if name in unchanged}
     store = Store({name: tensor for name, tensor in store.items() if name not in resting})
     content = tensor_file(store)
     with tempfile.TemporaryFile(dir=folder) as file:
@@ -100,12 +100,16 @@ def copy_to_file(store: Store, folder: Path, unchanged: Collection[str] = ()) ->
         return Store(map_copies(store, file, content.layout) | resting)
 
 
-def new_mapped_file(folder: Path, size_bytes: int) -> mmap.mmap:
+def new_mapped_file(folder: Path, size_bytes: int) -> mmap.mmap | None:
     """Map a new file of zeros in `folder`, which has no name. Raises `OSError` unless the disk has ample room.
+
+    Return None if memory is ample, because the system writes a mapped file to the disk again and again.
 
     If a write to a mapped file needs a block of a full disk, the process dies of SIGBUS. So all blocks are reserved,
     and a file system that needs new ones for each write is refused.
     """
+    if is_ample(size_bytes):
+        return None
     if shutil.disk_usage(folder).free < FREE_FILES * size_bytes:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     if _file_system_of(folder) not in WRITING_IN_PLACE:

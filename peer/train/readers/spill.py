@@ -18,24 +18,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peer.errors import ConfigError
-from peer.system.cgroups import read_limits
+from peer.system.memory import memory_bytes
 
 TABLE_SHARE = 1 / 8  # of the memory; joining the pieces needs as much again
 
 Parts = Sequence[NDArray[Any] | None]
 """Arrays with one entry for each row."""
-
-
-def memory_bytes() -> int:
-    """Return the size of the device's memory, or the lower limit of this process's container or service."""
-    installed_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min([installed_bytes, *_cgroup_limits()])
-
-
-def _cgroup_limits() -> Iterator[int]:
-    """Yield the memory limits of this process's control groups and their parents, in versions 1 and 2."""
-    for controller, file in (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes")):
-        yield from (int(text) for (text,) in read_limits(controller, file) if text.isdecimal())  # not "max"
 
 
 def joined(chunks: Iterable[Parts]) -> list[NDArray[Any] | None]:

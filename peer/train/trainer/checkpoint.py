@@ -35,6 +35,7 @@ from peer.store.content_folder import MAX_BYTES
 from peer.store.dag import chunk_bytes_for
 from peer.store.snapshots import LOCAL_PREFIX, Origin, SnapshotStore, StoredSnapshot
 from peer.store.tensor_file import TensorFile
+from peer.system.memory import is_ample
 from peer.train.client.notices import NoticeHook
 from peer.train.client.requests import SavedCheckpoint
 from peer.train.client.settings import TrainConfig
@@ -44,7 +45,7 @@ from peer.train.oracles.base import ProgressHook
 from peer.train.tensors import copy_to_file, map_copies, tensor_file
 
 INTERVAL_S = 0.5  # shorter than any hang timeout
-LARGE_STATE_BYTES = 64 << 20  # from this size on, the copy of a state is a file
+LARGE_STATE_BYTES = 64 << 20  # from this size on, the copy of a state may be a file
 FREE_STATES = 4  # free disk space for such a file, so that the next checkpoint and snapshots still fit
 
 
@@ -111,15 +112,19 @@ class TrainerState:
         found = self.store.get(NUM_CHANGES)
         return 0 if found is None else int(found[0])
 
-    def copy(self, into: TrainerState | None = None, *, mapped: Store | None = None) -> TrainerState:
+    def copy(
+        self, into: TrainerState | None = None, *, mapped: Store | None = None, shared: Collection[str] = ()
+    ) -> TrainerState:
         """Return a copy that later steps do not change. It shares the parameters that no step trains.
 
         Local steps start with a copy, so this also records the copied model as `mixed`. `into` is an old copy whose
         memory is reused, because allocating memory takes longer than copying. `mapped` is a finished copy of
-        `store` in a file.
+        `store` in a file. The tensors named in `shared` are not copied.
         """
         old = {} if into is None or into.is_mapped else into.store
-        store = mapped or Store({name: _copied(tensor, old.get(name)) for name, tensor in self.store.items()})
+        store = mapped or Store(
+            {name: one if name in shared else _copied(one, old.get(name)) for name, one in self.store.items()}
+        )
         local = self.local.copied() if isinstance(self.local, LocalState) else self.local
         if not self.trained and self.gossip_step:
             self.mixed = store["x"]
@@ -145,17 +150,19 @@ class TrainerState:
 
 
 def _own_copy(mapped: Mapping[str, Tensor]) -> Store:
-    """Copy tensors out of a mapped file. Those that may rest in files of their own never take main memory."""
+    """Copy tensors out of a mapped file. Those that may rest go straight to their place."""
     store = Store()
     for name, tensor in mapped.items():
         resting = vector_pool.resting(tensor) if name in RESTING else tensor
-        store[name] = resting if vector_pool.is_in_file(resting) else tensor.clone()
+        store[name] = resting if vector_pool.is_resting(resting) else tensor.clone()
         vector_pool.release_files()
     return store
 
 
 def _copied(tensor: Tensor, old: Tensor | None) -> Tensor:
-    if old is None or (old.shape, old.dtype, old.device) != (tensor.shape, tensor.dtype, tensor.device):
+    if old is None or old is tensor or vector_pool.is_resting(old):  # the last two were shared
+        return vector_pool.lasting_copy(tensor)
+    if (old.shape, old.dtype, old.device) != (tensor.shape, tensor.dtype, tensor.device):
         return tensor.clone()
     return old.copy_(tensor)
 
@@ -181,6 +188,11 @@ def checkpoint_tensors(state: TrainerState) -> dict[str, Tensor]:
 def is_large(state: TrainerState) -> bool:
     """Return whether a copy of `state` would take much main memory."""
     return _size_bytes(state) >= LARGE_STATE_BYTES
+
+
+def lacks_memory(state: TrainerState) -> bool:
+    """Return whether `state` is large, and main memory is too scarce for a copy."""
+    return is_large(state) and not is_ample(state.store["x"].nbytes)
 
 
 def _size_bytes(state: TrainerState) -> int:
@@ -314,17 +326,20 @@ class CheckpointWriter:
             return self._snapshots.commit("snapshot", content, origin, chunk_bytes=chunk_bytes)
 
     def copy(self, state: TrainerState, into: TrainerState | None, unchanged: Collection[str] = ()) -> TrainerState:
-        """Return `state.copy(into)`. The copy of a large state in main memory is a file, if the disk has room.
+        """Return `state.copy(into)`. The copy of a large state is a file, if memory is scarce and the disk has room.
 
         The copy is rarely read, so it need not double the memory of the state. A file that is replaced within seconds
-        usually never reaches the disk. It lacks the tensors `unchanged`, which the copy shares.
-        Never raises for the disk.
+        never reaches the disk. The copy of a large state shares the `unchanged` tensors. It also shares the resting
+        ones, because local steps never write them.
         """
-        if is_large(state):
+        if not is_large(state):
+            return state.copy(into)
+        unchanged = {*unchanged, *(name for name, tensor in state.store.items() if vector_pool.is_resting(tensor))}
+        if lacks_memory(state):
             with contextlib.suppress(OSError), heartbeats(self._on_progress, "saving"):
                 if shutil.disk_usage(self._config.folder).free >= FREE_STATES * _size_bytes(state):
                     return state.copy(mapped=copy_to_file(state.store, self._config.folder, unchanged))
-        return state.copy(into)
+        return state.copy(into, shared=unchanged)
 
     def begin_with_copy(self, state: TrainerState, into: TrainerState | None) -> TrainerState:
         """Start a checkpoint, and return a copy as `copy` does. `state` may change at once. Never raises for the disk.

@@ -56,7 +56,7 @@ class LabelCheck:
         if not due or not self._has_classes or self._oracle.is_stream:  # training needs all samples of a stream
             return
         batches = self._oracle.evaluation_batches(rng)
-        if not all(self._oracle.at(filled(neighbours, due[0][0])[0], self._oracle.task.gives_answers, batches[:1])):
+        if not all(self._oracle.at(neighbours.own[0], self._oracle.task.gives_answers, batches[:1])):
             self._has_classes = False
             return
         for slot, one in due:

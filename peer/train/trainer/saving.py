@@ -21,6 +21,7 @@ from peer.train.trainer.checkpoint import (
     CheckpointWriter,
     TrainerState,
     is_large,
+    lacks_memory,
     load_checkpoint,
     load_personal_layers,
 )
@@ -137,7 +138,8 @@ class StateSaver:
             self.writer.begin_with_draft(state)
         else:
             self._copy = self.writer.begin_with_copy(state, self._copy or self._outdated)
-            self._outdated = None
+            if not self._copy.is_mapped:
+                self._outdated = None
         return None
 
     def copy_before_steps(self) -> TrainerState:
@@ -146,9 +148,11 @@ class StateSaver:
         unchanged = () if self._learner.has_own_model else (SQUARES,)  # a script's are read only after good steps
         before = self._copy or self.writer.copy(state, self._outdated, unchanged)
         self._copy = None
-        self._outdated = None
         before.begin(state.gossip_step, trained=state.trained)
-        if before.is_mapped:  # the local steps of a large model need the most memory
+        if not before.is_mapped:
+            self._outdated = None
+        elif lacks_memory(state):  # the local steps of a large model need the most memory
+            self._outdated = None
             trim_heap()
         return before
 

@@ -22,7 +22,9 @@ from aggregation.steps.gradient_step import LocalStep
 from peer.config.editions import edition_of
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
-from peer.system.native import speed_up_mixing
+from peer.store.tensor_file import snapshot_size
+from peer.system.memory import is_ample
+from peer.system.native import keep_freed_memory, speed_up_mixing
 from peer.train.client.notices import NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import own_share, public_numbers
@@ -96,6 +98,8 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notic
     device = device_for(model, device, config.train.device, with_gpu_notice(on_notice))
     model.to(device)
     space.lend_to(model)
+    if is_ample(max(vector_pool.LARGE_BYTES, snapshot_size(space.width))):
+        keep_freed_memory()
     return Setup(device, task, method, attacker, model, space, load_task_data)
 
 

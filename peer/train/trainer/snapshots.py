@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from aggregation.algorithms.base import PublicCopies
+from aggregation.algorithms.coarse_squares import exponents_of, powers_of_two
 from aggregation.codecs.base import Codec, Field, Packet
 from aggregation.codecs.models import ModelCodec
 from aggregation.codecs.packing import pack_bits, packed_bytes, unpack_bits
@@ -47,8 +48,6 @@ from peer.train.tensors import (
     packet_layout,
     tensor_file,
 )
-
-FRACTION_BITS = 23  # of a float32, below the eight of its exponent
 
 
 class ReceivedMessages(NamedTuple):
@@ -244,16 +243,6 @@ class MultiChannelFormat(SnapshotFormat):
                 values = torch.cat([values, values.new_zeros(span.stop - span.start - len(values))])
             row[span] = values.float() * 2 - 1 if channel.dtype == "sign" else values.float()
         return row
-
-
-def exponents_of(powers: Tensor) -> Tensor:
-    """Return a byte for each float32 that is 0 or a power of 2."""
-    return (powers.view(torch.int32) >> FRACTION_BITS).to(torch.uint8)
-
-
-def powers_of_two(exponents: Tensor) -> Tensor:
-    """Undo `exponents_of`."""
-    return exponents.int().bitwise_left_shift_(FRACTION_BITS).view(torch.float32)
 
 
 def _field(channel: Channel, span: slice) -> Field:

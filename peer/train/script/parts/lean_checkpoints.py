@@ -18,7 +18,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from aggregation.algorithms.coarse_squares import rounded
+from aggregation.algorithms.coarse_squares import exponents_of, powers_of_two, rounded
 from aggregation.algorithms.shared_squares import ADDED, SHARED, SQUARES
 from aggregation.codecs.deltas import ERROR
 from aggregation.stages.best_model import MEAN, MIXES
@@ -34,7 +34,6 @@ from peer.train.trainer.checkpoint import STORE, TrainerState, checkpoint_file, 
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.saving import is_large_script
-from peer.train.trainer.snapshots import exponents_of, powers_of_two
 
 # D entries of the model
 

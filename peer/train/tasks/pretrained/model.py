@@ -22,10 +22,10 @@ from transformers.modeling_outputs import SequenceClassifierOutput
 from transformers.utils.hub import cached_file
 
 from peer.errors import TrainerError
+from peer.system.memory import memory_bytes
 from peer.train.local_task import FEATURES, LABELS
 from peer.train.readers.hub import prefer_cache
 from peer.train.readers.sketches import Sketches
-from peer.train.readers.spill import memory_bytes
 from peer.train.tasks.pretrained import frozen_base
 from peer.train.team.task_files import why_model_is_missing
 

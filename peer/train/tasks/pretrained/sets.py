@@ -14,11 +14,11 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import Dataset, IterableDataset
 
+from peer.system.memory import memory_bytes
 from peer.train.data.fingerprints import hashes_of
 from peer.train.local_task import LABELS
 from peer.train.readers import sketches
 from peer.train.readers.media import ImageFile, documents
-from peer.train.readers.spill import memory_bytes
 
 if TYPE_CHECKING:
     from peer.train.tasks.table.rows import TextChunk

@@ -26,6 +26,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from aggregation.algorithms.coarse_squares import exponents_of, powers_of_two
 from aggregation.algorithms.shared_squares import SUMMED_FOR, SharedSquares, has_sum
 from aggregation.codecs import deltas
 from aggregation.codecs import registry as codecs
@@ -49,7 +50,7 @@ from peer.train.tensors import check_model, check_statistics, mapped_file, norm,
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.snapshots import ReceivedMessages, SnapshotFormat, exponents_of, powers_of_two
+from peer.train.trainer.snapshots import ReceivedMessages, SnapshotFormat
 from topology.traits import Trait
 
 BASE = Field("base", "uint8", (32,))
