@@ -76,9 +76,12 @@ class SnapshotCache:
             await self.forget(oldest)
         return stored.digest
 
-    async def add_difference(self, path: Path, num_kept: int = KEPT_DIFFERENCES) -> bytes:
-        """Copy a change or a public copy's update into the store, and return its digest. Raises `StoreError`."""
-        add = partial(self._store.add_file, path, in_place=False, durable=False)
+    async def add_difference(self, path: Path, num_kept: int = KEPT_DIFFERENCES, chunks: bytes = b"") -> bytes:
+        """Copy a change or a public copy's update into the store, and return its digest. Raises `StoreError`.
+
+        A file that comes with the hashes of its `chunks` must never change, because it is only linked.
+        """
+        add = partial(self._store.add_file, path, in_place=False, durable=False, chunks=chunks, is_final=bool(chunks))
         stored: StoredObject = await self._offload(add)
         self._differences.append(stored.digest)
         while len(self._differences) > num_kept:

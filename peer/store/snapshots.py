@@ -42,6 +42,7 @@ from peer.system.atomic import (
     DAMAGED,
     Disk,
     FileDigest,
+    FileHash,
     HashingWriter,
     atomic_write,
     is_temporary,
@@ -172,7 +173,7 @@ class SnapshotStore:
             written = atomic_write(path, content.write, disk=self._disk, durable=durable, chunk_bytes=chunk_bytes)
             return self._write_header(path, _header(kind, origin, written, chunk_bytes), written, on_failure)
 
-    def draft(self, pieces: Iterable[memoryview], size_bytes: int, origin: Origin) -> Draft:
+    def draft(self, pieces: Iterable[memoryview], size_bytes: int, origin: Origin, *, chunk_bytes: int = 0) -> Draft:
         """Write the bytes of a checkpoint, and leave the slow part of `commit` for later. Raises like `commit`."""
         with contextlib.ExitStack() as on_failure:
             path, offset = self._reserve("checkpoint", size_bytes, on_failure), 0
@@ -183,20 +184,20 @@ class SnapshotStore:
                     write_all_at(self._disk, fd, piece, offset)
                     offset += piece.nbytes
                 closing.pop_all()
-            return Draft(path, partial(self._commit_draft, path, fd, origin, on_failure.pop_all()))
+            return Draft(path, partial(self._commit_draft, path, fd, origin, chunk_bytes, on_failure.pop_all()))
 
-    def _commit_draft(self, path: Path, fd: int, origin: Origin, on_failure: contextlib.ExitStack) -> StoredSnapshot:
+    def _commit_draft(
+        self, path: Path, fd: int, origin: Origin, chunk_bytes: int, on_failure: contextlib.ExitStack
+    ) -> StoredSnapshot:
         with on_failure:
             with _write_failures(path):
                 try:
-                    with path.open("rb", buffering=0) as file:
-                        sha256 = hashlib.file_digest(file, "sha256").digest()
-                        written = FileDigest(file.tell(), sha256)
+                    written = _digest_of(path, chunk_bytes)
                     self._disk.fsync(fd)
                 finally:
                     self._disk.close(fd)
                 self._disk.fsync_folder(self.folder)
-            return self._write_header(path, _header("checkpoint", origin, written, 0), written, on_failure)
+            return self._write_header(path, _header("checkpoint", origin, written, chunk_bytes), written, on_failure)
 
     def _reserve(self, kind: Kind, size_bytes: int, on_failure: contextlib.ExitStack) -> Path:
         """Make room for a new file, and return its path. `on_failure` removes the file and releases its room."""
@@ -360,6 +361,14 @@ def committed(folder: Path) -> list[StoredSnapshot]:
             header = _read_header(folder / (name + _HEADER))
             found.append(StoredSnapshot(name, folder / (name + _TENSORS), header))
     return found
+
+
+def _digest_of(path: Path, chunk_bytes: int) -> FileDigest:
+    digest, buffer = FileHash(chunk_bytes), memoryview(bytearray(_PIECE_BYTES))
+    with path.open("rb", buffering=0) as file:
+        while count := file.readinto(buffer):
+            digest.write(buffer[:count])
+    return digest.written()
 
 
 def verify_file(path: Path, header: SnapshotHeader) -> None:

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from peer.errors import StoreError
+from peer.system.hashing import ChunkHashes
 
 DAMAGED = ".damaged"
 DISK_FULL = "the disk is full; make room on it"
@@ -111,44 +112,50 @@ class Disk:
             os.close(fd)
 
 
-class HashingWriter:
-    """Writes to an open file, and hashes and counts the bytes. With `chunk_bytes`, each chunk is hashed separately."""
+class FileHash:
+    """Hashes and counts the bytes of a file. With `chunk_bytes`, each chunk is hashed separately."""
 
-    def __init__(self, disk: Disk, fd: int, *, chunk_bytes: int = 0) -> None:
-        self._disk = disk
-        self._fd = fd
+    def __init__(self, chunk_bytes: int = 0) -> None:
         self._size_bytes = 0
-        self._chunk_bytes = chunk_bytes
-        self._chunks: list[bytes] = []
-        self._hash = hashlib.sha256()  # of the current chunk
+        self._chunks = ChunkHashes(chunk_bytes) if chunk_bytes else None
+        self._whole = hashlib.sha256()
 
     def write(self, data: bytes | memoryview) -> None:
-        """Write all of `data`. Raises `OSError`."""
+        """Add all of `data`. A subclass may raise `OSError`."""
         view = memoryview(data).cast("B")
+        self._size_bytes += len(view)
         while view:
-            piece = view[:_PIECE_BYTES]
-            if self._chunk_bytes:
-                piece = piece[: self._chunk_bytes - self._size_bytes % self._chunk_bytes]
-            self._hash.update(piece)
-            self._size_bytes += len(piece)
-            view = view[len(piece) :]
-            if self._chunk_bytes and not self._size_bytes % self._chunk_bytes:
-                self._end_chunk()
-            while piece:
-                piece = piece[self._disk.write(self._fd, piece) :]
+            view = view[self._take(view) :]
+
+    def _take(self, view: memoryview) -> int:
+        """Hash the first bytes of `view`, and return their number."""
+        if self._chunks is not None:
+            return self._chunks.take(view)
+        self._whole.update(piece := view[:_PIECE_BYTES])
+        return len(piece)
 
     def written(self) -> FileDigest:
-        """Return size and hashes. Call this after the last `write`."""
-        if not self._chunk_bytes:
-            return FileDigest(self._size_bytes, self._hash.digest())
-        if self._size_bytes % self._chunk_bytes:
-            self._end_chunk()
-        chunks = b"".join(self._chunks)
+        """Return size and hashes."""
+        if self._chunks is None:
+            return FileDigest(self._size_bytes, self._whole.digest())
+        chunks = self._chunks.digests()
         return FileDigest(self._size_bytes, hashlib.sha256(chunks).digest(), chunks)
 
-    def _end_chunk(self) -> None:
-        self._chunks.append(self._hash.digest())
-        self._hash = hashlib.sha256()
+
+class HashingWriter(FileHash):
+    """Also writes the bytes to an open file."""
+
+    def __init__(self, disk: Disk, fd: int, *, chunk_bytes: int = 0) -> None:
+        super().__init__(chunk_bytes)
+        self._disk = disk
+        self._fd = fd
+
+    def _take(self, view: memoryview) -> int:
+        count = super()._take(view)
+        piece = view[:count]
+        while piece:
+            piece = piece[self._disk.write(self._fd, piece) :]
+        return count
 
 
 Writer = Callable[[HashingWriter], None]

@@ -62,11 +62,12 @@ class DifferenceFile(msgspec.Struct, frozen=True):
 
 
 class ChangeFile(msgspec.Struct, frozen=True):
-    """A file that gives a snapshot's values to a receiver with the same `base`. The next one overwrites it."""
+    """A file that gives a snapshot's values to a receiver with the same `base`. The next one takes its name."""
 
     path: Path
     size_bytes: int
     base: Digest
+    chunks: bytes = b""  # the concatenated SHA-256 of each chunk
 
 
 class GradientHealth(msgspec.Struct, frozen=True):

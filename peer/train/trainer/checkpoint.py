@@ -33,7 +33,7 @@ from aggregation.store import Store
 from peer.errors import StoreError, TrainerError
 from peer.store.content_folder import MAX_BYTES
 from peer.store.dag import chunk_bytes_for
-from peer.store.snapshots import LOCAL_PREFIX, Origin, SnapshotStore, StoredSnapshot
+from peer.store.snapshots import LOCAL_PREFIX, Draft, Origin, SnapshotStore, StoredSnapshot
 from peer.store.tensor_file import TensorFile
 from peer.system.memory import is_ample
 from peer.train.client.notices import NoticeHook
@@ -46,6 +46,7 @@ from peer.train.tensors import copy_to_file, map_copies, tensor_file
 
 INTERVAL_S = 0.5  # shorter than any hang timeout
 LARGE_STATE_BYTES = 64 << 20  # from this size on, the copy of a state may be a file
+CHUNK_BYTES = 16 << 10  # of the hash of a large checkpoint
 FREE_STATES = 4  # free disk space for such a file, so that the next checkpoint and snapshots still fit
 
 
@@ -350,7 +351,7 @@ class CheckpointWriter:
         if is_large(state):
             content = checkpoint_file(state)
             with contextlib.suppress(StoreError), heartbeats(self._on_progress, "saving"):  # `begin` reports errors
-                draft = self._snapshots.draft(content.pieces(), content.size_bytes, self._origin(state))
+                draft = self._draft(content, state)
                 try:
                     with draft.path.open("rb") as file:
                         return state.copy(mapped=map_copies(state.store, file, content.layout, STORE))
@@ -368,7 +369,7 @@ class CheckpointWriter:
         content = self.content(state)
         try:
             with heartbeats(self._on_progress, "saving"):
-                draft = self._snapshots.draft(content.pieces(), content.size_bytes, self._origin(state))
+                draft = self._draft(content, state)
         except StoreError as error:
             self._start(partial(_raise, error), self.saved)
         else:
@@ -393,8 +394,17 @@ class CheckpointWriter:
     def begin(self, state: TrainerState) -> None:
         """Start a thread that writes a checkpoint. `state` must not change until `wait` returns. Never raises."""
         self.wait()
-        commit = partial(self._snapshots.commit, "checkpoint", self.content(state), self._origin(state))
+        content, origin = self.content(state), self._origin(state)
+        commit = partial(self._snapshots.commit, "checkpoint", content, origin, chunk_bytes=self._chunk_bytes(state))
         self._start(commit, CheckpointId(state.gossip_step, state.trained, state.num_changes))
+
+    def _draft(self, content: TensorFile, state: TrainerState) -> Draft:
+        origin, chunk_bytes = self._origin(state), self._chunk_bytes(state)
+        return self._snapshots.draft(content.pieces(), content.size_bytes, origin, chunk_bytes=chunk_bytes)
+
+    def _chunk_bytes(self, state: TrainerState) -> int:
+        """Chunks can be hashed side by side. Each release that can open a swarm with changes can verify them."""
+        return CHUNK_BYTES if self._config.changes and is_large(state) else 0
 
     def _start(self, commit: Callable[[], StoredSnapshot], place: CheckpointId) -> None:
         self._begun_s = self.clock()

@@ -23,8 +23,9 @@ from peer.config.editions import edition_of
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
 from peer.store.tensor_file import snapshot_size
+from peer.system import hashing
 from peer.system.memory import is_ample
-from peer.system.native import keep_freed_memory, speed_up_mixing
+from peer.system.native import HASHING, keep_freed_memory, speed_up_mixing
 from peer.train.client.notices import NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import own_share, public_numbers
@@ -112,8 +113,9 @@ def _zero_single_layer(model: nn.Module) -> None:
 
 
 def load_extensions(config: TrainConfig, on_notice: NoticeHook) -> None:
-    """Load the C code for mixing and the team's own components, and give large resting vectors their folder."""
+    """Load the C code and the team's own components, and give large resting vectors their folder."""
     vector_pool.use_files(partial(new_mapped_file, config.folder.parent))
+    hashing.use(HASHING.loaded())
     if why := speed_up_mixing():
         on_notice("mixing_is_slower", f"mixing gives the same results but takes longer: {why}")
     run_plugins(config.plugins)

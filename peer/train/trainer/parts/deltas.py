@@ -43,7 +43,9 @@ from peer.config.features import HALF
 from peer.config.traits import traits_in
 from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
+from peer.store.dag import chunk_bytes_for
 from peer.store.tensor_file import FileLayout, TensorFile
+from peer.system.atomic import atomic_write, is_temporary
 from peer.train.client.requests import ChangeFile, Mixed, SnapshotWritten, TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.tensors import check_model, check_statistics, mapped_file, norm, packet_in, packet_layout, tensor_file
@@ -383,6 +385,9 @@ class ChangeWriter(Part):
         self._has_caught_up = False  # in the newest mix
         with as_store_errors(self._path):
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            for path in self._path.parent.iterdir():
+                if is_temporary(path.name):  # left by a crash
+                    path.unlink()
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         return msgspec.structs.replace(opened, base=self._format.base)
@@ -399,10 +404,8 @@ class ChangeWriter(Part):
         change, self._format.change = self._format.change, None
         if change is None:
             return snapshot
-        # The daemon has copied the last change, and it hashes this one too. Deleting a file can wait for the disk.
         with as_store_errors(self._path):
-            self._path.touch(mode=0o600)
-            with self._path.open("r+b") as file:
-                file.writelines(change.pieces())
-                file.truncate()
-        return msgspec.structs.replace(snapshot, change=ChangeFile(self._path, change.size_bytes, self._format.base))
+            self._path.unlink(missing_ok=True)  # ext4 would write a file to the disk at once if it replaced another
+        written = atomic_write(self._path, change.write, durable=False, chunk_bytes=chunk_bytes_for(change.size_bytes))
+        file = ChangeFile(self._path, change.size_bytes, self._format.base, written.chunks)
+        return msgspec.structs.replace(snapshot, change=file)
