@@ -263,6 +263,8 @@ class ParamSpace:
 
     def part(self, span: slice) -> ParamSpace:
         """Return the layout of the tensors in `span`, which must begin and end with a tensor."""
+        if span == slice(0, self.width):
+            return self
         inside = (one for one in self.segments if span.start <= one.offset < span.stop)
         return ParamSpace([replace(one, offset=one.offset - span.start) for one in inside])
 

@@ -63,6 +63,8 @@ static inline __attribute__((always_inline)) void add_block(const change *c, int
 }
 
 #ifdef IS_AVX2 /* The same for whole blocks with a base. The processor converts to float16. */
+#include <immintrin.h>
+
 enum { VECTORS = CHANGE_BLOCK / LANES, AHEAD = 8 * CHANGE_BLOCK };
 
 static inline __m256i size8(vec a) { return (__m256i)((ivec)a & ~SIGN); }

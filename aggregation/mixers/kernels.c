@@ -14,6 +14,8 @@ static inline const float *slot_of(const neighbourhood *h, int64_t b, int64_t k)
 }
 
 #ifdef IS_AVX2
+#include <immintrin.h>
+
 static inline vec fma8(vec a, vec b, vec c) { return _mm256_fmadd_ps(a, b, c); }
 static inline vec min8(vec a, vec b) { return _mm256_min_ps(a, b); }
 static inline vec max8(vec a, vec b) { return _mm256_max_ps(a, b); }

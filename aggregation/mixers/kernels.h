@@ -8,7 +8,6 @@
 #include <sys/mman.h>
 #include <unistd.h>
 #if defined(__AVX2__) && defined(__FMA__) && defined(__F16C__)
-#include <immintrin.h>
 #define IS_AVX2 1
 #endif
 

@@ -95,9 +95,6 @@ class Turns:
     @contextmanager
     def within(self, st: Store, ctx: Ctx, piece: Piece | None = None) -> Iterator[tuple[Store, Ctx]]:
         """Yield the state and the context of one piece. By default, that is the one whose turn all nodes have."""
-        if not self.has_pieces:
-            yield st, ctx
-            return
         piece = piece or self.piece(int(ctx.t[0]))
         with st.within(piece.span) as part:
             yield part, replace(ctx, t=ctx.t // self.count, space=piece.space)

@@ -113,12 +113,12 @@ class Disk:
 
 
 class FileHash:
-    """Hashes and counts the bytes of a file. With `chunk_bytes`, each chunk is hashed separately."""
+    """Hashes and counts the bytes of a file. `atomic_write` describes `chunk_bytes`."""
 
-    def __init__(self, chunk_bytes: int = 0) -> None:
+    def __init__(self, chunk_bytes: int | None = 0) -> None:
         self._size_bytes = 0
         self._chunks = ChunkHashes(chunk_bytes) if chunk_bytes else None
-        self._whole = hashlib.sha256()
+        self._whole = None if chunk_bytes is None else hashlib.sha256()
 
     def write(self, data: bytes | memoryview) -> None:
         """Add all of `data`. A subclass may raise `OSError`."""
@@ -131,13 +131,15 @@ class FileHash:
         """Hash the first bytes of `view`, and return their number."""
         if self._chunks is not None:
             return self._chunks.take(view)
-        self._whole.update(piece := view[:_PIECE_BYTES])
+        piece = view[:_PIECE_BYTES]
+        if self._whole is not None:
+            self._whole.update(piece)
         return len(piece)
 
     def written(self) -> FileDigest:
         """Return size and hashes."""
         if self._chunks is None:
-            return FileDigest(self._size_bytes, self._whole.digest())
+            return FileDigest(self._size_bytes, self._whole.digest() if self._whole else b"")
         chunks = self._chunks.digests()
         return FileDigest(self._size_bytes, hashlib.sha256(chunks).digest(), chunks)
 
@@ -145,7 +147,7 @@ class FileHash:
 class HashingWriter(FileHash):
     """Also writes the bytes to an open file."""
 
-    def __init__(self, disk: Disk, fd: int, *, chunk_bytes: int = 0) -> None:
+    def __init__(self, disk: Disk, fd: int, *, chunk_bytes: int | None = 0) -> None:
         super().__init__(chunk_bytes)
         self._disk = disk
         self._fd = fd
@@ -162,14 +164,14 @@ Writer = Callable[[HashingWriter], None]
 
 
 def atomic_write(
-    path: Path, content: bytes | Writer, *, disk: Disk | None = None, durable: bool = True, chunk_bytes: int = 0
+    path: Path, content: bytes | Writer, *, disk: Disk | None = None, durable: bool = True, chunk_bytes: int | None = 0
 ) -> FileDigest:
     """Replace `path` with `content`, atomically and durably.
 
     `content` is either bytes or a function that writes them in pieces, which avoids a large copy. On any failure the
     old file stays and the temporary one is removed. The function's exceptions propagate.
     `durable=False` skips both fsyncs, so after a power failure the file may be damaged or missing.
-    `chunk_bytes` is the size of the separately hashed chunks; 0 hashes the whole file.
+    `chunk_bytes` is the size of the separately hashed chunks; 0 hashes the whole file, and None nothing.
     Raises `StoreError` with the path and the reason (full disk, no permission, ...).
     """
     disk = disk or Disk()
@@ -223,7 +225,7 @@ def plain_reason(error: OSError) -> str:
     return _REASONS.get(error.errno or 0, error.strerror or str(error))
 
 
-def _write_new(path: Path, content: bytes | Writer, disk: Disk, durable: bool, chunk_bytes: int) -> FileDigest:
+def _write_new(path: Path, content: bytes | Writer, disk: Disk, durable: bool, chunk_bytes: int | None) -> FileDigest:
     fd = disk.create(path)
     try:
         sink = HashingWriter(disk, fd, chunk_bytes=chunk_bytes)

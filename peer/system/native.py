@@ -124,7 +124,8 @@ HASHING = Library("hashing", Path(hashing.__file__).parent)
 
 def keep_freed_memory() -> None:
     """Let glibc reuse the memory of freed tensors. Otherwise each batch pays for new pages."""
-    if platform.libc_ver()[0] == "glibc":
+    is_tuned = os.environ.keys() & {"MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES"}  # by the user
+    if platform.libc_ver()[0] == "glibc" and not is_tuned:
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
         mallopt(M_TRIM_THRESHOLD, 4 * LARGE_BYTES)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 
 import trio
 
+from peer.core.rounds.exchange import Phase
 from peer.core.rounds.snapshots import RoundReady
 from peer.errors import TrainerError
 from peer.learning.protocols.events import SLICE_S
@@ -30,23 +32,23 @@ class Overlap:
             return await exchange.gathered()
         site = exchange.weighting(progress.samples) if self._needs_pieces else exchange.sites.newest
         async with trio.open_nursery() as nursery:
-            gathered = trio.Event()
-            nursery.start_soon(self._run_steps, BeginSteps(exchange.core.gossip_step + 1, 0.0, site), gathered)
+            nursery.start_soon(self._run_steps, BeginSteps(exchange.core.gossip_step + 1, 0.0, site), exchange)
             ready = await exchange.gathered()
-            gathered.set()
             self._supervisor.executor.hurry()
         return ready
 
-    async def _run_steps(self, begin: BeginSteps, gathered: trio.Event) -> None:
-        """Run local steps until `gathered` is set. The remaining steps run after mixing."""
+    async def _run_steps(self, begin: BeginSteps, exchange: RoundExchange) -> None:
+        """Run local steps until the snapshots are gathered. The remaining steps run after mixing."""
         with contextlib.suppress(TrainerError):  # already logged; the next trainer repeats the steps
             await self._supervisor.call(begin)
-            while not gathered.is_set():
-                answer = await self._supervisor.call(self._run_slice, makes_way=True)
+            while exchange.core.phase is Phase.GATHERING:
+                answer = await self._supervisor.call(partial(self._run_slice, exchange), makes_way=True)
                 if answer.is_done:
                     return
 
-    async def _run_slice(self) -> TrainerAck:
+    async def _run_slice(self, exchange: RoundExchange) -> TrainerAck:
+        if exchange.core.phase is not Phase.GATHERING:  # this slice has waited for the last check
+            return TrainerAck(is_done=True)
         began = trio.current_time()
         answer = await self._supervisor.executor.do(ContinueSteps(LONG_SLICE_S if self._needs_pieces else SLICE_S))
         self._supervisor.progress.ahead_s += trio.current_time() - began

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from contextlib import nullcontext
 
 import torch
 
@@ -53,7 +52,7 @@ class GradientWatch:
                 for name in after.keys() & {*Adam.moments, ADDED, MIXED_AT, SHARED}:
                     after[name].zero_()
             is_due = self._has_new_data or self._num_rounds % LARGE_EVERY == 0 or after["x"].nbytes < LARGE_BYTES
-            with nullcontext(after) if span is None else after.within(span) as measured:
+            with after.within(span or slice(0, after["x"].shape[1])) as measured:
                 scale = _rounded_root(_mean_square(algorithm, measured)) if is_due else self.health.scale
         self._num_rounds += 1
         self._has_new_data = False

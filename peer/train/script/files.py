@@ -117,7 +117,7 @@ class ScriptFiles:
 
     def write_states(self, states: Sequence[bytes]) -> None:
         self._make_folder()
-        atomic_write(self._state, lambda sink: pickle.dump(states, sink))
+        atomic_write(self._state, lambda sink: pickle.dump(states, sink), chunk_bytes=None)
 
     def read_end(self, total_rounds: int) -> ScriptEndRecord:
         """Return the saved end. A script that the last round has stopped continues if rounds were added."""

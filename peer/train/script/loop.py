@@ -74,7 +74,7 @@ class ScriptLoop(GradientOracle):
             for span in bundle.parameters if self.stretch > 1 else ():
                 x[columns][span].add_(progress[span], alpha=self.stretch - 1)
             if is_kept:
-                self.progress[space][columns] = progress.mul_(self.stretch)
+                self.progress[space][columns] = progress.mul_(self.stretch) if self.stretch != 1 else progress
 
     def begin_round_of_script(self) -> None:
         """Count the steps and the losses from now on."""

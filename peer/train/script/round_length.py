@@ -7,6 +7,7 @@ of epochs, or an equal part of one. So an epoch always ends with a mix, and the 
 from __future__ import annotations
 
 import math
+from itertools import accumulate
 
 from msgspec.structs import replace
 
@@ -21,6 +22,7 @@ from peer.train.script.script import Script
 from peer.train.trainer.learner import Learner
 
 CATCH_UP = 2  # a loop that is behind has rounds of up to this many times the usual length
+LONGEST_TURN = 2  # relative to the shortest one, because a longer turn delays the correction of its piece
 NOTICEABLE = 2  # the factor between the real and the assumed batches from which a notice names it
 
 
@@ -47,6 +49,7 @@ class RoundLength:
         self._first = 0  # `_total` at the start of the round, or with pieces of the cycle
         self.turn = -1  # the rounds of this cycle before the current one
         self._first_of_turn = 0
+        self._turn_ends = list(accumulate(_turn_lengths(learner)))
 
     def begin(self) -> None:
         """Start a round."""
@@ -95,7 +98,9 @@ class RoundLength:
     @property
     def steps_of_turn(self) -> int:
         """The steps of this round."""
-        due = -(-self.steps * (self.turn + 1) // self._learner.turns.count)
+        ends = self._turn_ends
+        cycles, turn = divmod(self.turn, len(ends))
+        due = -(-self.steps * (cycles * ends[-1] + ends[turn]) // ends[-1])
         steps = max(0, self._first + due - self._first_of_turn)
         return min(steps, CATCH_UP * self.steps) if self._catches_up else steps
 
@@ -236,3 +241,12 @@ class RoundLength:
         elif not assumed / NOTICEABLE < real < assumed * NOTICEABLE:
             detail = f"A step of the script has {real} samples, but rounds assume {assumed} (method.batch_size)."
             learner.on_notice(ASSUMED_BATCHES, detail)
+
+
+def _turn_lengths(learner: Learner) -> list[int]:
+    """Return the relative steps of each round of a cycle. They run while the piece of the round before is sent."""
+    turns = learner.turns
+    if not edition_of(learner.config).turns_follow_sizes:
+        return [1] * turns.count
+    sizes = [turns.piece(turn - 1).space.width for turn in range(turns.count)]
+    return [min(size, LONGEST_TURN * min(sizes)) for size in sizes]

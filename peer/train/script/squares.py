@@ -66,7 +66,7 @@ class ScriptSquares:
             store[ADDED].zero_()
         squares_D = store.state(SQUARES, store["x"])[0]
         for span, state in self._spans(states, space):
-            squares_D[span].copy_(state.squares.reshape(-1)).mul_(_filled(store) / state.filled)
+            torch.mul(state.squares.reshape(-1).to(squares_D), _filled(store) / state.filled, out=squares_D[span])
             if self._learner.turns.has_pieces:
                 self._as_read[state.parameter] = state._replace(squares=state.squares.clone())
 
@@ -79,7 +79,7 @@ class ScriptSquares:
             if not self._learner.turns.has_pieces:
                 state.squares.copy_(shared * (state.filled / _filled(store)))
             elif (read := self._as_read.pop(state.parameter, None)) and read.steps <= state.steps:
-                _replace_earlier_part(state, read, shared * (read.filled / _filled(store)))
+                _replace_earlier_part(state, read, shared, read.filled / _filled(store))
         self._process.spread_squares()
 
     def _spans(self, states: list[AdamState], space: ParamSpace) -> list[tuple[slice, AdamState]]:
@@ -88,11 +88,15 @@ class ScriptSquares:
         return [(spans[names[one.parameter]], one) for one in states if names[one.parameter] in spans]
 
 
-def _replace_earlier_part(state: AdamState, earlier: AdamState, shared: Tensor) -> None:
-    """Replace the `earlier` squares in `state` with the `shared` ones. Both decay by the steps since then."""
+def _replace_earlier_part(state: AdamState, earlier: AdamState, shared: Tensor, factor: float) -> None:
+    """Replace the `earlier` squares in `state` with `factor` times the `shared` ones, and overwrite `earlier`.
+
+    Both decay by the steps since then.
+    """
     left = state.beta2 ** (state.steps - earlier.steps)
     state.squares.sub_(earlier.squares, alpha=left).clamp_min_(0.0)
-    state.squares.add_(shared.to(state.squares), alpha=left)
+    scaled = torch.mul(shared.to(state.squares.device), factor, out=earlier.squares)
+    state.squares.add_(scaled, alpha=left)
 
 
 def _filled(store: Store) -> float:

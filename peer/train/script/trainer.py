@@ -75,7 +75,14 @@ from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.saving import writes_in_place
-from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_method, load_extensions
+from peer.train.trainer.setup import (
+    LoadedData,
+    Setup,
+    build_attacker,
+    build_method,
+    load_extensions,
+    tune_process,
+)
 
 ONLY_READING = (CheckSnapshot, AdmitModel, WriteModel, EvaluateModel, BeginSteps, ContinueSteps)  # of the store
 
@@ -108,6 +115,7 @@ class ScriptTrainer:
         space = self._space(config)
         config = plan_of(config, ScriptFacts(space.width, script.is_client)).config
         setup = self._setup(config, space, on_notice)
+        tune_process(space, is_ours=False)
         process = process or ScriptProcess(script.model, LoopState())
         process.note_exchanged(setup.space)
         kind = trainer_kind(config)

@@ -57,13 +57,13 @@ class Mixing:
         learner = self._learner
         if not learner.message.has_model:
             return 0.0
-        span, has_pieces = learner.piece.span, learner.turns.has_pieces
-        spans = (learner.judged.part(span) if has_pieces else learner.judged).parameters
+        span = learner.piece.span
+        spans = learner.judged.part(span).parameters
         with heartbeats(learner.heartbeat, "comparing models"):
             found = distances(learner.x[span], received.models, spans, num_parts=learner.turns.count)
         finite = [*filter(math.isfinite, found)]
         distance = sum(finite) / len(finite) if finite else 0.0
-        size = norm(learner.x[span], spans) if has_pieces else learner.norm
+        size = norm(learner.x[span], spans) if learner.turns.has_pieces else learner.norm  # which is cached
         return distance / max(size, torch.finfo(learner.x.dtype).tiny)
 
     def apply(self, mix: MixInput, *, is_behind: bool) -> dict[PeerId, ModelWeight]:

@@ -99,9 +99,18 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notic
     device = device_for(model, device, config.train.device, with_gpu_notice(on_notice))
     model.to(device)
     space.lend_to(model)
-    if is_ample(max(vector_pool.LARGE_BYTES, snapshot_size(space.width))):
-        keep_freed_memory()
+    tune_process(space, is_ours=True)
     return Setup(device, task, method, attacker, model, space, load_task_data)
+
+
+def tune_process(space: ParamSpace, *, is_ours: bool) -> None:
+    """Make hashes and temporary tensors cheaper. Only a large model justifies a change to a script's process."""
+    model_bytes = snapshot_size(space.width)
+    is_large = model_bytes >= vector_pool.LARGE_BYTES
+    if is_large:
+        hashing.use(HASHING.loaded())
+    if (is_ours or is_large) and is_ample(max(model_bytes, vector_pool.LARGE_BYTES)):
+        keep_freed_memory()
 
 
 def _zero_single_layer(model: nn.Module) -> None:
@@ -113,9 +122,8 @@ def _zero_single_layer(model: nn.Module) -> None:
 
 
 def load_extensions(config: TrainConfig, on_notice: NoticeHook) -> None:
-    """Load the C code and the team's own components, and give large resting vectors their folder."""
+    """Load the C code for mixing and the team's own components, and give large resting vectors their folder."""
     vector_pool.use_files(partial(new_mapped_file, config.folder.parent))
-    hashing.use(HASHING.loaded())
     if why := speed_up_mixing():
         on_notice("mixing_is_slower", f"mixing gives the same results but takes longer: {why}")
     run_plugins(config.plugins)

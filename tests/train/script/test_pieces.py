@@ -29,9 +29,11 @@ def _all_are_large(monkeypatch):
     lower_thresholds(monkeypatch, changes_from=1000)
 
 
-def site(folder, speed, num_steps=10**6, *, evaluate=None, pieces=True, is_exact=False, **options):
+def site(
+    folder, speed, num_steps=10**6, *, evaluate=None, pieces=True, is_exact=False, rows=(WIDTH,) * PIECES, **options
+):
     """Each step adds `speed` times `STEP` to all weights, which begin at 1."""
-    model = nn.ParameterList(torch.ones(WIDTH, WIDTH) for _ in range(PIECES))
+    model = nn.ParameterList(torch.ones(count, WIDTH) for count in rows)
 
     def steps():
         for _ in range(num_steps):
@@ -101,6 +103,15 @@ def test_the_script_trains_during_each_mix_that_does_not_evaluate(tmp_path, dtyp
     assert one.steps_by_round[1::2] == steps
     assert threads == {threading.main_thread()}
     assert bases(one) == bases(other) == [2 * steps for steps in (10, 12, 6, 8)]
+
+
+@pytest.mark.parametrize("largest", [64, 96])
+def test_the_script_takes_up_to_twice_the_steps_while_a_larger_piece_is_sent(tmp_path, largest):
+    one, totals = site(tmp_path / "a", 1, rows=(largest, 32, 32)), []
+    for round in range(6):
+        play([one], [round])
+        totals.append(one.trainer.learner.state.steps)
+    assert totals == [2, 6, 8, 10, 14, 16]
 
 
 def test_an_error_of_a_mix_reaches_the_daemon_from_the_second_thread(tmp_path, monkeypatch):

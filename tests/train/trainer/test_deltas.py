@@ -13,6 +13,7 @@ from aggregation.sites import Weighting
 from aggregation.stages.bound import LARGEST
 from aggregation.store import ITERATE
 from peer.core.messages import Manifest
+from peer.system import memory
 from peer.train.client.requests import Slot
 from peer.train.client.version_requests import RestoreModel, WriteModel
 from peer.train.tensors import tensor_file
@@ -134,7 +135,9 @@ def test_the_largest_local_change_outlasts_a_version_and_a_restart(tmp_path):
     assert float(trainer_in(tmp_path, "a").learner.state.store[LARGEST]) == largest > 0
 
 
-def test_copies_in_files_change_no_bit(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("spare_bytes", "num_files"), [(0, 6), (1 << 28, 0)])
+def test_resting_copies_change_no_bit(tmp_path, monkeypatch, spare_bytes, num_files):
+    monkeypatch.setattr(memory, "spare_bytes", lambda: spare_bytes)
     monkeypatch.setattr(psutil, "disk_partitions", lambda **_: [SimpleNamespace(mountpoint="/", fstype="ext4")])
     in_memory = play(pair(tmp_path / "memory"), range(4))
     monkeypatch.setattr(vector_pool, "LARGE_BYTES", 1000)
@@ -142,15 +145,17 @@ def test_copies_in_files_change_no_bit(tmp_path, monkeypatch):
     monkeypatch.setattr(param_space, "BUNDLE_ENTRIES", 100)
     monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1000)
     in_files = play(pair(tmp_path / "files", checkpoint_every_rounds=2), range(4))
-    assert sum(map(vector_pool.is_in_file, in_files.values())) == 6
+    assert sum(map(vector_pool.is_in_file, in_files.values())) == num_files
     assert_same(in_files, in_memory)
     resumed = trainer_in(tmp_path / "files", "a").learner.state.store
-    assert sum(map(vector_pool.is_in_file, resumed.values())) == 6
+    assert sum(map(vector_pool.is_in_file, resumed.values())) == num_files
+    assert sum(map(vector_pool.is_resting, resumed.values())) == 6
     with resumed.within(slice(300, 900)) as part:
         assert part.resting(ITERATE).data_ptr() == resumed[ITERATE][:, 300:].data_ptr(), "a span is not copied"
 
 
 def test_copies_stay_in_memory_where_each_write_needs_new_blocks(tmp_path, monkeypatch):
+    monkeypatch.setattr(memory, "spare_bytes", lambda: 0)
     monkeypatch.setattr(vector_pool, "LARGE_BYTES", 1000)
     mounts = [
         SimpleNamespace(mountpoint=path, fstype=kind) for path, kind in ((tmp_path.resolve(), "btrfs"), ("/", "xfs"))
@@ -160,6 +165,7 @@ def test_copies_stay_in_memory_where_each_write_needs_new_blocks(tmp_path, monke
 
 
 def test_copies_stay_in_memory_if_the_disk_is_nearly_full(tmp_path, monkeypatch):
+    monkeypatch.setattr(memory, "spare_bytes", lambda: 0)
     monkeypatch.setattr(vector_pool, "LARGE_BYTES", 1000)
     nearly_full = shutil.disk_usage(tmp_path)._replace(free=10_000)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: nearly_full)

@@ -21,7 +21,7 @@ from peer.config.peer_file import DataSettings
 from peer.core.merge.secret_member import Masks
 from peer.errors import TrainerError
 from peer.store.snapshots import SnapshotStore
-from peer.system import atomic
+from peer.system import atomic, memory
 from peer.train.client.merge_requests import Mask, Unmask
 from peer.train.client.requests import SavedCheckpoint, Slot
 from peer.train.client.settings import TrainConfig
@@ -113,10 +113,11 @@ class StopError(Exception):
     pass
 
 
-@pytest.mark.parametrize("large_bytes", [checkpoint.LARGE_STATE_BYTES, 1])
+@pytest.mark.parametrize(("large_bytes", "spare_bytes"), [(checkpoint.LARGE_STATE_BYTES, 0), (1, 0), (1, 1 << 28)])
 def test_an_interrupted_round_is_as_if_it_had_not_begun(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large_bytes: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large_bytes: int, spare_bytes: int
 ) -> None:
+    monkeypatch.setattr(memory, "spare_bytes", lambda: spare_bytes)
     monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", large_bytes)
     allowed = [math.inf]
 
@@ -163,6 +164,9 @@ def test_the_copy_of_a_large_state_is_a_file_and_changes_no_bit(
 
     expected = files_after_rounds("memory", is_file=False)
     monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1)
+    monkeypatch.setattr(memory, "spare_bytes", lambda: 1 << 28)
+    assert files_after_rounds("ample", is_file=False) == expected
+    monkeypatch.setattr(memory, "spare_bytes", lambda: 0)
     assert files_after_rounds("file", is_file=True) == expected
     with monkeypatch.context() as patched:
         patched.setattr(checkpoint, "FREE_STATES", 1 << 60)

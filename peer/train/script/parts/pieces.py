@@ -3,7 +3,7 @@
 The script's module is the local model z. It gets the whole base only at the start, and after steps that are dropped.
 Otherwise each round reads one piece of it, and corrects another. A checkpoint lacks the steps that no piece has sent.
 
-Shapes: C entries of a piece.
+Shapes: D entries of the model, C entries of a piece.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ class ScriptInPieces(ScriptSteps):
         self._turns = learner.turns
         self._is_begun = False  # the steps of the next `run`
         self._sent: _Sent | None = None
+        self._memory = torch.empty(2, max(piece.space.width for piece in self._turns.pieces))  # of `_sent`
         self._unsent = [0] * self._turns.count  # the steps since each piece has left
         self._uncounted = [0] * self._turns.count  # the steps since the method has had each piece's squares
 
@@ -111,10 +112,9 @@ class ScriptInPieces(ScriptSteps):
         self.loop.has_local_model = True
         self._unsent = [0] * self._turns.count
         if self._sent is not None and state.trained:
-            self._sent = self._sent._replace(local=self._read(self._sent.piece))
+            self._read(self._sent.piece, self._sent.local)
         elif state.trained:
-            piece = self._turns.piece(state.gossip_step)
-            self._sent = _Sent(piece, self._read(piece), base(store)[0, piece.span].clone())
+            self._sent = self._copied(self._turns.piece(state.gossip_step), store, common_D=base(store)[0])
         else:
             self._sent = None
 
@@ -124,7 +124,7 @@ class ScriptInPieces(ScriptSteps):
         if sent is None or not (self._turns.take_arrival(store, sent.piece) and self.loop.has_local_model):
             return
         piece = sent.piece
-        local_C = self._read(piece)
+        local_C = self._read(piece, sent.common)
         correct(local_C, sent.local, base(store)[0, piece.span], piece.space)
         self.loop.load(local_C, piece.space)
         if not self.has_loop_ended:
@@ -134,12 +134,12 @@ class ScriptInPieces(ScriptSteps):
     def _send(self, piece: Piece, gossip_step: int, store: Store) -> bool:
         """Give the method the script's steps on `piece`. Return False if they have diverged, and are dropped."""
         learner, loop = self._learner, self.loop
-        local_C = self._read(piece) if loop.has_local_model else base(store)[0, piece.span].clone()
-        if not (is_finite := math.isfinite(norm(local_C))):
-            learner.note_divergence(gossip_step, local_C, piece.space)
+        sent = self._copied(piece, store, common_D=store["x"][0])
+        if not (is_finite := math.isfinite(norm(sent.local))):
+            learner.note_divergence(gossip_step, sent.local, piece.space)
             loop.has_local_model = False
             self._recover()
-        self._sent = _Sent(piece, local_C, store["x"][0, piece.span].clone())
+        self._sent = sent
         self._turns.take_arrival(store, piece)
         loop.stretch = self.length.stretch
         H = torch.tensor([max(1, self._unsent[piece.number]) * loop.has_local_model])
@@ -152,8 +152,17 @@ class ScriptInPieces(ScriptSteps):
             learner.note_steps(store)
         return is_finite
 
-    def _read(self, piece: Piece) -> Tensor:
-        return piece.space.flatten(self._learner.model, out=torch.empty(piece.space.width))
+    def _copied(self, piece: Piece, store: Store, common_D: Tensor) -> _Sent:
+        """Return both copies of `piece`. They overwrite the last ones, because new memory costs more than a copy."""
+        local_C, common_C = self._memory[:, : piece.space.width]
+        if self.loop.has_local_model:
+            self._read(piece, local_C)
+        else:
+            local_C.copy_(base(store)[0, piece.span])
+        return _Sent(piece, local_C, common_C.copy_(common_D[piece.span]))
+
+    def _read(self, piece: Piece, out_C: Tensor) -> Tensor:
+        return piece.space.flatten(self._learner.model, out=out_C)
 
     def _begin_ahead(self, gossip_step: int, at: float, site: Weighting) -> TrainerAck:  # noqa: ARG002  the request
         if not self._is_begun:  # each hop repeats the request

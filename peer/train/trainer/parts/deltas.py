@@ -275,7 +275,7 @@ class ChangeFormat(SnapshotFormat):
         if "s" in file.tensors and int(file.tensors["s"].max()) == INFINITE:
             return "not_finite", 0.0
         messages = self._messages([file], file.content)
-        judged = space.part(file.content.piece.span) if file.content.mark else space
+        judged = space.part(file.content.piece.span)
         if file.base is not None and (bound := _norm_bound(file, messages.base_D)) < self._learner.norm_cap:
             return check_statistics(messages, judged), bound
         return check_model(messages, judged)
