@@ -123,7 +123,7 @@ def bounded_mean(members: Sequence[Tensor], w_BM: Tensor, out: Tensor | None = N
     trusted_BM = w_BM * (FAULTY_RATIO / ratio_BM.maximum(1 / ratio_BM)).clamp_max(1.0)
     factor_BM = (scale_BM * trusted_BM / trusted_BM.nansum(dim=1, keepdim=True)).nan_to_num()
     mean_BE = torch.empty_like(members[0]) if out is None else out
-    factors = factor_BM.to(mean_BE).split(1, dim=1)
+    factors = factor_BM.to(mean_BE)[:, :, None].unbind(1)
     for piece in in_pieces(slice(0, mean_BE.shape[1])):
         sum_BC = torch.zeros_like(mean_BE[:, piece])
         for squares_BE, factor_B1 in zip(members, factors, strict=True):  # in order, so that empty slots change no bit

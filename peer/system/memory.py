@@ -35,7 +35,7 @@ def spare_bytes() -> int:
         free_bytes = min([psutil.virtual_memory().available, *_free_in_groups(), *_free_in_job(used.rss, used.vms)])
     except (psutil.Error, OSError):
         return 0
-    return free_bytes - max(0, peak_memory_bytes() - used.rss)
+    return int(free_bytes - max(0, peak_memory_bytes() - used.rss))
 
 
 def _free_in_groups() -> Iterator[int]:

@@ -18,7 +18,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
 def lowest(model):
     return min(float(weight.min()) for weight in model)
 
-with murmuration.join(model, samples=8, batch_size=1, keep=[optimizer], evaluate=lowest, metric="lowest") as swarm:
+with murmuration.join(model, samples=8, batch_size=1, keep=[optimizer], evaluate=lowest) as swarm:
     while not Path("end").exists():
         goal = len(list(Path().glob("goal-*")))
         loss = sum((weight[int(sys.argv[1])] - goal).square().sum() for weight in model)
@@ -34,7 +34,11 @@ def test_both_sites_learn_from_each_other_after_each_switch(devices):
     """Each site trains only one row of each tensor, towards a goal that rises after each switch."""
 
     def all_have(condition):
-        devices.until(lambda: all(status and condition(status) for status in map(devices.status, "ab")))
+        def is_met():
+            assert not any("trainer_failed" in devices.log(name) for name in "ab")
+            return all(status and condition(status) for status in map(devices.status, "ab"))
+
+        devices.until(is_met)
 
     def learn(goal, *, has_pieces):
         all_have(lambda status: any(one.name == "method.pieces" and one for one in status.features) == has_pieces)
@@ -51,8 +55,7 @@ def test_both_sites_learn_from_each_other_after_each_switch(devices):
         assert not devices.does("swarm", "set", "method.pieces", value, "a").returncode
         learn(goal, has_pieces=value == "true")
     (devices.folder / "end").touch()
-    all_have(lambda status: status.versions and status.versions.newest)
-    assert not devices.does("export", "b", "--out", "model").returncode
+    all_have(lambda status: status.version and status.version.state == "ready")
+    assert not devices.does("export", "b", "-o", "model").returncode
     weights = safetensors.torch.load_file(devices.folder / "model" / "model.safetensors")
     assert [float((weight - 4).abs().max()) for weight in weights.values()] == pytest.approx([0] * 4, abs=0.1)
-    assert not any("trainer_failed" in devices.log(name) for name in "ab")
