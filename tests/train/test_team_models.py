@@ -279,3 +279,20 @@ def test_a_copy_that_undoes_each_mix_stops_the_script(undoes: bool) -> None:
             rounds()
     else:
         rounds()
+
+
+def test_a_mix_that_only_changes_the_last_bit_is_never_undone() -> None:
+    model = nn.ParameterList([torch.ones(3)])
+    watch = OverwriteMonitor(model)
+
+    def rounds(change) -> None:
+        for _ in range(4):
+            watch.note_trained()
+            model[0].data += change
+            watch.note_mixed()
+            model[0].data.fill_(1.0)
+            watch.check()
+
+    rounds(2.0**-23)
+    with pytest.raises(ConfigError, match="undoes each mix"):
+        rounds(1e-5)

@@ -23,6 +23,7 @@ NUM_SAMPLED = 64  # entries of each tensor
 MAX_NAMED = 3
 ROUNDING = 1e-5  # of the largest entry; a layer may add its adapter to a frozen weight, and subtract it again
 UNDONE = 0.2  # a mix is undone if one step leaves less than this share of its change
+LAST_BITS = 1e-6  # of a tensor; at its optimum, an honest step can undo so small a change exactly
 SHORT_ROUND, BEYOND_STEP = 4, 3.0  # in steps; see `OverwriteMonitor`
 NUM_UNDONE = 3  # rounds in a row, because one large step may return by chance
 
@@ -136,7 +137,8 @@ class OverwriteMonitor:
         rests = _distances((now[name], trained[name]) for name in names)
         steps = _distances((now[name], mixed[name]) for name in names)
         self._longest_step = max(self._longest_step, min(sum(rests), sum(steps)))
-        if not any(changes):
+        sizes = _distances((mixed[name], torch.zeros_like(mixed[name])) for name in names)
+        if not any(change > LAST_BITS * size for change, size in zip(changes, sizes, strict=True)):
             return
         rests = [rest if change else 0.0 for rest, change in zip(rests, changes, strict=True)]  # other pieces
         may_be_step = self._was_short and sum(changes) <= BEYOND_STEP * self._longest_step

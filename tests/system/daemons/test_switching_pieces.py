@@ -5,7 +5,7 @@ import safetensors.torch
 
 from tests.processes.devices import LISTEN, TICKET
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]  # each change takes effect after 90 seconds
 
 SCRIPT = """
 import sys, time
