@@ -98,6 +98,7 @@ def test_survivors_get_a_provisional_version_and_a_founder_gives_it_a_number():
         founder, _, *lost = world.devices
         world.start(*world.devices)
         await world.until(lambda: len(founder.saved().log.voters) == 4)
+        await world.until_round(1)  # the first round needs all starting members
         await world.stop(*lost)
         provisional = await world.until_rest()
         assert (provisional.number, len(provisional.present)) == (0, 2)
