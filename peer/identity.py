@@ -271,6 +271,7 @@ def peer_id_of(public_key: bytes) -> PeerId:
     return PeerId(base58.b58encode(_PEER_ID_PREFIX + public_key).decode("ascii"))
 
 
+@lru_cache(maxsize=4096)
 def public_key_of(peer_id: PeerId) -> bytes:
     """Return the Ed25519 public key (32 bytes) within a peer id.
 

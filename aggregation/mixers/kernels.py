@@ -82,7 +82,7 @@ def _change(num_entries: int, *fields: int) -> bytes:
 def takes_entries(*vectors: Tensor) -> bool:
     """Return whether `on_entries` accepts these vectors. The first axis is that of the nodes, and C does only one."""
     is_possible = _library is not None and vectors[0].shape[0] == 1
-    return is_possible and all(_is_plain(one) and one.is_contiguous() for one in vectors)
+    return is_possible and all(one.dtype is torch.float32 and one.is_cpu and one.is_contiguous() for one in vectors)
 
 
 def on_entries(

@@ -154,14 +154,15 @@ class Adam(GradientStep):
             return False
         stride = 1 if ctx.stride is None else int(ctx.stride)
         k_B += stride
-        start_m, start_s = (1.0 - float(beta ** k_B.double()) for beta in (c.beta1, c.beta2))
-        decays = [(slice(0, x_BD.shape[1]), 0.0)]
+        start_m, start_s = (1.0 - beta ** int(k_B) for beta in (c.beta1, c.beta2))
+        whole = slice(0, x_BD.shape[1])
+        decays = [(whole, 0.0)]
         if c.weight_decay:
             decays = [(span, c.weight_decay) for span in ctx.space.trained]
             decays += [(span, 0.0) for span in ctx.space.untrained]
         for span, decay in decays:
             for columns in in_pieces(span):
-                x, gradient, m, s = (one[:, columns] for one in vectors)
+                x, gradient, m, s = vectors if columns == whole else (one[:, columns] for one in vectors)
                 root = torch.empty_like(x)
                 kernels.on_entries("adam_moments", (gradient, m, s, root), (c.beta1**stride, c.beta2**stride, start_s))
                 kernels.on_entries("adam_move", (x, m, root.sqrt_()), (start_m, c.epsilon, decay, ctx.lr), models=[x])

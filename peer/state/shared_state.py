@@ -62,6 +62,7 @@ DISK_PAUSE_S = 30.0  # after a failed write
 
 TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 TIMEX_BYTES = 512  # larger than `struct timex` on any architecture; all zeros make the call read-only
+_LIBC = ctypes.CDLL(None)
 UNITS = (("years", 365 * 86_400), ("days", 86_400), ("h", 3600), ("min", 60))
 
 log = structlog.get_logger()
@@ -72,7 +73,7 @@ def is_clock_synced() -> bool:
     is_linux = sys.platform == "linux"
     if not is_linux:
         return False
-    adjtimex = getattr(ctypes.CDLL(None), "adjtimex", None)
+    adjtimex = getattr(_LIBC, "adjtimex", None)
     return adjtimex is not None and 0 <= adjtimex(ctypes.create_string_buffer(TIMEX_BYTES)) < TIME_ERROR
 
 

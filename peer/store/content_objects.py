@@ -49,7 +49,7 @@ PINS = "index.sqlite.pins"
 RECOVERED = "recovered"
 MAX_REASON_LENGTH = 256
 MAX_UNSAVED_USES = 1024
-MAX_DECODED_ROOTS = 16
+MAX_DECODED_ROOTS = 64  # above the files of recent rounds, so that listing them decodes none
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 

@@ -25,7 +25,7 @@ import threading
 from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from peer.errors import StoreError
 from peer.system.hashing import ChunkHashes
@@ -47,6 +47,7 @@ _REASONS = {
     errno.EIO: DISK_FAILS,
 }
 _PIECE_BYTES = 1 << 20  # small enough to be still in the CPU cache between hashing and writing
+_AMPLE_BYTES, _AMPLE_FILES = 1 << 30, 16  # of free disk space
 _CANNOT_RESERVE = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
@@ -102,7 +103,13 @@ class Disk:
         source.replace(target)
 
     def unlink(self, path: Path) -> None:
-        path.unlink()
+        """Remove the name. A thread frees the blocks of a large file, because that can wait for the disk."""
+        held = _held_open(path)
+        try:
+            path.unlink()
+        finally:
+            if held is not None:
+                threading.Thread(target=held.close, name="unlink", daemon=True).start()
 
     def fsync_folder(self, folder: Path) -> None:
         fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -110,6 +117,15 @@ class Disk:
             flush_to_disk(fd)
         finally:
             os.close(fd)
+
+
+def _held_open(path: Path) -> BinaryIO | None:
+    """Open a large file, unless the next write may need its room."""
+    with contextlib.suppress(OSError):
+        size_bytes = path.lstat().st_size
+        if size_bytes > _PIECE_BYTES and shutil.disk_usage(path).free > max(_AMPLE_BYTES, _AMPLE_FILES * size_bytes):
+            return path.open("rb", buffering=0)
+    return None
 
 
 class FileHash:

@@ -28,7 +28,9 @@ class ChangeFiles(WholeFiles):
 
     async def keep(self, written: SnapshotWritten) -> None:
         if (change := written.change) is not None:
-            sha256 = await self._cache.add_difference(change.path, self._cache.kept_own, change.chunks)
+            sha256 = await self._cache.add_difference(
+                change.path, self._node.nursery, self._cache.kept_own, change.chunks
+            )
             self._newest = ChangeOffer(written.sha256, self._core.gossip_step, change.base, sha256, change.size_bytes)
             self._offers.add_own(self._newest, self._cache.kept_own)
 
