@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -234,3 +235,14 @@ def test_a_replacement_that_was_killed_between_two_steps_is_taken_back(tmp_path:
     with pytest.raises(StoreError, match="exists already"):
         write(tmp_path / "out", "new")
     assert (tmp_path / "out" / "model").read_text() == "old"
+
+
+@pytest.mark.parametrize(("free_bytes", "num_threads"), [(1 << 40, 1), (1 << 20, 0)])
+def test_a_thread_frees_a_large_file_unless_the_disk_needs_its_room(tmp_path, monkeypatch, free_bytes, num_threads):
+    started = []
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free_bytes))
+    monkeypatch.setattr("threading.Thread.start", lambda thread: started.append(thread.run()))
+    (tmp_path / "large").write_bytes(bytes(2 << 20))
+    Disk().unlink(tmp_path / "large")
+    assert not list(tmp_path.iterdir())
+    assert len(started) == num_threads
