@@ -9,7 +9,9 @@ from msgspec.structs import asdict
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
+from aggregation.param_space import ParamSpace, Segment
 from aggregation.sites import Weighting
+from aggregation.stages.pieces import Turns
 from peer.core.versions.position import Position, swarm_position
 from peer.errors import TrainerError
 from peer.status.versions import VersionStatus
@@ -99,7 +101,7 @@ class Site:
             config=SimpleNamespace(**METHOD | {"edition": self.edition}, protocol="rounds", total_rounds=0),
             method=SimpleNamespace(step_count=SimpleNamespace(steps=lambda *_: self.round_steps)),
             site=Weighting(typical=TYPICAL),
-            turns=SimpleNamespace(count=1),
+            turns=Turns(ParamSpace([Segment("w", 0, (1,), "weight")]), has_pieces=False),
             clock=lambda: 0.0,
             on_notice=lambda topic, _: self.notices.append(topic),
         )
