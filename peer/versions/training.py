@@ -135,7 +135,7 @@ class VersionedTraining:
         opened = await self._learning.supervisor.open()
         self._note_round(opened.round)
         run = self._follow_runs(nursery)
-        nursery.start_soon(self._repeat, self._take_part, self._board.watcher())
+        nursery.start_soon(self._repeat, self._take_part, self._board.changed)
         if self._swarm.task.name == SCRIPT_TASK:
             nursery.start_soon(self._release_script)
         await self._catch_up()
@@ -146,7 +146,7 @@ class VersionedTraining:
         elif opened.needs_start:
             await self._start.take(opened)
         async with trio.open_nursery() as resting:
-            resting.start_soon(self._repeat, self._follow_version, self._board.watcher())
+            resting.start_soon(self._repeat, self._follow_version, self._board.changed)
             ends_script = self._swarm.task.name == SCRIPT_TASK
             while (version := self._version_to_restore()) or self._board.survey().is_resting:
                 self._show_waiting(version)
@@ -172,7 +172,7 @@ class VersionedTraining:
 
         supervisor.on_open = end_if_changed
         self._site.attempt = run.attempt
-        nursery.start_soon(self._repeat, run.answer, self._board.watcher())
+        nursery.start_soon(self._repeat, run.answer, self._board.changed)
         return run
 
     async def _forget_run(self, round: int) -> None:
@@ -188,8 +188,8 @@ class VersionedTraining:
         while (survey := self._board.survey()).has_news and not survey.is_resting:
             await self._board.changed()
         with trio.move_on_after(CATCH_UP_S):
-            while self._must_judge:
-                await self._board.changed()
+            while self._must_judge:  # noqa: ASYNC110  # a review raises no event
+                await trio.sleep(ROUND_LOOK_S)
         await self._learning.supervisor.release_script()
 
     @property
@@ -231,7 +231,6 @@ class VersionedTraining:
                 self._swarm.task.name != SCRIPT_TASK and not 0 < self._swarm.rounds.total <= self._learning.round
             )
             await self._review.review(self._evaluator, can_train=can_train)
-            self._board.note_change()
 
     async def _restore(self, version: Version) -> None:
         """Continue from the newest version. A site that has missed a provisional one keeps its model."""
@@ -252,7 +251,6 @@ class VersionedTraining:
             await self._load(stored.path, version.round)
         await self._board.publish({CURVE: None})
         await self._files.update_ledger(restored=restart_point)
-        self._board.note_change()
         log.info("version_loaded", version=version.number, round=self._learning.round)
 
     async def _load(self, path: Path, round: int) -> None:
