@@ -28,7 +28,6 @@ from peer.train.failures import describe_exit
 
 _READ_BYTES = 1 << 16
 _DRAIN_S = 0.5  # limit for reading a dead process's pipe, which its children may keep open
-
 _LAUNCHER_S = 60.0  # from the end of rank 0 to that of its launcher; torchrun gives the other ranks 30 s
 _REAP_S = 5.0  # SIGKILL is immediate, except in a system call that hangs (a dead network disk)
 

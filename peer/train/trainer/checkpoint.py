@@ -330,8 +330,8 @@ class CheckpointWriter:
         """Return `state.copy(into)`. The copy of a large state is a file, if memory is scarce and the disk has room.
 
         The copy is rarely read, so it need not double the memory of the state. A file that is replaced within seconds
-        never reaches the disk. The copy of a large state shares the `unchanged` tensors. It also shares the resting
-        ones, because local steps never write them.
+        seldom reaches the disk. The copy of a large state shares the `unchanged` tensors. It also shares the resting
+        ones, because local steps never write them. Never raises for the disk.
         """
         if not is_large(state):
             return state.copy(into)
