@@ -1,6 +1,7 @@
 """Real scripts pool values, and keep them in backups and exports."""
 
 import json
+import math
 from contextlib import aclosing
 
 import pytest
@@ -62,7 +63,9 @@ def test_all_sites_and_ranks_get_one_result(tmp_path, launcher):
     assert "state/pooled" in backup_files(read_peer_file(settings), settings, swarm.swarm, with_model=False)
 
 
-async def test_the_wait_for_other_sites_is_no_hang(tmp_path, autojump_clock):
+async def test_the_wait_for_other_sites_is_no_hang(tmp_path, autojump_clock, monkeypatch):
+    # Virtual time would skip the wait for the killed process.
+    monkeypatch.setattr("peer.train.client.worker_process._REAP_S", math.inf)
     script = ScriptExecutor(config(tmp_path), ["sleep", "600"], hang_timeout_s=60, start_timeout_s=60)
     async with aclosing(script):
         with script.waiting(), trio.move_on_after(600) as wait:
