@@ -83,9 +83,12 @@ class LearningProgress:
     has_contributed: bool | None = None  # the model has kept local steps of this loop; None: not so far
     num_breaks: int = 0  # how often the trainer was stopped for a pause
     absences: Absences = field(default_factory=Absences)  # only the protocol `rounds` records them
+    on_done: Callable[[], None] = lambda: None  # when the state becomes "done"
 
     def enter(self, state: State) -> None:
         """Begin an activity, which ends any wait."""
+        if state == "done" and self.state != "done":
+            self.on_done()
         self.state, self.wait = state, Waiting()
 
     def wait_for(self, reason: Wait, detail: str = "") -> None:

@@ -62,10 +62,11 @@ class SnapshotCache:
     def is_own(self, digest: bytes) -> bool:
         return digest in self._own
 
-    async def add_own(self, path: Path, describe: Describe, chunks: bytes = b"") -> bytes:
+    async def add_own(self, path: Path, describe: Describe, chunks: bytes, nursery: trio.Nursery) -> bytes:
         """Register a snapshot that the trainer wrote, without copying it, and return its digest.
 
         `describe` and `chunks` are explained at `ContentStore.add_file`. Raises `StoreError` if the disk fails.
+        Old files are removed in `nursery`, because that can wait for the disk, and a script waits for this call.
         """
         add = partial(self._store.add_file, path, describe, in_place=True, durable=False, chunks=chunks)
         stored: StoredObject = await self._offload(add)
@@ -73,10 +74,12 @@ class SnapshotCache:
         while len(self._own) > self.kept_own:
             oldest = next(iter(self._own))
             del self._own[oldest]
-            await self.forget(oldest)
+            nursery.start_soon(self.forget, oldest)
         return stored.digest
 
-    async def add_difference(self, path: Path, num_kept: int = KEPT_DIFFERENCES, chunks: bytes = b"") -> bytes:
+    async def add_difference(
+        self, path: Path, nursery: trio.Nursery, num_kept: int = KEPT_DIFFERENCES, chunks: bytes = b""
+    ) -> bytes:
         """Copy a change or a public copy's update into the store, and return its digest. Raises `StoreError`.
 
         A file that comes with the hashes of its `chunks` must never change, because it is only linked.
@@ -85,7 +88,7 @@ class SnapshotCache:
         stored: StoredObject = await self._offload(add)
         self._differences.append(stored.digest)
         while len(self._differences) > num_kept:
-            await self.forget(self._differences.popleft())
+            nursery.start_soon(self.forget, self._differences.popleft())
         return stored.digest
 
     async def hold(self, stored: StoredObject) -> HeldSnapshot:

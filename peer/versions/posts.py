@@ -6,7 +6,7 @@ A post is MessagePack in base64, under a key "version/..." of the map `admitted`
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -64,7 +64,7 @@ EVALUATIONS = ("evaluation/0", "evaluation/1", "evaluation/2")  # of the candida
 LATE_EVALUATION = "evaluation/late"  # of the current version
 WHOLE, OPEN_CHOICE = "whole", "open-choice"
 SPARE_BYTES = 256  # that evaluations leave free, because the vote grows after them
-LOOK_S = 1.0  # a survey is repeated after this time, even without a change
+LOOK_S = 1.0  # a survey is repeated after this time, because time limits pass without an event
 PAUSE_S = 0.05  # between two surveys, so that a burst of changes stays cheap
 
 
@@ -102,6 +102,7 @@ class PostBoard:
         self._read: dict[PublicKey, tuple[Entries, PeerId, MemberPosts]] = {}
         self._of_settings: tuple[SwarmFile, bytes, bytes, SiteRule | None, Features] | None = None
         self._surveyed: tuple[object, Survey] | None = None
+        self._changed = trio.Event()
 
     @property
     def own(self) -> MemberPosts:
@@ -118,12 +119,31 @@ class PostBoard:
             self._surveyed = (moment, self._new_survey())
         return self._surveyed[1]
 
+    async def follow_posts(self) -> None:
+        """Note each change of the shared state, until cancelled."""
+        while True:
+            await self._state.changed.wait()
+            self.note_change()
+
+    def note_change(self) -> None:
+        """Wake all waiting steps, because one of them may have work."""
+        self._changed.set()
+        self._changed = trio.Event()
+
     async def changed(self) -> None:
-        """Return when the survey may have changed."""
-        changed = self._state.changed
-        await trio.sleep(PAUSE_S)
-        with trio.move_on_after(LOOK_S):
-            await changed.wait()
+        """Return when the survey or the local state may have changed."""
+        await _wait_for(self._changed)
+
+    def watcher(self) -> Callable[[], Awaitable[None]]:
+        """Return a `changed` for one repeated step. It also notices the changes that came while that step ran."""
+        unseen = self._changed
+
+        async def changed() -> None:
+            nonlocal unseen
+            await _wait_for(unseen)
+            unseen = self._changed
+
+        return changed
 
     async def confirmed(self) -> None:
         """Wait until members have confirmed this device's document, which may be an old copy from a backup."""
@@ -221,6 +241,12 @@ def fits(evaluation: SignedEvaluation, room_bytes: int) -> bool:
     """Return whether members accept this post, and it takes at most `room_bytes` of a document."""
     text = _packed(evaluation)
     return len(text.strip('"')) <= MAX_PACKED_LENGTH and document_bytes({_key(PARENT_EVALUATION): text}) <= room_bytes
+
+
+async def _wait_for(change: trio.Event) -> None:
+    await trio.sleep(PAUSE_S)
+    with trio.move_on_after(LOOK_S):
+        await change.wait()
 
 
 def _key(name: str) -> tuple[str, str]:

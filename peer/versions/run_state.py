@@ -19,7 +19,7 @@ from peer.status.notices import Notices
 from peer.status.versions import VersionRow, VersionStatus
 from peer.status.waiting import Wait
 from peer.versions.completion import failing_members, names_of
-from peer.versions.posts import LOOK_S, RUN, PostBoard
+from peer.versions.posts import RUN, PostBoard
 
 OWN_FAILURE, FAILING_SITES, FAILED_SCRIPTS = "failure", "failing sites", "failed scripts"  # topics of notices
 
@@ -114,7 +114,7 @@ class RunReporter:
                 self._leave_out_failing()
             if self._post() != self._board.own.run:
                 self._outdated.set()
-            await trio.sleep(LOOK_S)
+            await self._board.changed()
 
     def _leave_out_failing(self) -> None:
         if self.supervisor is None or self._sites is None:

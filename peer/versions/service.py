@@ -102,9 +102,10 @@ class VersionService:
 
     async def run(self) -> None:
         """Follow the log and keep its models, until cancelled."""
-        if self._settings.genesis.task.name != SCRIPT_TASK:
-            await self._until_on()
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._board.follow_posts)
+            if self._settings.genesis.task.name != SCRIPT_TASK:
+                await self._until_on()
             nursery.start_soon(self._run.watch_failures)
             nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._position.publish, self._board.changed, PUBLISHING)
@@ -117,7 +118,7 @@ class VersionService:
                 self._note_members,
                 self._show_notices,
             ):
-                nursery.start_soon(self._retries.repeat, step, self._board.changed)
+                nursery.start_soon(self._retries.repeat, step, self._board.watcher())
             nursery.start_soon(self._retries.repeat, self._keep_others, self._board.changed, OLDER_VERSIONS)
 
     async def _until_on(self) -> None:
@@ -131,6 +132,7 @@ class VersionService:
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
         self._learning = learning
+        learning.progress.on_done = self._board.note_change
         self._position.follow(learning)
         self._run.follow(learning)
         if not swarm.rounds.versions:

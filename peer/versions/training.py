@@ -66,6 +66,7 @@ class VersionedTraining:
         self._swarm = swarm
         self._repeat = retries.repeat
         self._until_done = retries.until_done
+        self._watching = trio.Lock()
 
     @property
     def is_checking(self) -> bool:
@@ -135,7 +136,7 @@ class VersionedTraining:
         opened = await self._learning.supervisor.open()
         self._note_round(opened.round)
         run = self._follow_runs(nursery)
-        nursery.start_soon(self._repeat, self._take_part, self._board.changed)
+        nursery.start_soon(self._repeat, self._take_part, self._board.watcher())
         if self._swarm.task.name == SCRIPT_TASK:
             nursery.start_soon(self._release_script)
         await self._catch_up()
@@ -146,7 +147,7 @@ class VersionedTraining:
         elif opened.needs_start:
             await self._start.take(opened)
         async with trio.open_nursery() as resting:
-            resting.start_soon(self._repeat, self._follow_version, self._board.changed)
+            resting.start_soon(self._repeat, self._follow_version, self._board.watcher())
             ends_script = self._swarm.task.name == SCRIPT_TASK
             while (version := self._version_to_restore()) or self._board.survey().is_resting:
                 self._show_waiting(version)
@@ -172,7 +173,7 @@ class VersionedTraining:
 
         supervisor.on_open = end_if_changed
         self._site.attempt = run.attempt
-        nursery.start_soon(self._repeat, run.answer, self._board.changed)
+        nursery.start_soon(self._repeat, run.answer, self._board.watcher())
         return run
 
     async def _forget_run(self, round: int) -> None:
@@ -188,8 +189,8 @@ class VersionedTraining:
         while (survey := self._board.survey()).has_news and not survey.is_resting:
             await self._board.changed()
         with trio.move_on_after(CATCH_UP_S):
-            while self._must_judge:  # noqa: ASYNC110  # a review raises no event
-                await trio.sleep(ROUND_LOOK_S)
+            while self._must_judge:
+                await self._board.changed()
         await self._learning.supervisor.release_script()
 
     @property
@@ -231,6 +232,7 @@ class VersionedTraining:
                 self._swarm.task.name != SCRIPT_TASK and not 0 < self._swarm.rounds.total <= self._learning.round
             )
             await self._review.review(self._evaluator, can_train=can_train)
+            self._board.note_change()
 
     async def _restore(self, version: Version) -> None:
         """Continue from the newest version. A site that has missed a provisional one keeps its model."""
@@ -251,6 +253,7 @@ class VersionedTraining:
             await self._load(stored.path, version.round)
         await self._board.publish({CURVE: None})
         await self._files.update_ledger(restored=restart_point)
+        self._board.note_change()
         log.info("version_loaded", version=version.number, round=self._learning.round)
 
     async def _load(self, path: Path, round: int) -> None:
@@ -265,11 +268,12 @@ class VersionedTraining:
         await self._learning.forget_exchanges()
 
     async def _watch_rounds(self) -> None:
-        period = self._board.survey().period
-        if period != self._learning.monitor.curve.period:
-            self._learning.monitor.begin(period, self._board.own.curve)
-        await self._best.begin(period)
-        await self._best.look()
+        async with self._watching:
+            period = self._board.survey().period
+            if period != self._learning.monitor.curve.period:
+                self._learning.monitor.begin(period, self._board.own.curve)
+            await self._best.begin(period)
+            await self._best.look()
 
     async def _take_part(self) -> None:
         await self._board.confirmed()
@@ -278,4 +282,6 @@ class VersionedTraining:
         site = await self._site.publish()
         is_training = self._site.training_era is not None and self._version_to_restore() is None
         may_offer = is_training and (site.stage == "done" or self._board.policy.allows(Source.LOCAL_MODEL))
+        if is_training and site.stage == "done":
+            await self._watch_rounds()  # the last round may have made the best model
         await self.merge.step(may_offer=may_offer, is_late=self._site.is_late)

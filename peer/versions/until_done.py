@@ -56,7 +56,7 @@ class UntilDone:
         completion = Completion(self._board.own_id, trio.current_time())
         while (end := completion.end(self._board.survey(), self._local(), trio.current_time())) is None:
             self._show_wait(completion.outlook)
-            await trio.sleep(LOOK_S)
+            await self._board.changed()
         self._notices.end(TOPIC)
         log.info("run_done", result=end.result, detail=end.says)
         await self._hand_over()

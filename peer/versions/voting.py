@@ -101,7 +101,10 @@ class LogVoter:
     def _next_step(self, survey: Survey) -> VoterStep | None:
         now = trio.current_time()
         patience_s = max(MIN_PATIENCE_S, PATIENCE_DEADLINES * self._board.settings.present.rounds.deadline_s)
+        reason = self.planner.reason
         self.planner.note(survey, now, patience_s)
+        if self.planner.reason != reason:
+            self._board.note_change()
         has_work = self.planner.reason is not None or self.planner.upkeep_entry(survey) is not None
         proposed = {vote.accepted.entry for vote in survey.poll.votes.values() if vote.accepted}
         self._doubted = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -67,6 +68,7 @@ QUEUE_FACTOR = 1.25
 
 RESERVE_BYTES = int(QUEUE_FACTOR * MAX_BODY_BYTES)
 OWN = b""
+PROMPT_BURST, PROMPT_S = 16, 2.0  # so many local entries skip the batching, and then one in this time
 
 
 class PublishThrottle:
@@ -80,9 +82,21 @@ class PublishThrottle:
     def __init__(self) -> None:
         self._rates = AuthorRateLimits()
         self._written_at = 0.0
+        self._prompt_paid_at = -math.inf
 
     def wrote(self, now: float) -> None:
         self._written_at = now
+
+    def take_prompt(self, now: float) -> bool:
+        """Return whether a new entry may skip the batching, and count it if so.
+
+        An agreement is a short series of entries, and each of them waits for those of the other members.
+        """
+        paid_at = max(self._prompt_paid_at, now) + PROMPT_S
+        if paid_at > now + PROMPT_BURST * PROMPT_S:
+            return False
+        self._prompt_paid_at = paid_at
+        return True
 
     def publish_at(self, unpublished: Sequence[Envelope], now: float) -> float:
         """Return when the entries may be published, if no other follows."""
@@ -249,7 +263,7 @@ class EntryGossip:
     """Pushes new local entries to `fanout` links, and announces all other changes to every link.
 
     Changes are batched per link. The first after a pause is sent at once, and later ones wait for the end of
-    `gossip_s`.
+    `gossip_s`. A few local entries end that wait early (`PublishThrottle.take_prompt`).
     """
 
     def __init__(

@@ -170,6 +170,8 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
         self._gossip.add(key_of(self.own), chain.version, None)
         self._held.append(chain, envelope, is_public=False)
         self._throttle.wrote(now)
+        if now < self._gossip_at and self._throttle.take_prompt(now):
+            self._gossip_at = now
 
     def link_up(self, peer: PeerId, now: float) -> None:
         self._now = now

@@ -20,6 +20,7 @@ class ChangeFiles(WholeFiles):
         super().__init__(node, supervisor)
         self._links = node.links
         self._cache = node.snapshot_cache
+        self._nursery = node.nursery
         self._progress = supervisor.progress
         self._core = core
         self._offers = ChangeOffers()
@@ -28,7 +29,7 @@ class ChangeFiles(WholeFiles):
 
     async def keep(self, written: SnapshotWritten) -> None:
         if (change := written.change) is not None:
-            sha256 = await self._cache.add_difference(change.path, self._cache.kept_own, change.chunks)
+            sha256 = await self._cache.add_difference(change.path, self._nursery, self._cache.kept_own, change.chunks)
             self._newest = ChangeOffer(written.sha256, self._core.gossip_step, change.base, sha256, change.size_bytes)
             self._offers.add_own(self._newest, self._cache.kept_own)
 

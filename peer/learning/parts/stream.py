@@ -108,7 +108,7 @@ class CopyFiles(SnapshotFiles):
         """Add the trainer's difference to the store for the next offer."""
         difference = written.difference
         if difference is not None:
-            digest = await self._node.snapshot_cache.add_difference(difference.path)
+            digest = await self._node.snapshot_cache.add_difference(difference.path, self._node.nursery)
             self._moved = difference.state, StreamDelta(difference.base, digest, difference.size_bytes)
 
     def move_to(self, manifest: Manifest) -> None:

@@ -130,7 +130,7 @@ class SnapshotWriter:
         async def write_and_add() -> SnapshotWritten:  # one turn of the trainer, so that no check runs in between
             written = await self._supervisor.executor.do(request)
             describe = self.describe(written, gossip_step)
-            digest = await self._node.snapshot_cache.add_own(written.path, describe, written.chunks)
+            digest = await self._node.snapshot_cache.add_own(written.path, describe, written.chunks, self._node.nursery)
             written = msgspec.structs.replace(written, sha256=digest)
             await files.keep(written)
             return written

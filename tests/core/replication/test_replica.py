@@ -16,6 +16,7 @@ from peer.core.replication.chains import (
     Envelope,
     proves_fork,
 )
+from peer.core.replication.gossip import PROMPT_BURST
 from tests.core.replication.swarm import Swarm, entry, key
 from tests.core.replication.swarm import chain as entries_of
 
@@ -26,6 +27,17 @@ def test_an_entry_reaches_a_linked_peer() -> None:
     swarm.settle(1)
     assert swarm["b"].documents.of == {key("a"): [b"hello"]}
     assert swarm["b"].heads == {"a": 1}
+
+
+def test_only_a_short_series_of_entries_skips_the_batching() -> None:
+    swarm = Swarm("ab")
+    swarm.settle(1)
+    for _ in range(PROMPT_BURST + 5):
+        swarm["a"].write(b"vote")
+        swarm.calm(seconds=0.0, times=1)
+    assert swarm["b"].heads == {"a": 1 + PROMPT_BURST}
+    swarm.settle(1)
+    assert swarm.agrees()
 
 
 def test_an_entry_reaches_peers_over_others() -> None:

@@ -10,7 +10,7 @@ from tests.life.device import Swarm, person
 from tests.state.swarm import until
 
 FORGOTTEN_S = 3700.0
-"""Members forget within this time who is away, and drop its document."""
+"""Members forget after about this time who is away, and drop its document. Their timers are random."""
 
 
 async def test_devices_with_an_older_door_key_come_back(
@@ -35,7 +35,7 @@ async def test_devices_with_an_older_door_key_come_back(
     )
     await swarm.stop("eve", "max")
     await trio.sleep(FORGOTTEN_S)
-    assert person("cat").public_key not in bob.state.entries_by_author(), "else the test shows nothing"
+    await until(lambda: person("cat").public_key not in bob.state.entries_by_author(), within_s=300, every_s=10)
 
     await ann.desk.unban(person("eve").peer_id)
     await trio.sleep(10)

@@ -70,6 +70,21 @@ def play(story, num_devices, **rounds):
     return worlds.played(worlds.Plan(1, swarm, [0.0] * num_devices, 0.0, [], data), SimpleNamespace(play=world))
 
 
+def test_no_step_of_a_version_waits_for_a_timer(monkeypatch):
+    async def story(nursery, *jobs):
+        for job in jobs:
+            nursery.start_soon(job.submit)
+        await trio.sleep(10)
+        monkeypatch.setattr("peer.versions.posts.LOOK_S", 50.0)
+        while any(job.daemon.current.learning.round < 6 for job in jobs):  # noqa: ASYNC110  # rounds raise no event
+            await trio.sleep(0.1)
+        await trio.sleep(3)
+        assert all(job.daemon.versions.status().state == "ready" for job in jobs)
+        nursery.cancel_scope.cancel()
+
+    play(story, 2)
+
+
 def test_sites_and_a_relay_end_with_one_version_after_a_cancelled_job():
     async def story(nursery, first, second, relay):
         nursery.start_soon(first.submit)
