@@ -145,6 +145,7 @@ class LocalDaemon:
     prefix: tuple[str, ...] = ()  # goes before the command, e.g. to enter a namespace
     script: tuple[str, ...] = ()  # a command that trains
     options: tuple[str, ...] = ()  # of `run`
+    default_environment: dict[str, str] = field(default_factory=dict)  # the user's variables override it
     log_path: Path = field(init=False)
 
     def __post_init__(self) -> None:
@@ -166,6 +167,7 @@ class LocalDaemon:
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(  # noqa: S603  # our own command
                 self.command,
+                env=self.default_environment | os.environ,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -30,6 +30,7 @@ from netsim.demo.results import STATE_STYLES, say
 from netsim.demo.run import MARKER, DemoOptions, DemoRun, check_members, show_notes
 from netsim.demo.script_site import ScriptSite
 from netsim.demo.shared_files import shared_files
+from netsim.experiments.cores import usable_cores
 from netsim.local_swarm import LocalSwarm, SwarmError
 from peer.cli.daemon_process import with_script
 from peer.cli.formatting import bytes_
@@ -148,9 +149,11 @@ def local_swarm(swarm: SwarmFile, options: ScriptOptions) -> LocalSwarm:
         checkpoint_every_s=device.train.checkpoint_every_s,
         device=device,
     )
+    threads = max(1, usable_cores() // options.num_devices)  # each script would take all cores
     for site, daemon in zip(options.sites, local.daemons, strict=True):
         daemon.script = options.command_of(site)
         daemon.options = ("--ends-script",)
+        daemon.default_environment = {"OMP_NUM_THREADS": str(threads)}
     return local
 
 
