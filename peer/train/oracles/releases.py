@@ -206,21 +206,25 @@ class Releases:
 
 def merged_bins(histogram: Histogram, min_rows: int) -> Histogram:
     """Join neighbouring bins until each has `min_rows`. A group's rows go to their mean bin."""
-    counts_2B = np.array([histogram.inside, histogram.outside])
-    merged_2B = np.zeros_like(counts_2B)
+    inside, outside = [0] * len(histogram.inside), [0] * len(histogram.inside)
     num_left = histogram.rows
+    filled = []
     begin = num_grouped = sum_of_places = 0
-    for place, rows in enumerate(counts_2B.sum(axis=0).tolist()):
+    rows_B = np.add(histogram.inside, histogram.outside)
+    places = np.flatnonzero(rows_B)
+    for place, rows in zip(places.tolist(), rows_B[places].tolist(), strict=True):
         num_left -= rows
         num_grouped += rows
         sum_of_places += rows * place
-        if num_grouped and (not num_left or min(num_grouped, num_left) >= min_rows):
-            merged_2B[:, round(sum_of_places / num_grouped)] = counts_2B[:, begin : place + 1].sum(axis=1)
+        if not num_left or min(num_grouped, num_left) >= min_rows:
+            mean = round(sum_of_places / num_grouped)
+            inside[mean] = sum(histogram.inside[begin : place + 1])
+            outside[mean] = num_grouped - inside[mean]
+            filled.append(mean)
             begin = place + 1
             num_grouped = sum_of_places = 0
-    first, last = np.flatnonzero(merged_2B.any(axis=0))[[0, -1]].tolist()  # empty ends would show the extreme scores
-    inside, outside = merged_2B[:, first : last + 1].tolist()
-    return Histogram(histogram.first + first, tuple(inside), tuple(outside))
+    kept = slice(filled[0], filled[-1] + 1)  # empty ends would show the extreme scores
+    return Histogram(histogram.first + kept.start, tuple(inside[kept]), tuple(outside[kept]))
 
 
 def _save(history: ReleaseHistory, path: Path) -> None:
