@@ -33,6 +33,7 @@ class Edition:
     splits_equal_rows: bool = False  # a table's equal rows of different records are held out in proportion
     fits_ridges: bool = False  # `swarm new` gives ridge regressions to a table with strongly correlated columns
     turns_follow_sizes: bool = False  # a script takes more steps while a larger piece is being sent
+    compresses_squares: bool = False  # in the change of a piece
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
     tasks_without_values: tuple[str, ...] = ()  # by name, because a swarm's id must not depend on installed plug-ins
@@ -54,6 +55,7 @@ EDITIONS: Mapping[int, Edition] = {
         splits_equal_rows=True,
         fits_ridges=True,
         turns_follow_sizes=True,
+        compresses_squares=True,
         of_scripts={
             "selector": {"name": "trained"},
             "layout": "canonical",

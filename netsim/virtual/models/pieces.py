@@ -10,7 +10,7 @@ from peer.train.trainer.parts.deltas import half_codec, mark_of, message_layouts
 
 
 class FileSizes(NamedTuple):
-    """The bytes of the files of one piece, each without and with the squares."""
+    """The bytes of the files of one piece, each without and with the squares. These count as uncompressed."""
 
     snapshots: list[int]
     changes: list[int]

@@ -3,6 +3,7 @@
 import threading
 
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 
@@ -13,8 +14,10 @@ from peer.store.snapshots import SnapshotStore
 from peer.train.client.event_requests import BeginSteps, ContinueSteps
 from peer.train.client.requests import CheckSnapshot, Mix, Slot, Train
 from peer.train.script.script import Script
+from peer.train.tensors import tensor_file
 from peer.train.trainer import checkpoint
 from peer.train.trainer.mixing import Mixing
+from peer.train.trainer.parts.compressed_squares import compressed
 from tests.train.samples import manifest_of
 from tests.train.script.sites import Site, lower_thresholds, new_swarm
 from tests.waiting import OTHERS_GUARD_S
@@ -191,31 +194,59 @@ def test_steps_that_diverge_are_dropped(tmp_path):
     assert "training_diverged" in dict(sites[1].notices)
 
 
+def with_adam(folder, longest):
+    """Each row gets its only gradient in another step. `longest` gets the largest change of each step."""
+    model = nn.ParameterList(torch.ones(WIDTH, WIDTH) for _ in range(PIECES))
+    optimizer = torch.optim.Adam(model.parameters(), lr=STEP)
+
+    def steps():
+        for step in range(10**6):
+            before = nn.utils.parameters_to_vector(model.parameters()).detach()
+            for weight in model:
+                weight.grad = (torch.arange(WIDTH) == step).float().repeat(WIDTH, 1).T
+            optimizer.step()
+            longest.append(float((nn.utils.parameters_to_vector(model.parameters()).detach() - before).abs().max()))
+            made.trainer._background.wait()
+            yield 1.0
+
+    made = Site(folder, new_swarm(local_steps=2 * PIECES, pieces=True), Script(model, 8), steps())
+    return made
+
+
 def test_shared_squares_keep_the_gradients_of_the_steps_during_their_exchange(tmp_path):
-    """Each row gets its only gradient in another step. Without its square, Adam would divide by almost 0."""
+    """Without the square of a row's gradient, Adam would divide by almost 0."""
     longest = []
-
-    def with_adam(name):
-        model = nn.ParameterList(torch.ones(WIDTH, WIDTH) for _ in range(PIECES))
-        optimizer = torch.optim.Adam(model.parameters(), lr=STEP)
-
-        def steps():
-            for step in range(10**6):
-                before = nn.utils.parameters_to_vector(model.parameters()).detach()
-                for weight in model:
-                    weight.grad = (torch.arange(WIDTH) == step).float().repeat(WIDTH, 1).T
-                optimizer.step()
-                longest.append(float((nn.utils.parameters_to_vector(model.parameters()).detach() - before).abs().max()))
-                made.trainer._background.wait()
-                yield 1.0
-
-        made = Site(tmp_path / name, new_swarm(local_steps=2 * PIECES, pieces=True), Script(model, 8), steps())
-        return made
-
-    sites = [with_adam("a"), with_adam("b")]
+    sites = [with_adam(tmp_path / name, longest) for name in "ab"]
     play(sites, range(4 * PIECES))
     assert sites[0].trainer.learner.state.store[SHARED].any()
     assert max(longest) < 10 * STEP  # see `MIN_KEPT`
+
+
+def test_a_change_has_the_squares_of_its_snapshot_in_fewer_bytes(tmp_path):
+    one = with_adam(tmp_path / "a", [])
+    play([one], range(PIECES))
+    written = one.train(Train(PIECES, SITE))
+    assert len(safetensors.torch.load_file(written.change.path)["s.zstd"]) < WIDTH**2 / 4
+    both = one.trainer.learner.format.read([written.path, written.change.path], torch.empty(WIDTH**2)).models
+    whole, changed = (both.slot(k, slice(None), torch.device("cpu")) for k in range(2))
+    assert whole[0, WIDTH**2 :].any()
+    assert torch.equal(whole, changed)
+
+
+def test_bad_compressed_squares_are_rejected(tmp_path):
+    one = with_adam(tmp_path / "a", [])
+    play([one], range(PIECES))
+    tensors = safetensors.torch.load(one.train(Train(PIECES, SITE)).change.path.read_bytes())
+
+    def reason_with(frame):
+        (tmp_path / "file").write_bytes(b"".join(tensor_file(tensors | {"s.zstd": frame}).pieces()))
+        return one.trainer.do(CheckSnapshot(tmp_path / "file")).reason
+
+    frame, infinite = tensors["s.zstd"], torch.full((WIDTH**2,), 255, dtype=torch.uint8)
+    assert reason_with(frame) == ""
+    assert reason_with(compressed(infinite)) == "not_finite"
+    for bad in frame[:0], frame[1:], frame[:-1], frame.repeat(2), compressed(infinite.repeat(2)):
+        assert reason_with(bad) == "bad_file"
 
 
 def test_the_setting_changes_in_a_running_swarm(tmp_path):

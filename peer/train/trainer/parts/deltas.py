@@ -8,6 +8,7 @@ tensors, and `s` if the round shares Adam's squares. Files are read in chunks, s
 
 With `method.pieces`, both files have one piece of the model, and a further byte `piece.N` names its number. The
 snapshot of an outdated piece has only that byte. Every member admits all these files, as the setting can change.
+The change of a piece may have `s.zstd` in place of `s` (`compressed_squares`).
 
 Shapes: D entries of the model, P of them rounded, C entries of a chunk, W entries of a message.
 """
@@ -19,6 +20,7 @@ import math
 import mmap
 import weakref
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -51,6 +53,7 @@ from peer.train.client.settings import TrainConfig
 from peer.train.tensors import check_model, check_statistics, mapped_file, norm, packet_in, packet_layout, tensor_file
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.part import MixInput, Part
+from peer.train.trainer.parts import compressed_squares
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import ReceivedMessages, SnapshotFormat
 from topology.traits import Trait
@@ -100,6 +103,13 @@ class _File:
     @property
     def change(self) -> deltas.Change:
         return deltas.Change(self.tensors["scale"][0], self.tensors["levels"][0])
+
+    @cached_property
+    def exponents(self) -> Tensor | None:
+        """The squares, uint8 [D]. None: the file has none, or their frame is damaged."""
+        if compressed_squares.NAME in self.tensors:
+            return compressed_squares.expanded(self.tensors[compressed_squares.NAME][0], self.content.piece.space.width)
+        return self.tensors["s"][0] if "s" in self.tensors else None
 
 
 class _Messages:
@@ -173,8 +183,8 @@ def _norm_bound(file: _File, base_D: Tensor) -> float:
 
 
 def _squares(file: _File, columns: slice) -> Tensor:
-    if "s" in file.tensors:
-        return powers_of_two(file.tensors["s"][:, columns])
+    if file.exponents is not None:
+        return powers_of_two(file.exponents[None, columns])
     return torch.full((1, columns.stop - columns.start), torch.nan)
 
 
@@ -262,7 +272,10 @@ class ChangeFormat(SnapshotFormat):
             rounded = deltas.rounded_model(part, 0, turn.space)
         if rounded.change is not None:
             base = torch.tensor(list(self.base), dtype=torch.uint8)
-            self.change = tensor_file({BASE.name: base, **rounded.change._asdict(), **others})
+            change = {BASE.name: base, **rounded.change._asdict(), **others}
+            if mark and "s" in change and edition_of(learner.config).compresses_squares:
+                change[compressed_squares.NAME] = compressed_squares.compressed(change.pop("s"))
+            self.change = tensor_file(change)
         return tensor_file({"values": rounded.values, **others} if len(rounded.values) else others)
 
     def look(self, path: Path, space: ParamSpace) -> tuple[str, float]:
@@ -272,7 +285,9 @@ class ChangeFormat(SnapshotFormat):
             return reason, 0.0
         if file.base is not None and not bool(file.change.scale.isfinite().all()):
             return "not_finite", 0.0
-        if "s" in file.tensors and int(file.tensors["s"].max()) == INFINITE:
+        if compressed_squares.NAME in file.tensors and file.exponents is None:
+            return "bad_file", 0.0
+        if file.exponents is not None and int(file.exponents.max()) == INFINITE:
             return "not_finite", 0.0
         messages = self._messages([file], file.content)
         judged = space.part(file.content.piece.span)
@@ -341,8 +356,10 @@ class ChangeFormat(SnapshotFormat):
         """Return the file, or None and the reason to reject it."""
         with as_store_errors(path):
             size_bytes = path.stat().st_size
+            frame = compressed_squares.field_in(path) if "s" in self._learner.message.spans else None
+        layouts = self._layouts if frame is None else [_layout_with(frame, piece) for piece in self._pieces]
         reasons = []
-        for layout in sorted(self._layouts, key=lambda layout: layout.file.size_bytes != size_bytes):
+        for layout in sorted(layouts, key=lambda layout: layout.file.size_bytes != size_bytes):
             reasons.append(layout.file.check(path))
             if not reasons[-1]:
                 return _File(path, layout), ""
@@ -374,6 +391,13 @@ def message_layouts(codec: ModelCodec, space: ParamSpace, *, has_squares: bool) 
     buffers = tuple(field for field in codec.fields if field.name == "buffers")
     change = (BASE, *deltas.change_fields(space), *buffers)
     return [codec.fields + more for more in squares], [change + more for more in squares]
+
+
+def _layout_with(frame: Field, content: _Content) -> _Layout:
+    """Return the layout of a change with compressed squares."""
+    _, (change,) = message_layouts(content.codec, content.piece.space, has_squares=False)
+    fields = (*change, frame, *content.mark)
+    return _Layout(content, fields, packet_layout(fields))
 
 
 class ChangeWriter(Part):
