@@ -41,14 +41,13 @@ from peer.store.record import is_flipped, is_later, later_version_error
 from peer.system.atomic import (
     DAMAGED,
     Disk,
-    FileDigest,
-    FileHash,
     HashingWriter,
     atomic_write,
     is_temporary,
     plain_reason,
     write_all_at,
 )
+from peer.system.hashing import FileDigest, FileHash
 
 Kind = Literal["snapshot", "checkpoint"]
 KINDS: tuple[Kind, ...] = ("snapshot", "checkpoint")

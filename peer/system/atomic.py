@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import hashlib
 import os
 import secrets
 import shutil
@@ -25,10 +24,10 @@ import threading
 from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO
 
 from peer.errors import StoreError
-from peer.system.hashing import ChunkHashes
+from peer.system.hashing import WHOLE, FileDigest, FileHash
 
 DAMAGED = ".damaged"
 DISK_FULL = "the disk is full; make room on it"
@@ -46,17 +45,9 @@ _REASONS = {
     errno.EPERM: NO_PERMISSION,
     errno.EIO: DISK_FAILS,
 }
-_PIECE_BYTES = 1 << 20  # small enough to be still in the CPU cache between hashing and writing
+_LARGE_BYTES = 1 << 20
 _AMPLE_BYTES, _AMPLE_FILES = 1 << 30, 16  # of free disk space
 _CANNOT_RESERVE = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
-
-
-class FileDigest(NamedTuple):
-    """Size and hashes of a written file."""
-
-    size_bytes: int
-    sha256: bytes  # of the whole file, or of `chunks` if the file was hashed in chunks
-    chunks: bytes = b""  # the concatenated SHA-256 of each chunk
 
 
 class Disk:
@@ -123,47 +114,15 @@ def _held_open(path: Path) -> BinaryIO | None:
     """Open a large file, unless the next write may need its room."""
     with contextlib.suppress(OSError):
         size_bytes = path.lstat().st_size
-        if size_bytes > _PIECE_BYTES and shutil.disk_usage(path).free > max(_AMPLE_BYTES, _AMPLE_FILES * size_bytes):
+        if size_bytes > _LARGE_BYTES and shutil.disk_usage(path).free > max(_AMPLE_BYTES, _AMPLE_FILES * size_bytes):
             return path.open("rb", buffering=0)
     return None
-
-
-class FileHash:
-    """Hashes and counts the bytes of a file. `atomic_write` describes `chunk_bytes`."""
-
-    def __init__(self, chunk_bytes: int | None = 0) -> None:
-        self._size_bytes = 0
-        self._chunks = ChunkHashes(chunk_bytes) if chunk_bytes else None
-        self._whole = None if chunk_bytes is None else hashlib.sha256()
-
-    def write(self, data: bytes | memoryview) -> None:
-        """Add all of `data`. A subclass may raise `OSError`."""
-        view = memoryview(data).cast("B")
-        self._size_bytes += len(view)
-        while view:
-            view = view[self._take(view) :]
-
-    def _take(self, view: memoryview) -> int:
-        """Hash the first bytes of `view`, and return their number."""
-        if self._chunks is not None:
-            return self._chunks.take(view)
-        piece = view[:_PIECE_BYTES]
-        if self._whole is not None:
-            self._whole.update(piece)
-        return len(piece)
-
-    def written(self) -> FileDigest:
-        """Return size and hashes."""
-        if self._chunks is None:
-            return FileDigest(self._size_bytes, self._whole.digest() if self._whole else b"")
-        chunks = self._chunks.digests()
-        return FileDigest(self._size_bytes, hashlib.sha256(chunks).digest(), chunks)
 
 
 class HashingWriter(FileHash):
     """Also writes the bytes to an open file."""
 
-    def __init__(self, disk: Disk, fd: int, *, chunk_bytes: int | None = 0) -> None:
+    def __init__(self, disk: Disk, fd: int, *, chunk_bytes: int | None = WHOLE) -> None:
         super().__init__(chunk_bytes)
         self._disk = disk
         self._fd = fd
@@ -180,14 +139,19 @@ Writer = Callable[[HashingWriter], None]
 
 
 def atomic_write(
-    path: Path, content: bytes | Writer, *, disk: Disk | None = None, durable: bool = True, chunk_bytes: int | None = 0
+    path: Path,
+    content: bytes | Writer,
+    *,
+    disk: Disk | None = None,
+    durable: bool = True,
+    chunk_bytes: int | None = WHOLE,
 ) -> FileDigest:
     """Replace `path` with `content`, atomically and durably.
 
     `content` is either bytes or a function that writes them in pieces, which avoids a large copy. On any failure the
     old file stays and the temporary one is removed. The function's exceptions propagate.
     `durable=False` skips both fsyncs, so after a power failure the file may be damaged or missing.
-    `chunk_bytes` is the size of the separately hashed chunks; 0 hashes the whole file, and None nothing.
+    `FileHash` describes `chunk_bytes`.
     Raises `StoreError` with the path and the reason (full disk, no permission, ...).
     """
     disk = disk or Disk()

@@ -1,4 +1,4 @@
-"""Hashes the chunks of a file that is being written.
+"""Hashes a file that is being written, whole or in chunks.
 
 Many servers with GPUs have processors without instructions for SHA. Hashing is then half of an exchange's cost, and
 hashlib cannot hash several chunks at once. `lanes.c` does that. Readers always verify with hashlib.
@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+from typing import NamedTuple
 
 LANES, BLOCK_BYTES, DIGEST_BYTES = 16, 64, 32  # as in lanes.c
 MIN_LANES = 3  # hashlib is faster for fewer chunks
+WHOLE, UNHASHED = 0, None  # in place of a chunk's size
+_PIECE_BYTES = 1 << 20  # small enough to be still in the CPU cache between hashing and writing
 
 _library: ctypes.CDLL | None = None
 
@@ -50,3 +53,43 @@ class ChunkHashes:
     def digests(self) -> bytes:
         """Return the concatenated hashes. The last chunk may be shorter."""
         return bytes(self._digests) + (self._hash.digest() if self._filled_bytes else b"")
+
+
+class FileDigest(NamedTuple):
+    """Size and hashes of a written file."""
+
+    size_bytes: int
+    sha256: bytes  # of the whole file, or of `chunks` if the file was hashed in chunks
+    chunks: bytes = b""  # the concatenated SHA-256 of each chunk
+
+
+class FileHash:
+    """Hashes and counts the bytes of a file. `chunk_bytes` is the size of its chunks, `WHOLE` or `UNHASHED`."""
+
+    def __init__(self, chunk_bytes: int | None = WHOLE) -> None:
+        self._size_bytes = 0
+        self._chunks = ChunkHashes(chunk_bytes) if chunk_bytes else None
+        self._whole = None if chunk_bytes is UNHASHED else hashlib.sha256()
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Add all of `data`. A subclass may raise `OSError`."""
+        view = memoryview(data).cast("B")
+        self._size_bytes += len(view)
+        while view:
+            view = view[self._take(view) :]
+
+    def _take(self, view: memoryview) -> int:
+        """Hash the first bytes of `view`, and return their number."""
+        if self._chunks is not None:
+            return self._chunks.take(view)
+        piece = view[:_PIECE_BYTES]
+        if self._whole is not None:
+            self._whole.update(piece)
+        return len(piece)
+
+    def written(self) -> FileDigest:
+        """Return size and hashes."""
+        if self._chunks is None:
+            return FileDigest(self._size_bytes, self._whole.digest() if self._whole else b"")
+        chunks = self._chunks.digests()
+        return FileDigest(self._size_bytes, hashlib.sha256(chunks).digest(), chunks)

@@ -23,6 +23,7 @@ import msgspec
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 from peer.system.atomic import atomic_write, is_temporary
+from peer.system.hashing import UNHASHED
 from peer.train.client.outcome import ScriptEndRecord
 
 FOLDER = "script"  # inside the trainer's folder
@@ -117,7 +118,7 @@ class ScriptFiles:
 
     def write_states(self, states: Sequence[bytes]) -> None:
         self._make_folder()
-        atomic_write(self._state, lambda sink: pickle.dump(states, sink), chunk_bytes=None)
+        atomic_write(self._state, lambda sink: pickle.dump(states, sink), chunk_bytes=UNHASHED)
 
     def read_end(self, total_rounds: int) -> ScriptEndRecord:
         """Return the saved end. A script that the last round has stopped continues if rounds were added."""

@@ -28,7 +28,8 @@ from peer.core.merge.secret_member import Masks
 from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
-from peer.system.atomic import FileDigest, HashingWriter, atomic_write
+from peer.system.atomic import HashingWriter, atomic_write
+from peer.system.hashing import FileDigest
 from peer.train.client.merge_requests import Mask, Masked, Unmask
 from peer.train.client.requests import Handlers, OutgoingFile
 from peer.train.tensors import PIECE_ENTRIES

@@ -30,7 +30,8 @@ from peer.core.messages import Manifest
 from peer.errors import StoreError
 from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
-from peer.system.atomic import FileDigest, atomic_write
+from peer.system.atomic import atomic_write
+from peer.system.hashing import FileDigest
 from peer.train.client import event_requests
 from peer.train.client.event_requests import Evaluated, StepsFinished
 from peer.train.client.requests import (
