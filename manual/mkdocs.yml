@@ -51,6 +51,7 @@ nav:
       - start/installation.md
       - start/how-it-works.md
       - start/tutorial-script.md
+      - start/tutorial-network.md
       - start/demo.md
       - start/questions.md
       - changelog.md

@@ -8,7 +8,7 @@ import signal
 import click
 
 from netsim.namespaces.lab import lab
-from netsim.namespaces.plan import FOLDER, names, read_plan
+from netsim.namespaces.plan import FOLDER, INTERNET, names, read_plan
 from netsim.namespaces.spaces import leftovers
 from peer.errors import MurmurationError
 
@@ -42,6 +42,7 @@ def run(plan: str) -> None:
         for host in network.plan.hosts:
             seen = network.outside(host.name)
             click.echo(f"{network.space(host.name).name:24} {network.address(host.name):16} seen as {seen}")
+        click.echo(f"For your shell: LAB={network.space(INTERNET).name.removesuffix(f'-{INTERNET}')}")
         click.echo("Ctrl-C removes it.")
         signal.pause()
 

@@ -117,8 +117,11 @@ class SwarmContent:
 
         Raises `NetError` if no peer has it, and `StoreError` if there is no room.
         """
+        senders: set[PeerId] = set()
 
         def show(progress: FetchProgress) -> None:
+            if progress.sender is not None:
+                senders.add(progress.sender)
             done, total = progress.have_bytes, progress.size_bytes
             on_progress(CallProgress(done_bytes=done, total_bytes=total, providers=progress.num_providers))
 
@@ -144,6 +147,7 @@ class SwarmContent:
             name=stored.root.name,
             sha256=sha256,
             was_damaged=bool(damage),
+            senders=tuple(sorted(senders)),
         )
 
     async def provide(self, path: Path, name: str) -> ModelRow:

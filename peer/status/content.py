@@ -59,6 +59,7 @@ class FetchResult(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     sha256: str = ""  # of the whole file, hex
     was_damaged: bool = False  # the local copy was damaged, and has been repaired from other peers
+    senders: tuple[str, ...] = ()  # the peers whose chunks this call has stored
 
 
 class CallProgress(msgspec.Struct, frozen=True, kw_only=True, tag="progress"):

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from peer.core.messages import Manifest, PeerId
@@ -117,7 +118,8 @@ async def test_what_one_provides_a_linked_member_fetches(tmp_path: Path, autojum
         assert (model.cid, model.pins) == (row.cid, (FETCHED,))
         assert (await giving.models()).models[0].pins == (PROVIDED,)
         again = await asking.fetch(parse_root_cid(row.cid), nothing)
-        assert again == fetched
+        assert fetched.senders == (a.transport.peer_id,)
+        assert again == replace(fetched, senders=())
 
 
 def flip(path: Path) -> None:

@@ -178,7 +178,7 @@ def unpin(cid: str, folder: Path, reason: str | None) -> None:
 def fetch(cid: str, folder: Path, output: Path | None, as_json: bool) -> None:
     """Download the file CID from other peers into the store of the device in DIR (default: here).
 
-    An interrupted download continues the next time.
+    An interrupted download continues the next time. A terminal also shows the peers that have sent the file.
     """
     with content_of(peer_file_in(folder)) as content:
         if as_json:
@@ -193,6 +193,12 @@ def fetch(cid: str, folder: Path, output: Path | None, as_json: bool) -> None:
         echo_json(fetched)
     else:
         click.echo(output or fetched.path)
+    if fetched.senders and not as_json and sys.stderr.isatty():
+        from peer.cli.tickets import display_name
+        from peer.control.calls import PEERS
+
+        names = {row.peer: row.name for row in PEERS.send(peer_file_in(folder)).peers}
+        click.echo(f"provided by {', '.join(display_name(sender, names) for sender in fetched.senders)}", err=True)
     if fetched.was_damaged:
         click.echo("the copy in the store was damaged; it has been repaired with the bytes of other peers", err=True)
     if is_model and not as_json:

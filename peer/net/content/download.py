@@ -68,6 +68,7 @@ class FetchProgress(NamedTuple):
     have_bytes: int
     size_bytes: int
     num_providers: int
+    sender: PeerId | None = None  # of the chunk that has just been verified and stored
 
 
 class Provider:
@@ -447,15 +448,15 @@ class Download:
             else:
                 self.core.stored(chunk.number)
                 self._have_bytes += self._root.chunk_size(chunk.number)
-                self._report_progress()
+                self._report_progress(chunk.provider.peer)
                 self._end_if_done()
             self.release(chunk.data)
             self.changed.unpark_all()
             self._fail_without_providers()
 
-    def _report_progress(self) -> None:
+    def _report_progress(self, sender: PeerId | None = None) -> None:
         assert self._root is not None
-        self._on_progress(FetchProgress(self._have_bytes, self._root.size_bytes, len(self.core.providers())))
+        self._on_progress(FetchProgress(self._have_bytes, self._root.size_bytes, len(self.core.providers()), sender))
 
 
 class Fetcher:

@@ -93,6 +93,7 @@ def test_a_file_goes_in_is_listed_and_comes_out(device: Path, says: Says, tmp_pa
         "name": "mine\x1b[2J",
         "sha256": hashlib.sha256(content(1)).hexdigest(),
         "was_damaged": False,
+        "senders": [],
     }
 
 
