@@ -1,0 +1,5 @@
+"""The programs behind the manual's figures. `python -m benchmarks` lists them by topic.
+
+`launcher.py` starts their swarms, `measuring.py` has their common tools, and `tasks/` has the models that they train.
+A file such as `large_hivemind.py` is another library's side of the benchmark `large`.
+"""

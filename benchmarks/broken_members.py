@@ -31,6 +31,7 @@ def model() -> nn.Module:
 COMMON = """
 name = "broken-members"
 fitted = true
+paired = true
 recipe = "hops"
 links.latency_s = { name = "lognormal", median = 0.02, sigma = 0.5 }
 world = { step_s = { name = "constant", value = 0.05 }, step_samples = 32 }

@@ -71,7 +71,7 @@ def observe(given: argparse.Namespace, folder: Path) -> Observed:
     lengths = f"method.local_steps={given.steps}", f"method.step_count.most={given.steps}"
     settings = [word for one in (*lengths, *given.set) for word in ("--set", one)]
     options = ["--peers", given.sites, "--upload-mbit", given.upload_mbit, "--out", folder / "demo", *settings]
-    script = [sys.executable, Path(__file__).with_name("busy_script.py"), "{site}"]
+    script = [sys.executable, Path(__file__).parent / "tasks" / "busy_script.py", "{site}"]
     script += [given.parameters, given.steps, given.rounds, given.step_s, folder]
     command = [Path(sys.executable).with_name("murmuration"), "demo", *options, "--", *script]
     found, used_before = Observed(), shutil.disk_usage(folder).used

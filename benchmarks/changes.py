@@ -35,9 +35,10 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from benchmarks import gossip, gossip_task, next_letter
+from benchmarks import gossip
 from benchmarks.gossip import Settings
 from benchmarks.pace import SEEDS, STEP_S, TimedWorld, constant
+from benchmarks.tasks import gossip_task, next_letter
 from netsim.virtual.exchanges import rounds
 from peer.config.recipes import DEFAULT
 from peer.config.toml_text import as_tables

@@ -22,7 +22,7 @@ import torch
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import letters
+from benchmarks.tasks import letters
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.rounds import PlannedRounds

@@ -60,7 +60,7 @@ def write_scenario(folder: Path) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     pixels, labels = load_digits(return_X_y=True)
     np.savez(folder / "digits.npz", x=(pixels / 16).astype(np.float32), y=labels)
-    shutil.copy(Path(__file__).with_name("comparison_task.py"), folder)
+    shutil.copy(Path(__file__).parent / "tasks" / "comparison_task.py", folder)
     path = folder / "comparison.toml"
     path.write_text(TASK + scenario_text("six-methods"), encoding="utf-8")
     return path

@@ -17,7 +17,6 @@ Each part prints tables and one JSON line. A missed target is no error.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import itertools
 import json
 import os
@@ -26,7 +25,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,6 +33,7 @@ import psutil
 from rich.console import Console
 from rich.table import Column, Table
 
+from benchmarks.launcher import LISTEN, MURMURATION, output_of, processes
 from netsim.local_swarm import LocalDaemon, LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import SwarmFile
@@ -45,8 +45,6 @@ NUM_DAEMONS = 8
 SETTLE_S = 5.0
 DEADLINE_S = 600.0  # of one phase
 HEART = Path(__file__).parents[1] / "examples" / "heart"
-COMMAND = (sys.executable, "-P", "-m", "peer.cli.main")
-LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
 TARGETS = {
     "start_s": 2.5,
     "start_cpu_s": 1.1,
@@ -132,56 +130,29 @@ def measure_start(folder: Path) -> list[Phase]:
     def note(name: str) -> None:
         ends.append(Phase(name, time.monotonic(), _children_cpu_s()))
 
-    _output_of(folder, "swarm", "new", "cleveland", "--data", str(HEART / "cleveland.csv"), "-y", *LISTEN)
+    def wait_for(log: Path, matches: Callable[[str], bool]) -> None:
+        run.until(lambda: any(map(matches, log.read_text().split("\n")[:-1])), every_s=0.02)
+
+    output_of("swarm", "new", folder / "cleveland", "--data", HEART / "cleveland.csv", "-y", *LISTEN)
     note("swarm new: read the data, try the task")
-    with _running(folder, "run", "cleveland") as founder:
-        founder(lambda line: "daemon_started" in line)
+    with processes(folder, DEADLINE_S) as run:
+        founder = run.start("run", *MURMURATION, "run", "cleveland")
+        wait_for(founder, lambda line: "daemon_started" in line)
         note("run: until the daemon listens")
-        ticket = max(_output_of(folder, "swarm", "ticket", "cleveland").split(), key=len)
+        ticket = max(output_of("swarm", "ticket", folder / "cleveland").split(), key=len)
         note("swarm ticket")
-        with _running(folder, "join", ticket, "budapest", "--data", str(HEART / "budapest.csv"), *LISTEN) as joiner:
-            joiner(lambda line: line.startswith("joined"))
-            note("join: check the data, get admitted")
-            joiner(lambda line: line.startswith("running"))
-            note("join: try the task")
-            joiner(lambda line: "daemon_started" in line)
-            note("join: until the daemon listens")
-            joiner(lambda line: "trainer_ready" in line)
-            note("join: until the trainer is ready")
-            joiner(lambda line: "num_mixed" in line and json.loads(line)["num_mixed"] > 0)
-            note("join: until the first mix")
+        joiner = run.start("join", *MURMURATION, "join", ticket, "budapest", "--data", HEART / "budapest.csv", *LISTEN)
+        wait_for(joiner, lambda line: line.startswith("joined"))
+        note("join: check the data, get admitted")
+        wait_for(joiner, lambda line: line.startswith("running"))
+        note("join: try the task")
+        wait_for(joiner, lambda line: "daemon_started" in line)
+        note("join: until the daemon listens")
+        wait_for(joiner, lambda line: "trainer_ready" in line)
+        note("join: until the trainer is ready")
+        wait_for(joiner, lambda line: "num_mixed" in line and json.loads(line)["num_mixed"] > 0)
+        note("join: until the first mix")
     return [Phase(end.name, end.wall_s - last.wall_s, end.cpu_s - last.cpu_s) for last, end in itertools.pairwise(ends)]
-
-
-def _output_of(folder: Path, *words: str) -> str:
-    done = subprocess.run([*COMMAND, *words], cwd=folder, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise SystemExit(done.stderr)
-    return done.stdout
-
-
-@contextlib.contextmanager
-def _running(folder: Path, *words: str) -> Iterator[Callable[[Callable[[str], bool]], None]]:
-    """Run a command. Yields a function that waits for a matching line of its output."""
-    log = folder / f"{words[0]}.log"
-
-    def wait_for(matches: Callable[[str], bool]) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while not any(map(matches, log.read_text().split("\n")[:-1])):
-            if process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"`murmuration {words[0]}` has ended or hangs:\n{log.read_text()}")
-            time.sleep(0.02)
-
-    with (
-        log.open("w") as output,
-        subprocess.Popen(
-            [*COMMAND, *words], cwd=folder, stdin=subprocess.DEVNULL, stdout=output, stderr=output
-        ) as process,
-    ):
-        try:
-            yield wait_for
-        finally:
-            process.terminate()
 
 
 def _children_cpu_s() -> float:

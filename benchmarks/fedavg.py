@@ -20,30 +20,26 @@ import contextlib
 import gzip
 import hashlib
 import json
-import os
 import re
 import shutil
 import socket
 import statistics
-import subprocess
-import sys
 import tempfile
-import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from netsim.local_swarm import die_with_parent, round_lines
+from benchmarks.launcher import LISTEN, MURMURATION, Processes, output_of, processes
+from netsim.local_swarm import round_lines
 from peer.config.template import change_setting
 from peer.train.client.liveness import usage_of
 
-TASK = Path(__file__).with_name("fedavg_task.py")
+TASK = Path(__file__).parent / "tasks" / "fedavg_task.py"
 FLOWER = Path(__file__).with_name("fedavg_flower.py")
-MURMURATION = (sys.executable, "-P", "-m", "peer.cli.main")
-LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1"}
 
 SITES, TESTS, ALPHA = 4, 2000, 0.3
@@ -103,107 +99,70 @@ def _one_large(train: Rows, labels: Rows, rng: np.random.Generator) -> list[Rows
     return [rng.permutation(train)[:5000], *small]
 
 
-class Processes:
-    """The processes of one run, with a log for each in `folder`."""
+def cpu_s_after(run: Processes, logs: Sequence[Path], rounds: int) -> float:
+    """Wait until all `logs` have this many rounds, and return the processor time of all processes so far."""
+    run.until(lambda: all(len(list(round_lines(log))) >= rounds for log in logs), LOOK_S)
+    return sum(usage_of(process.pid).cpu_s for process in run.running)
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.running: list[subprocess.Popen[bytes]] = []
-        self._environment = {**os.environ, **ENVIRONMENT, "FLWR_HOME": str(folder)}
 
-    def call(self, *words: object) -> str:
-        """Run one of our commands to its end, and return its output. It is empty if the command has failed."""
-        command = [*MURMURATION, *map(str, words)]
-        done = subprocess.run(command, cwd=self.folder, env=self._environment, capture_output=True, check=False)
-        (self.folder / "errors.log").write_bytes(done.stderr)
-        return "" if done.returncode else done.stdout.decode()
-
-    def start(self, name: str, *words: object) -> Path:
-        """Start a process, and return its log."""
-        path = self.folder / f"{name}.log"
-        with path.open("wb") as log:
-            command, env = list(map(str, words)), self._environment
-            self.running.append(
-                subprocess.Popen(command, cwd=self.folder, env=env, stdout=log, stderr=log, preexec_fn=die_with_parent)
-            )
-        return path
-
-    def cpu_s_after(self, logs: Sequence[Path], rounds: int) -> float:
-        """Wait until all `logs` have this many rounds, and return the processor time of all processes so far."""
-        for _ in self.looks():
-            if all(len(list(round_lines(log))) >= rounds for log in logs):
-                break
-        return sum(usage_of(process.pid).cpu_s for process in self.running)
-
-    def looks(self, every_s: float = LOOK_S) -> Iterator[None]:
-        """Yield from time to time. Raises `SystemExit` if a process fails or the deadline passes."""
-        ends_at = time.monotonic() + DEADLINE_S
-        while time.monotonic() < ends_at and not any(process.poll() for process in self.running):
-            yield
-            time.sleep(every_s)
-        ends = (f"{log.name}: {log.read_text()[-500:]}" for log in sorted(self.folder.glob("*.log")))
-        raise SystemExit("\n".join(["a process has failed", *ends]))
-
-    def result(self, logs: Sequence[Path], field: str, rounds: int) -> Result:
-        """Measure the run. `field` has the accuracy in the logs."""
-        began_s = self.cpu_s_after(logs, FIRST_COUNTED)
-        cpu_s = (self.cpu_s_after(logs, rounds - 1) - began_s) / (rounds - 1 - FIRST_COUNTED)
-        self.cpu_s_after(logs, rounds)
-        by_site = [[line[field] for line in round_lines(log)] for log in logs]
-        accuracies = [statistics.fmean(of_round) for of_round in zip(*by_site, strict=True)]
-        reached = (number for number, accuracy in enumerate(accuracies, 1) if accuracy >= TARGET)
-        return Result(next(reached, None), cpu_s, accuracies)
+def result_of(run: Processes, logs: Sequence[Path], field: str, rounds: int) -> Result:
+    """Measure the run. `field` has the accuracy in the logs."""
+    began_s = cpu_s_after(run, logs, FIRST_COUNTED)
+    cpu_s = (cpu_s_after(run, logs, rounds - 1) - began_s) / (rounds - 1 - FIRST_COUNTED)
+    cpu_s_after(run, logs, rounds)
+    by_site = [[line[field] for line in round_lines(log)] for log in logs]
+    accuracies = [statistics.fmean(of_round) for of_round in zip(*by_site, strict=True)]
+    reached = (number for number, accuracy in enumerate(accuracies, 1) if accuracy >= TARGET)
+    return Result(next(reached, None), cpu_s, accuracies)
 
 
 @contextlib.contextmanager
-def processes() -> Iterator[Processes]:
-    """Yield an empty run, and end its processes afterwards."""
-    with tempfile.TemporaryDirectory(prefix="fedavg-") as folder:
-        run = Processes(Path(folder))
-        try:
-            yield run
-        finally:
-            for process in run.running:
-                process.terminate()
-            for process in run.running:
-                process.wait()
+def _empty_run() -> Iterator[Processes]:
+    with (
+        tempfile.TemporaryDirectory(prefix="fedavg-") as folder,
+        processes(Path(folder), DEADLINE_S, FLWR_HOME=folder, **ENVIRONMENT) as run,
+    ):
+        yield run
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return not probe.connect_ex(("127.0.0.1", port))
 
 
 def with_flower(python: str, split: Path, seed: int, rounds: int) -> Result:
     """Train with Flower's server and four clients."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    with processes() as run:
+    with _empty_run() as run:
         for file in (FLOWER, TASK):  # beside this file, `codecs.py` would hide Python's module
             shutil.copy(file, run.folder)
         log = run.start("server", python, FLOWER.name, "server", f"127.0.0.1:{port}", SITES, rounds)
-        for _ in run.looks(0.2):
-            with socket.socket() as probe:
-                if not probe.connect_ex(("127.0.0.1", port)):
-                    break
+        run.until(lambda: _listens(port), 0.2)
         for site in range(SITES):
             files = split / f"site{site}.npz", split / "test.npz"
             run.start(f"site{site}", python, FLOWER.name, "client", f"127.0.0.1:{port}", seed, *files)
-        return run.result([log], "accuracy", rounds)
+        return result_of(run, [log], "accuracy", rounds)
 
 
 def with_murmuration(split: Path, seed: int, rounds: int) -> Result:
     """Train with four daemons."""
-    with processes() as run:
-        run.call("swarm", "new", "site0", "--task", TASK, "--data", split / "site0.npz", "-y", *LISTEN)
+    with _empty_run() as run:
+        call = partial(output_of, prefix=("env", "OMP_NUM_THREADS=1"))
+        call("swarm", "new", run.folder / "site0", "--task", TASK, "--data", split / "site0.npz", "-y", *LISTEN)
         swarm_file = run.folder / "site0" / "swarm.toml"
         swarm_file.write_text(re.sub(r"(?m)^seed = .*$", f"seed = {seed}", swarm_file.read_text()))
         change_setting(swarm_file, "rounds", "total", rounds)
         change_setting(swarm_file, "rounds", "start_members", SITES)
         logs = [_start_site(run, "site0", split)]
-        tickets = (re.search(r"murmur1\S+", run.call("swarm", "ticket", "site0", "--uses", 3)) for _ in run.looks(1.0))
-        ticket, trusted = next(filter(None, tickets))[0], hashlib.sha256(TASK.read_bytes()).hexdigest()[:16]
+        run.until(lambda: "daemon_started" in logs[0].read_text())
+        ticket = call("swarm", "ticket", run.folder / "site0", "--uses", 3).strip()
+        trusted = hashlib.sha256(TASK.read_bytes()).hexdigest()[:16]
         for name in (f"site{site}" for site in range(1, SITES)):
-            run.call(
-                "join", ticket, name, "--data", split / f"{name}.npz", "--trust", trusted, "--no-run", "-y", *LISTEN
-            )
+            options = "--data", split / f"{name}.npz", "--trust", trusted, "--no-run", "-y", *LISTEN
+            call("join", ticket, run.folder / name, *options)
             logs.append(_start_site(run, name, split))
-        return run.result(logs, "accuracy_mixed", rounds)
+        return result_of(run, logs, "accuracy_mixed", rounds)
 
 
 def _start_site(run: Processes, name: str, split: Path) -> Path:

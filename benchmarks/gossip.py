@@ -36,9 +36,10 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import murmuration
 from aggregation.sites import SiteRule
-from benchmarks import gossip_task
-from benchmarks.fedavg import LISTEN, Rows
+from benchmarks.fedavg import Rows
+from benchmarks.launcher import LISTEN
 from benchmarks.real_data import new_swarm
+from benchmarks.tasks import gossip_task
 from netsim.experiments.campaign import RunSpec, load_scenario, run_specs, run_task
 
 TARGET, ROUNDS, MAX_ROUNDS = 0.70, 80, 200

@@ -19,9 +19,9 @@ from pathlib import Path
 import numpy as np
 
 import murmuration
-from benchmarks import gossip_task
-from benchmarks.fedavg import LISTEN
 from benchmarks.gossip import Settings, dealt, founded, read_images, run_of, simulated, unequal_sites, write_sites
+from benchmarks.launcher import LISTEN
+from benchmarks.tasks import gossip_task
 from netsim.emulation.run import Emulation
 
 KILL = {"at_round": 10, "event": {"name": "crash", "who": {"name": "random", "share": 0.2}}}

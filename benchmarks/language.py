@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import murmuration
-from benchmarks import letters
+from benchmarks.tasks import letters
 
 DEVICES = 4
 TEST_BYTES = 30_000

@@ -33,9 +33,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import contextmanager
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -49,14 +48,13 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import large_task
 from benchmarks.disk_written import written_to_disks
 from benchmarks.large_hivemind import measure_hivemind
+from benchmarks.launcher import LISTEN, joined, on_loopback, output_of, wait_for_rounds
+from benchmarks.tasks import large_task
 from netsim.local_swarm import LocalDaemon
-from peer.config.net_settings import DiscoverySettings, NetSettings, ReachSettings
-from peer.config.reading import read_peer_file, read_swarm_file
-from peer.config.template import peer_toml, swarm_toml
-from peer.identity import Identity
+from peer.config.reading import read_swarm_file
+from peer.config.template import swarm_toml
 from topology.registry import ComponentSpec
 
 # The floor is the least that a round can cost: the same bytes, moved by as little code as possible.
@@ -196,7 +194,6 @@ def _fill(connection: socket.socket, buffer: memoryview) -> None:
         buffer = buffer[count:]
 
 
-MURMURATION = [sys.executable, "-P", "-m", "peer.cli.main"]
 IDLE_TRAINER = "import peer.train.trainer.kinds, psutil; print(psutil.Process().memory_info().rss)"
 MB = 1e6
 
@@ -248,24 +245,6 @@ def measure(side: int, rounds: int, devices: int, folder: Path, choices: Choices
     return Round(wall_s / rounds, daemon_s, trainer_s, written, peak_bytes, change_bytes, disk_bytes)
 
 
-@contextmanager
-def on_loopback(daemons: list[LocalDaemon]) -> Iterator[None]:
-    """Run the daemons while the block runs. The others know the address of the first."""
-    try:
-        daemons[0].start()
-        while not (status := daemons[0].status()) or not status.addresses:
-            _check(daemons)
-            time.sleep(0.1)
-        for daemon in daemons[1:]:
-            _set(daemon.folder, (status.addresses[0],))
-            daemon.start()
-        yield
-    finally:
-        for daemon in daemons:
-            if daemon.is_running:
-                daemon.cut_power()
-
-
 def _founded(side: int, count: int, folder: Path, choices: Choices) -> list[LocalDaemon]:
     """Return `count` devices of a new swarm, which exchange after each local step."""
     codec, sampler, every_s, has_adam = choices
@@ -274,7 +253,7 @@ def _founded(side: int, count: int, folder: Path, choices: Choices) -> list[Loca
     devices = [folder / str(number) for number in range(count)]
     first = devices[0]
     task = ["--task", large_task.__file__, "--param", f"side={side}", "--data", str(data)]
-    _run(["swarm", "new", str(first), *task, "--admission", "open", "--listen", "/ip4/127.0.0.1/tcp/0", "-y"])
+    output_of("swarm", "new", first, *task, "--admission", "open", *LISTEN, "-y")
     swarm = read_swarm_file(first / "swarm.toml")
     method = replace(swarm.method, local_steps=1, batch_size=32)
     if not has_adam:
@@ -285,56 +264,6 @@ def _founded(side: int, count: int, folder: Path, choices: Choices) -> list[Loca
     partners = ComponentSpec(sampler) if sampler else swarm.sampler
     (first / "swarm.toml").write_text(swarm_toml(replace(swarm, method=method, rounds=rounds, sampler=partners)))
     return joined(devices, data, every_s)
-
-
-def joined(devices: list[Path], data: Path, every_s: float | None = None) -> list[LocalDaemon]:
-    """Create the further `devices` in the open swarm of the first. All read `data`, and save every `every_s`."""
-    first, *others = devices
-    for device in others:
-        _run(["init", str(device), "--swarm", str(first / "swarm.toml")])
-    founder = read_peer_file(first / "peer.toml")
-    daemons = []
-    for number, device in enumerate(devices):
-        peer = read_peer_file(device / "peer.toml")
-        store = replace(founder.store, folder=peer.store.folder)
-        train = replace(peer.train, trusts=founder.train.trusts)
-        if every_s is not None:
-            train = replace(train, checkpoint_every_s=every_s)
-        peer = replace(peer, train=train, data=replace(peer.data, path=data), store=store)
-        (device / "peer.toml").write_text(peer_toml(peer))
-        _set(device, ())
-        daemons.append(LocalDaemon(number, device, Identity.load(device / "identity.key").peer_id))
-    return daemons
-
-
-def _set(folder: Path, bootstrap: tuple[str, ...]) -> None:
-    """Have a device stay on loopback, and know these addresses."""
-    peer = read_peer_file(folder / "peer.toml")
-    peer = replace(
-        peer,
-        swarm=replace(peer.swarm, bootstrap=bootstrap),
-        net=NetSettings(profile="local", listen=("/ip4/127.0.0.1/tcp/0",)),
-        reach=ReachSettings(portmap=False),
-        discovery=DiscoverySettings(mdns="off"),
-    )
-    (folder / "peer.toml").write_text(peer_toml(peer))
-
-
-def _run(arguments: list[str]) -> None:
-    subprocess.run([*MURMURATION, *arguments], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-
-
-def wait_for_rounds(daemons: list[LocalDaemon], rounds: int) -> None:
-    """Wait until each device has mixed so often."""
-    while min(daemon.log_path.read_bytes().count(b'"event": "round"') for daemon in daemons) < rounds:
-        _check(daemons)
-        time.sleep(0.02)
-
-
-def _check(daemons: list[LocalDaemon]) -> None:
-    for daemon in daemons:
-        if daemon.num_starts and not daemon.is_running:
-            raise SystemExit(f"a daemon has ended:\n{daemon.log_tail()}")
 
 
 def _usage(daemon: LocalDaemon) -> Usage:

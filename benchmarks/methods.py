@@ -34,10 +34,10 @@ import murmuration
 from aggregation import Component, attacks
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store
-from benchmarks import gossip_task
-from benchmarks.fedavg import LISTEN
 from benchmarks.gossip import ALPHA, Settings, read_images, unequal_sites, write_sites
+from benchmarks.launcher import LISTEN
 from benchmarks.real_data import new_swarm
+from benchmarks.tasks import gossip_task
 from netsim.experiments.campaign import load_scenario
 from netsim.scenario.reading import with_settings
 from netsim.virtual.run import run_scenario

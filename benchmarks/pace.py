@@ -37,9 +37,10 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from benchmarks import gossip, gossip_task
+from benchmarks import gossip
 from benchmarks.fedavg import Rows
 from benchmarks.gossip import Settings
+from benchmarks.tasks import gossip_task
 from netsim.results.run_folder import RunWriter, TotalsRow
 from netsim.virtual.exchanges import rounds
 from netsim.virtual.run import Recorder, learning_of

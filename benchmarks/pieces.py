@@ -23,9 +23,10 @@ import torch
 
 from aggregation.param_space import ParamSpace
 from aggregation.stages.pieces import cut
-from benchmarks import changes, deep_task, next_letter
+from benchmarks import changes
 from benchmarks.gossip import Settings
 from benchmarks.pace import SEEDS, TimedWorld
+from benchmarks.tasks import deep_task, next_letter
 
 SITES, ROUNDS, STEPS = 4, 12, 400
 PLACES = 200_000  # of each site's text, so that no model overfits

@@ -16,7 +16,7 @@ from netsim.local_swarm import LocalDaemon, LocalSwarm, SwarmError, log_events
 from peer.config.peer_file import DataSettings
 from peer.planning.plan import SwarmRequest, plan_swarm
 
-SCRIPT = Path(__file__).with_name("pooled_script.py")
+SCRIPT = Path(__file__).parent / "tasks" / "pooled_script.py"
 SITES, SCALES = ("coast", "inland", "late"), ("pooled", "numpy", "local")
 MAX_GAP = 0.01  # of R²
 LIMIT_S = 600.0

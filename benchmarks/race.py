@@ -24,9 +24,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks import changes, race_script
+from benchmarks import changes
 from benchmarks.pieces import PLACES
-from benchmarks.race_script import Race
+from benchmarks.tasks import race_script
+from benchmarks.tasks.race_script import Race
 from netsim.demo.script import ScriptOptions, plan_script
 from netsim.emulation.backends import net_at
 from netsim.local_swarm import LocalSwarm

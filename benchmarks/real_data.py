@@ -34,6 +34,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 import murmuration
+from benchmarks.launcher import output_of
 from netsim.experiments.campaign import load_scenario, run_specs, run_task
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
@@ -190,10 +191,7 @@ def founded(data: Path, table: Table, folder: Path) -> dict[str, Any]:
 
 def new_swarm(folder: Path, data: Path, options: list[str]) -> dict[str, Any]:
     """Run `murmuration swarm new`, and return the task and the method that it writes."""
-    command = [sys.executable, "-m", "peer.cli.main", "swarm", "new", str(folder), "--data", str(data), "-y"]
-    ended = subprocess.run([*command, *options], check=False, capture_output=True, text=True)
-    if ended.returncode:
-        raise RuntimeError(ended.stderr)
+    output_of("swarm", "new", folder, "--data", data, "-y", *options)
     settings = tomllib.loads((folder / "swarm.toml").read_text())
     return {"task": settings["task"], "method": settings["method"]}
 

@@ -10,35 +10,28 @@ DiLoCo get `method.local_steps`, so that both forms have the same rounds.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import re
-import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
 
 import numpy as np
 import torch
 
 import murmuration
-from benchmarks import scripts_task
 from benchmarks.gossip import read_images
-from netsim.local_swarm import die_with_parent
+from benchmarks.launcher import LISTEN, MURMURATION, Processes, output_of, processes
+from benchmarks.tasks import scripts_task
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
 
 METHODS = ("hops", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao", "diloco")
 OWN_STEPS = {"hops": 20, "diloco": 50}
 SITES, ROWS, AT_HOME = 4, 8000, 0.7
-COMMAND = (sys.executable, "-m", "peer.cli.main")
-LOCAL = ("--listen", "/ip4/127.0.0.1/tcp/0", "-y")
+LOCAL = (*LISTEN, "-y")
 PATIENCE_S = 900.0
-
-T = TypeVar("T")
 
 
 def write_sites(fashion: Path, folder: Path, seed: int) -> None:
@@ -66,7 +59,7 @@ def as_file(folder: Path, method: str, steps: int, seed: int) -> tuple[SwarmFile
     """Return the settings of the Python file, and its accuracy after `steps`."""
     device = folder / f"file-{method}"
     task = ["--task", scripts_task.__file__, "--data", str(folder / "site-0.pt")]
-    subprocess.run([*COMMAND, "swarm", "new", str(device), *task, *_options(method)], check=True, capture_output=True)
+    output_of("swarm", "new", device, *task, *_options(method))
     swarm = read_swarm_file(device / "swarm.toml")
     rounds = steps // swarm.method.local_steps
     scenario = folder / f"{method}.toml"
@@ -87,8 +80,11 @@ def as_script(folder: Path, method: str, steps: int, file: SwarmFile) -> list[fl
         [sys.executable, scripts_task.__file__, str(folder / f"site-{site}.pt"), str(steps), step, str(saved[site])]
         for site in range(SITES)
     ]
-    with daemons(folder / f"script-{method}", scripts, _options(method)) as logs:
-        until(lambda: all("version_agreed" in log.read_text() for log in logs) and all(map(Path.exists, saved)))
+    devices = folder / f"script-{method}"
+    devices.mkdir()
+    with processes(devices, PATIENCE_S) as run:
+        logs = _start_sites(run, scripts, _options(method))
+        run.until(lambda: all("version_agreed" in log.read_text() for log in logs) and all(map(Path.exists, saved)))
     images, labels = torch.load(folder / "test.pt")
     network = scripts_task.model()
     accuracies = []
@@ -98,33 +94,14 @@ def as_script(folder: Path, method: str, steps: int, file: SwarmFile) -> list[fl
     return accuracies
 
 
-@contextlib.contextmanager
-def daemons(folder: Path, scripts: Sequence[Sequence[str]], options: Sequence[str]) -> Iterator[list[Path]]:
-    """Run a device for each script, with a user's commands. Yield their logs."""
-    folder.mkdir()
-    logs = [folder / f"{site}.log" for site in range(len(scripts))]
-    with contextlib.ExitStack() as running:
-        for site, script in enumerate(scripts):
-            words = ["swarm", "new", "--run", "--start-members", str(len(scripts)), *options]
-            if site:
-                ticket = until(lambda: re.search(r"murmuration join (\S{40,})", logs[0].read_text()))[1]
-                words = ["join", ticket, *LOCAL]
-            log = running.enter_context(logs[site].open("w"))
-            command = [*COMMAND, *words, str(folder / f"site-{site}"), "--", *script]
-            streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            daemon = running.enter_context(subprocess.Popen(command, preexec_fn=die_with_parent, **streams))
-            running.callback(daemon.terminate)
-        yield logs
-
-
-def until(found: Callable[[], T | None]) -> T:
-    """Return the first true result of `found`. Raises `TimeoutError`."""
-    ends_at = time.monotonic() + PATIENCE_S
-    while not (result := found()):
-        if time.monotonic() > ends_at:
-            raise TimeoutError("the daemons have not finished")
-        time.sleep(0.5)
-    return result
+def _start_sites(run: Processes, scripts: Sequence[Sequence[str]], options: Sequence[str]) -> list[Path]:
+    """Start a device for each script, and return their logs."""
+    new = ["swarm", "new", "site-0", "--run", "--start-members", len(scripts), *options]
+    logs = [run.start("site-0", *MURMURATION, *new, "--", *scripts[0])]
+    ticket = run.until(lambda: re.search(r"murmuration join (\S{40,})", logs[0].read_text()))[1]
+    for site, script in enumerate(scripts[1:], 1):
+        logs.append(run.start(f"site-{site}", *MURMURATION, "join", ticket, f"site-{site}", *LOCAL, "--", *script))
+    return logs
 
 
 def main() -> None:

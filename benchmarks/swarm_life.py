@@ -19,13 +19,12 @@ import datetime
 import json
 import math
 import os
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from benchmarks.launcher import output_of
 from netsim.local_swarm import LocalDaemon, log_events
 from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, Plan
@@ -48,15 +47,7 @@ class Devices:
 
     def does(self, host: str, *words: str, given: str = "") -> str:
         """Run `murmuration` on a host and return what it wrote."""
-        done = subprocess.run(
-            [*self._prefix(host), *words], input=given, capture_output=True, text=True, check=False, timeout=GUARD_S
-        )
-        if done.returncode:
-            raise SystemExit(f"{host}: murmuration {words[0]}: {done.stderr}")
-        return done.stdout
-
-    def _prefix(self, host: str) -> tuple[str, ...]:
-        return (*self.network.space(host).prefix, sys.executable, "-m", "peer.cli.main")
+        return output_of(*words, prefix=self.network.space(host).prefix, given=given, limit_s=GUARD_S)
 
     def start(self, host: str) -> LocalDaemon:
         """Start the daemon of a device that is set up."""

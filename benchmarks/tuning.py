@@ -27,7 +27,6 @@ from __future__ import annotations
 import argparse
 import gzip
 import json
-import subprocess
 import tempfile
 import time
 from pathlib import Path
@@ -38,7 +37,7 @@ from msgspec.structs import replace
 from PIL import Image
 
 from benchmarks.gossip import Settings
-from benchmarks.large import MURMURATION, joined, on_loopback, wait_for_rounds
+from benchmarks.launcher import joined, on_loopback, output_of, wait_for_rounds
 from benchmarks.real_data import new_swarm
 from netsim.local_swarm import LocalDaemon
 from peer.config.changes import changed
@@ -149,9 +148,8 @@ def slot_of(written: SnapshotWritten, place: int, rows: int, round: int) -> Slot
 
 def evaluated(device: Path, test: Path, *model: str) -> float:
     """Return the accuracy that `murmuration evaluate` prints."""
-    command = [*MURMURATION, "evaluate", str(device), str(test), *model, "--json"]
-    answer = subprocess.run(command, check=True, capture_output=True, text=True)
-    return round(float(json.loads(answer.stdout.splitlines()[0])["value"]), 4)
+    answer = output_of("evaluate", device, test, *model, "--json")
+    return round(float(json.loads(answer.splitlines()[0])["value"]), 4)
 
 
 def with_daemons(folder: Path, suffix: str) -> float:

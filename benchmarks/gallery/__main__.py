@@ -6,7 +6,8 @@
 `category`. All three ways have the same first weights. The swarm and FedAvg also have the same batches.
 
 It prints a line for each run, and then a table with the means of the seeds. The exit code is 1 if the swarm misses a
-limit. Choose settings with other seeds than the default ones. Delete the cache after a change of a script.
+limit, unless the manual documents that miss. Choose settings with other seeds than the default ones.
+Delete the cache after a change of a script.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import torch
 
 from benchmarks.gallery.cases import CASES
 from benchmarks.gallery.data import Sources
+from benchmarks.gallery.misses import report_misses
 from benchmarks.gallery.runs import HIGHER_IS_BETTER, Figures, Run
 
 SEEDS = (101, 102, 103)
@@ -110,8 +112,7 @@ def main() -> None:
         rows.append(table_row(name, *means))
         missed += [f"{name}: {model}" for model in misses(name, *means)]
     print("", HEAD, *rows, sep="\n")
-    if missed:
-        sys.exit(f"Beyond the limit: {'; '.join(missed)}")
+    sys.exit(report_misses(missed))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from benchmarks.gallery.cases import Case
 from benchmarks.gallery.data import seen_at
 from benchmarks.gallery.fedavg import FedAvg
 from benchmarks.gallery.site import Rows, Site
+from benchmarks.launcher import MURMURATION
 
 HIGHER_IS_BETTER = ("accuracy", "dice")
 ROOT = Path(__file__).parents[2]
@@ -56,7 +57,7 @@ class Run:
         case, folder = self._case, self._sites[0].folder
         for site in self._sites:
             torch.save(site, site.path_of("site"))
-        demo = [sys.executable, "-m", "peer.cli.main", "demo", "--peers", str(case.sites)]
+        demo = [*MURMURATION, "demo", "--peers", str(case.sites)]
         demo += [word for setting in ("rounds.interval_s=0", *settings) for word in ("--set", setting)]
         demo += ["--upload-mbit", str(case.upload_mbit_s)] if case.upload_mbit_s else []
         script = [sys.executable, "-m", case.module.__name__, "site-{site}.pt"]

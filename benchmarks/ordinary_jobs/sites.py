@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -12,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
+from benchmarks.launcher import LISTEN, MURMURATION, output_of
 from netsim.local_swarm import LocalDaemon, SwarmError, event_in
 from peer.status.versions import VersionRow
 
-COMMAND = (sys.executable, "-m", "peer.cli.main")
 REPEATED = 3
 FAILURE = re.compile(r"(^|_)(failed|not)(_|$)")  # many failures are logged at the level `info`
 
@@ -40,7 +38,7 @@ class Site(LocalDaemon):
 
     @property
     def command(self) -> tuple[str, ...]:
-        return (*COMMAND, *self.words)
+        return (*MURMURATION, *self.words)
 
     def log(self) -> str:
         """Return all that the command has printed."""
@@ -74,7 +72,7 @@ class Sites:
         """Start `command` for a new device on loopback."""
         folder = self._folder / f"site-{len(self.all)}"
         folder.mkdir()
-        words = [*command, str(folder), "--listen", "/ip4/127.0.0.1/tcp/0", "-y", *options]
+        words = [*command, str(folder), *LISTEN, "-y", *options]
         site = Site(len(self.all), folder, peer_id="", words=words)
         self.all.append(site)
         site.start()
@@ -82,14 +80,7 @@ class Sites:
 
     def output_of(self, command: str, *options: str) -> str:
         """Run a command at the last site, which is the smallest."""
-        words = [*COMMAND, command, str(self.all[-1].folder), *options]
-        left_s = self._deadline - time.monotonic()
-        try:
-            return subprocess.run(words, capture_output=True, text=True, check=True, timeout=left_s).stdout
-        except subprocess.CalledProcessError as error:
-            raise SwarmError(f"{command} failed: {error.stderr.strip()}") from error
-        except subprocess.TimeoutExpired as error:
-            raise SwarmError(f"{command} did not end within the time limit") from error
+        return output_of(command, self.all[-1].folder, *options, limit_s=self._deadline - time.monotonic())
 
     def wait_for(self, what: str, find: Callable[[], T | None]) -> T:
         """Return the first true result of `find`."""

@@ -4,7 +4,7 @@
 
 A run's name is CASE/DISTURBANCE/SEED, and the arguments are patterns for it. The program prints a line for each run,
 and then a table with the means of the seeds. The exit code is 1 if a run fails, if `adam` or `sgd` misses the gallery's
-limit, or if an outage costs a variant more than five points.
+limit, or if an outage costs a variant more than five points. Misses that the manual documents are only printed.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from benchmarks.gallery.disturbed.daemons import export_of_swarm
 from benchmarks.gallery.disturbed.events import DISTURBANCES
 from benchmarks.gallery.disturbed.pacing import Pacing
 from benchmarks.gallery.disturbed.server import FedAvgWithAbsence
+from benchmarks.gallery.misses import report_misses
 from benchmarks.gallery.runs import HIGHER_IS_BETTER, Figures, Run, processor_time_s
 from netsim.local_swarm import SwarmError
 
@@ -133,8 +134,7 @@ def main() -> None:
         except SwarmError as error:
             print(json.dumps({"run": title, "failure": str(error)}), flush=True)
             failed.append(title)
-    if missed := failed + print_table(results):
-        sys.exit(f"Failed, or beyond the limit: {', '.join(missed)}")
+    sys.exit(report_misses(failed + print_table(results)))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """The benchmarks of mixing, codecs and membership still run: on sizes that say nothing about speed."""
 
 import math
+import re
 import sys
 
 import pytest
@@ -8,7 +9,9 @@ import torch
 from rich.console import Console
 
 from aggregation.mixers import registry
-from benchmarks import codecs, local_training, membership, simulation, swarm_state
+from benchmarks import codecs, membership, simulation, swarm_state
+from benchmarks.__main__ import main as list_benchmarks
+from benchmarks.gallery.misses import report_misses
 from benchmarks.large import exchange
 from benchmarks.mixing import (
     PAIRS,
@@ -20,6 +23,7 @@ from benchmarks.mixing import (
     show_files,
     show_nodes,
 )
+from tests.manual import ROOT
 
 
 def test_many_nodes():
@@ -61,12 +65,21 @@ def test_the_plain_exchange_of_a_large_model_brings_it_back(tmp_path):
     assert torch.equal(x, before), "the mean of two that are alike"
 
 
-def test_local_training(tmp_path, monkeypatch):
-    monkeypatch.setattr(local_training, "STEPS", 2)
-    ratios = local_training.step_times(tmp_path, 1)
-    assert ratios.pop("public set") == 1.0
-    assert len(ratios) == 2 * len(local_training.KINDS)
-    local_training.show("times", ratios, Console(quiet=True))
+def test_the_list_has_each_program(capsys):
+    list_benchmarks()
+    listed = set(re.findall(r"^  (\S+)", capsys.readouterr().out, re.MULTILINE))
+    folder = ROOT / "benchmarks"
+    programs = {path.stem for path in folder.glob("[a-z]*.py") if '"__main__"' in path.read_text(encoding="utf-8")}
+    programs |= {".".join(path.parent.relative_to(folder).parts) for path in folder.glob("*/**/__main__.py")}
+    assert listed <= programs
+    assert {name.rpartition("_")[0] for name in programs - listed} <= listed, "the others are parts of a benchmark"
+
+
+def test_the_gallery_prints_all_misses_and_fails_only_for_new_ones(capsys):
+    assert report_misses([]) == report_misses(["language-large: last"]) == 0
+    assert "language-large: last" in capsys.readouterr().err
+    assert report_misses(["language-large: last", "language-large: export"]) == 1
+    assert report_misses(["dadao/outage/101"]) == 1, "a failed run of a documented case"
 
 
 def test_swarm_state(tmp_path):

@@ -1,0 +1,1 @@
+"""The Python files and training scripts that the benchmarks train."""
