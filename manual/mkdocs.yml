@@ -50,7 +50,6 @@ nav:
       - index.md
       - start/installation.md
       - start/how-it-works.md
-      - start/tutorial-script.md
       - start/tutorial-network.md
       - start/demo.md
       - start/questions.md

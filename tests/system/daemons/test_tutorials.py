@@ -16,7 +16,7 @@ from netsim.results.run_folder import read_run
 from peer.cli.main import exit_code_of
 from peer.config.reading import read_peer_file
 from peer.control.calls import CHECKPOINT
-from tests.manual import blocks, lines_of, text_of
+from tests.manual import ROOT, blocks, lines_of, text_of
 from tests.processes.devices import LISTEN, TICKET
 from tests.system.containers.conftest import docker  # noqa: F401  a fixture
 from tests.third_party.test_package import installed_in
@@ -83,7 +83,7 @@ def test_the_script_of_the_readme_learns_the_digits_of_both_sites(tmp_path, monk
 
 @pytest.mark.slow
 def test_the_script_of_the_guide_gives_a_version(devices, monkeypatch):
-    """The commands for real sites are those of the tutorial, which the next test types."""
+    """The next test types the commands for real sites."""
     page = "docs/guides/script.md"
     save_files(page, devices.folder)
     monkeypatch.chdir(devices.folder)
@@ -106,16 +106,14 @@ def test_the_script_of_the_guide_gives_a_version(devices, monkeypatch):
 
 
 def test_two_scripts_survive_a_crash_and_save_one_model(devices):
-    """Unlike the reader, the test has shorter pauses between rounds, and requests the checkpoint."""
-    page = "docs/start/tutorial-script.md"
-    save_files(page, devices.folder)
-    new, join, status, export, *stops = commands_of(page)
+    """The guide's commands run the example that counts steps. The test slows its rounds, and requests a checkpoint."""
+    _demo, new, join, status, export, _report, *stops = commands_of("docs/guides/script.md")
 
-    def start(name, words):
-        end = words.index("--")
-        devices.starts(name, *words[:end], *LISTEN, "--", sys.executable, *words[end + 2 :])
+    def start(name, words, *options):
+        script = sys.executable, str(ROOT / "examples/script/digits.py"), name
+        devices.starts(name, *words[: words.index("--")], *options, *LISTEN, "--", *script)
 
-    start("north", [word.replace("interval_s=1", "interval_s=0.4") for word in new])
+    start("north", new, "--set", "rounds.interval_s=0.4")
     start("south", [devices.printed("north", TICKET) if word == "TICKET" else word for word in join])
     pid = int(devices.printed("south", STARTS))
     devices.until(lambda: devices.status("south").round > 10)
@@ -125,8 +123,10 @@ def test_two_scripts_survive_a_crash_and_save_one_model(devices):
 
     accuracies = [float(devices.printed(name, r"all ten digits: ([\d.]+)%")) for name in ("north", "south")]
     devices.until(lambda: devices.status("north").version.state == "ready")
-    typed(devices, export, *stops)
-    assert_shown(page, output + devices.log("south"))
+    typed(devices, [*export[:-1], "model.pt"], *stops)
+    rows = r"state training .*round \d+ .*accuracy [\d.]+ % on this device's held-out data"
+    weights = r"in the model this device \d+ %, south@\S+ \d+ %; sites count by their rows"
+    assert all(re.search(pattern, " ".join(output.split())) for pattern in (rows, weights)), output
     first_step, resumed_step = (int(step) for _, step in re.findall(STARTS, devices.log("south")))
     assert first_step == 0 < resumed_step
     assert min(accuracies) > 85  # a site alone has half of the digits
