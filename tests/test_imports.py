@@ -16,7 +16,7 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("aggregation", "murmuration", "netsim", "peer", "topology")
 
-BELOW_SHELLS = ("peer.system.atomic", "peer.core", "peer.errors", "peer.identity")
+BELOW_SHELLS = ("peer.system.atomic", "peer.system.hashing", "peer.core", "peer.errors", "peer.identity")
 # Layer -> our packages that it may import. The longest prefix decides to which layer a module belongs.
 ARROWS = {
     "topology": ("topology",),
