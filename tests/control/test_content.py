@@ -131,7 +131,7 @@ async def test_a_fetch_tells_how_far_it_is(address: ControlAddress, network: Fak
     network.progress = [CallProgress(done_bytes=1, total_bytes=3996, providers=2)]
     found = await lines(address, "/fetch", CidRequest(cid=stored.cid))
     assert found[-1]["type"] == "done"
-    assert found[-1]["result"] == msgspec.to_builtins(network.answer)
+    assert found[-1]["result"] == msgspec.json.decode(msgspec.json.encode(network.answer))
     assert all(line["type"] == "progress" for line in found[:-1])
 
 
