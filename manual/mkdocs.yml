@@ -98,7 +98,6 @@ nav:
       - research/simulation.md
       - research/experiments.md
       - research/benchmarks.md
-      - research/tutorial-disaster.md
       - research/tutorial-rule.md
       - research/tutorial-algorithm.md
   - Reference:

@@ -31,7 +31,7 @@ from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
 from netsim.experiments.running import final_figure, parse_setting, print_line
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.plan import PUBLIC
-from netsim.results.run_folder import PART
+from netsim.results.run_folder import PART, missed_events, read_record
 from netsim.results.run_order import note_order
 from netsim.scenario.reading import warn_once
 from netsim.scenario.scenario_file import BASELINES
@@ -163,6 +163,8 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
                     print_line(console, f"{task.title}: warning: {BEHIND.format(factor=run.slowdown)}")
                 for planned, actual in run.late:
                     print_line(console, f"{task.title}: warning: {LATE.format(planned=planned, actual=actual)}")
+        for line in missed_events(read_record(folder)):
+            print_line(console, f"{task.title}: {line}")
         note_order(out, task.sweep)
         if run.kept:
             print_line(console, run.kept)

@@ -36,7 +36,7 @@ from netsim.experiments.report.curves import (
     shown_value,
     write_event_files,
 )
-from netsim.experiments.report.page import conclusion, read_runs, write_report
+from netsim.experiments.report.page import conclusion, read_runs, unequal_waits, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import (
@@ -112,7 +112,16 @@ def run_with_progress(
         raise ConfigError(failures[0].error)
     if failures:
         raise RunFailedError(f"{len(failures)} of {len(results)} runs failed; the first: {failures[0].error}")
+    _warn_of_waits(results, console)
     return results
+
+
+def _warn_of_waits(results: Sequence[RunResult], console: Console) -> None:
+    folders = [result.folder for result in results if result.task.scenario.variant]
+    if len(folders) > 1:
+        with contextlib.suppress(ConfigError):  # the report names the fault
+            for line in unequal_waits(pools_of(read_runs(folders))):
+                print_line(console, escape_unprintable(line))
 
 
 def run_and_report(
@@ -175,7 +184,8 @@ def _print_results(runs: Sequence[Run]) -> None:
 def _print_variants(pools: Sequence[Pool]) -> None:
     """Print the result and the work of each variant."""
     has_versions = all(pool.runs[0].record.scenario["stop"].get("version") for pool in pools)
-    head = ("final model" if has_versions else "accuracy", "±", "worst peer", "rounds", "gradients", "sent", "time")
+    result = "final model" if has_versions else "accuracy"
+    head = (result, "±", "worst peer", "rounds", "gradients", "sent", "time", "waiting")
     rows = [
         (
             escape_unprintable(pool.label),
@@ -186,6 +196,7 @@ def _print_variants(pools: Sequence[Pool]) -> None:
             f"{pool.gradients.mean:,.0f}",
             bytes_(round(pool.final("bytes_sent").mean)),
             seconds(pool.final("at_s").mean),
+            ratio(_known(pool.waiting)),
         )
         for pool in pools
     ]

@@ -22,6 +22,7 @@ import contextlib
 import fcntl
 import hashlib
 import os
+import re
 import secrets
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -45,6 +46,7 @@ SAME = "same.json"
 PART = ".part"
 BY_TIME = "by-time-"  # begins the names of the files of that series
 AFTER_MIXING = "mixing"
+NO_PEERS = re.compile(r"\b0 peers\b|^partition (0 \+ \d+|\d+ \+ 0)$")  # by text, because some events never list peers
 MEASURED = (RECORD, TOTALS, PEERS)
 """The reproducible files, in the order of the digest."""
 
@@ -132,6 +134,13 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     num_events: int
 
 
+class WaitShares(msgspec.Struct, frozen=True, kw_only=True):
+    """The shares of their online time in which the peers waited for others: in all, and without any neighbour."""
+
+    total: float
+    cut_off: float
+
+
 class LiveRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The backend (`--in`), start time and machine of a run with real daemons.
 
@@ -176,6 +185,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     has_places: bool = False  # the positions are those of a graph file
     last_round: int | None = None  # that the median peer has begun
     measured_less: dict[str, int] = {}  # the settings that `measure.adaptive` has chosen
+    waits: WaitShares | None = None  # only for a simulated variant with a budget
 
 
 class TotalsRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -412,7 +422,7 @@ def read_record(folder: Path) -> RunRecord:
 
 
 def remarks(record: RunRecord) -> list[str]:
-    """Return what a user must know about a finished run: outdated curves, and events that came too late."""
+    """Return what a user must know about a finished run: outdated curves, and events that had no effect."""
     end_s, found = record.outcome.at_s, []
     if not record.measured_after:
         found.append("its curves are too low, because an older version also measured unmixed models: use a new --out")
@@ -434,7 +444,16 @@ def remarks(record: RunRecord) -> list[str]:
         elif record.last_round is not None and (entry.get("at_round") or 0) > record.last_round:
             late = f"timeline[{number}] did not happen, because the run ended in round {record.last_round}"
             found.append(f"{late}: --set 'timeline[{number}].at_round={record.last_round // 2}' moves it")
-    return found
+    return found + missed_events(record)
+
+
+def missed_events(record: RunRecord) -> list[str]:
+    """Return a warning for each event that has chosen no peer."""
+    return [
+        f"warning: the event {event.name} at {event.at_s:.3g} s hit no peer; give it a larger share, count or area"
+        for event in record.events
+        if NO_PEERS.search(event.text)
+    ]
 
 
 def note_settings(folder: Path, first: str, others: Sequence[str]) -> None:

@@ -1,7 +1,11 @@
-"""The swarm that `swarm new` would create for a scenario's task and recipe."""
+"""The swarm that `swarm new` would create for a scenario's task and recipe.
+
+A built-in task on public data stands for a team's model, so it gets the settings of a Python file.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -11,14 +15,30 @@ from netsim.scenario.scenario_file import Scenario
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
 from peer.planning.chosen_task import ChosenTask
-from peer.planning.plan import SwarmRequest, choose_task, draft_plan, proposal
+from peer.planning.fitting import draft_settings
+from peer.planning.plan import SwarmPlan, SwarmRequest, choose_task, draft_plan, proposal
 from peer.planning.trial import wants_trial
 from peer.train.client.trial import Trial
-from peer.train.task import task_traits
+from peer.train.task import task_traits, tasks
+from peer.train.tasks.public_sets import NUM_TRAIN, ClassTask
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
 
 MIN_STEP_S = 1e-6
+DIGITS_PARAMETERS = 4810
+DIGITS = Trial(
+    samples=NUM_TRAIN,
+    is_stream=False,
+    batch_size=1,
+    has_own_batches=False,
+    is_public=True,
+    parameters=DIGITS_PARAMETERS,
+    trained=DIGITS_PARAMETERS,
+    model_bytes=4 * DIGITS_PARAMETERS,
+    step_s=MIN_STEP_S,
+    device="cpu",
+)
+"""The sizes of the default task. A real trial would take seconds for each variant."""
 
 
 def fitted_swarm(scenario: Scenario, recipe: str, files: list[Path]) -> tuple[SwarmFile, tuple[str, ...]]:
@@ -35,9 +55,22 @@ def fitted_swarm(scenario: Scenario, recipe: str, files: list[Path]) -> tuple[Sw
         proposed = choose_task(request, proposal).piece
         chosen = chosen._replace(piece=ComponentSpec(task.name, {**proposed.params, **task.params}))
     plan = draft_plan(request, chosen)
-    trial = _on_simulated_peer(plan.try_on("cpu"), scenario, len(files)) if wants_trial(plan.task) else None
-    plan = plan.fitted(trial)
+    trial: Trial | None
+    if tasks.is_builtin(task.name) and issubclass(tasks.piece(task.name), ClassTask):
+        plan = _as_python_file(plan)
+        trial = replace(plan.try_on("cpu") if wants_trial(plan.task) else DIGITS, is_public=False)
+    else:
+        trial = plan.try_on("cpu") if wants_trial(plan.task) else None
+    plan = plan.fitted(trial and _on_simulated_peer(trial, scenario, len(files)))
     return plan.swarm, plan.notes
+
+
+def _as_python_file(plan: SwarmPlan) -> SwarmPlan:
+    """Return the plan with the method of a Python file. The model keeps its layout."""
+    own = plan.swarm
+    usual = draft_settings(own.recipe, ComponentSpec("file"))
+    method = replace(usual.method, layout=own.method.layout, selector=own.method.selector)
+    return dataclasses.replace(plan, swarm=replace(usual, task=own.task, method=method))
 
 
 def _on_simulated_peer(trial: Trial, scenario: Scenario, num_files: int) -> Trial:

@@ -11,8 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec import ValidationError, convert
+from msgspec.structs import asdict, replace
 
+from aggregation.step_counts.rules import Between
 from netsim.scenario.scenario_file import ALONE, BASELINES, Scenario
 from peer.errors import ConfigError
 from topology.registry import ComponentSpec
@@ -22,6 +24,7 @@ Table = Mapping[str, Any]
 OF_THE_FILE = ("name", "seeds", "variant", "variants", "baselines", "paired")
 OF_MIXING = ("mixer", "weights", "algorithm", "outer", "codec", "contribution", "gossip_steps", "site_weights")
 NO_EXCHANGE = ComponentSpec("rounds", {"schedule": {"name": "window", "begin": 2**31}})
+MAX_STEPS = 1_000_000  # that `between` accepts
 USUAL = Scenario(name="usual")
 
 
@@ -80,4 +83,18 @@ def as_baseline(scenario: Scenario) -> Scenario:
     )
     if scenario.variant == ALONE:
         return alone
+    alone = replace(alone, method=replace(alone.method, step_count=_pooled_step_count(scenario)))
     return replace(alone, timeline=(), churn=None, battery=USUAL.battery, measure=replace(scenario.measure, peers=0))
+
+
+def _pooled_step_count(scenario: Scenario) -> ComponentSpec | None:
+    """Return bounds that allow the steps of all peers. With those of one, "one place" would idle in each round."""
+    count = scenario.method.step_count
+    if count is None or count.name != "between":
+        return count
+    try:
+        bounds = asdict(convert(count.params, Between.Config))
+    except ValidationError:  # `check_scenario` reports the error with its key
+        return count
+    pooled = {key: min(MAX_STEPS, steps * scenario.peers.count) for key, steps in bounds.items()}
+    return ComponentSpec(count.name, pooled)

@@ -254,9 +254,11 @@ class Recorder:
         return self._world.protocol.measured([peer for peer in self.measured if self._world.is_online(peer)])
 
     def _instant(self, here: list[int]) -> Instant:
-        self._world.check_sums()
-        graph = live_graph(self._world)
-        self._graphs.add(self._world.queue.now, graph)
+        world = self._world
+        world.check_sums()
+        graph = live_graph(world)
+        self._graphs.add(world.queue.now, graph)
+        world.waits.measure(world.queue.now, lambda peer: not graph.degree(world.names[peer]))
         return Instant(self._totals(here, connectivity(graph)), self._columns(graph))
 
     def _totals(self, here: list[int], graph: Connectivity) -> TotalsRow:
@@ -623,4 +625,5 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
         measured_less={key: value for key, value in measure.items() if value != getattr(scenario.measure, key)},
         has_places=bool((file := graph_file(scenario)) and file.places.on_map),
         last_round=world.progress.reached,
+        waits=world.waits.shares(),
     )

@@ -23,9 +23,14 @@ class ReceivedWeight(NamedTuple):
 
 
 class WeightTally:
-    """The counts of all peers. C code writes to the first three arrays."""
+    """The counts of all peers. C code writes to the first three arrays.
 
-    def __init__(self, num_peers: int) -> None:
+    Without `may_reject`, any weight counts in full. Such a rule may still favour the local model, as variance
+    correction does, but that leaves no peer out.
+    """
+
+    def __init__(self, num_peers: int, *, may_reject: bool = True) -> None:
+        self._may_reject = may_reject
         self.due = np.zeros(num_peers, np.int64)  # mixes of other peers that should have had its model
         self.arrived = np.zeros(num_peers, np.int64)  # those that had it
         self.unmixed = np.zeros(num_peers, np.int64)  # its latest exchanges in a row without a model of another peer
@@ -38,7 +43,7 @@ class WeightTally:
     ) -> None:
         """Count models that were offered to a mixing rule. All arrays have one entry for each model."""
         np.add.at(self._weighed, authors, 1)
-        np.add.at(self._kept, authors, kept)
+        np.add.at(self._kept, authors, kept if self._may_reject else np.sign(kept))
         np.add.at(self._too_few, authors, too_few)
 
     def part_of(self, peer: int) -> ReceivedWeight | None:

@@ -35,10 +35,13 @@ from netsim.virtual.population import Population, distribution, key_of, populati
 from netsim.virtual.protocols import build_protocol
 from netsim.virtual.schedule import EventSchedule
 from netsim.virtual.tally import WeightTally
+from netsim.virtual.waits import WaitMeter
 from netsim.virtual.wire import Wire
-from netsim.virtual.workload import Workload, passes_of, samples_in
+from netsim.virtual.workload import Workload, has_work_limit, passes_of, samples_in
 from netsim.virtual.world_access import Conserving, ExchangeProtocol, FrozenPeers, RoundTracker, WorldAccess
+from peer.config.features import features_of
 from peer.config.protocols import mixes_in_step
+from peer.config.sites import is_trusting
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import PeerId
 from peer.core.rounds.early_stopping import IsolationDetector
@@ -151,7 +154,9 @@ class World:
         self.counters: Counter[str] = Counter()
         self.sample_orders: dict[int, list[int]] = {}
         self.paces: dict[int, Callable[[Weighting], Weighting]] = {}
-        self.tally = WeightTally(len(self.names))
+        may_reject = not is_trusting(scenario.method) or bool(features_of(scenario).bound)
+        self.tally = WeightTally(len(self.names), may_reject=may_reject)
+        self.waits = WaitMeter(scenario.rounds.interval_s)
         self.events: list[EventRecord] = []
         self.stop_reason = ""
         self._upkeep = upkeep = Upkeep(scenario.topology, self.names, seed, is_physical=is_physical(scenario))
@@ -344,7 +349,14 @@ class World:
         needed = min(self.scenario.rounds.start_members, len(self.names))
         if peer in self._waiting and (self.round_of(peer) or self.directory.knows(peer) >= needed):
             self._waiting.remove(peer)
+            self._count_waits(peer)
             self.protocol.begin(peer)
+
+    def _count_waits(self, peer: int) -> None:
+        """Count a peer's waits from now on, if they cost it a part of a variant's budget."""
+        is_compared = self.scenario.variant and has_work_limit(self.scenario)
+        if is_compared and self.learning.samples(peer) and not self.progress.is_done[peer]:
+            self.waits.start(peer, self.queue.now)
 
     def _neighbours_changed(self, peer: int) -> None:
         if self._is_online[peer] and peer not in self.frozen:
@@ -408,6 +420,7 @@ class World:
             self.wire.stop(peer, says_goodbye=says_goodbye)
             self.batteries.stop(peer)
             self.workload.drop_steps(peer)
+            self.waits.stop(peer, self.queue.now)
             self.watch.forget(peer)
         self._paths_changed(has_new=False)
         self.look_at_rounds()
@@ -418,6 +431,7 @@ class World:
             if self._is_online[peer] and peer not in self.frozen:
                 self.counters["standstills"] += 1
                 self.frozen.begin(peer)
+                self.waits.stop(peer, self.queue.now)
                 self.directory.mute(peer)
         self._paths_changed(has_new=False)
 
@@ -426,6 +440,7 @@ class World:
         for peer in peers:
             if peer in self.frozen:
                 self.frozen.end(peer)
+                self._count_waits(peer)
                 self.directory.unmute(peer)
                 self.protocol.neighbours_changed(peer)
         self._paths_changed(has_new=False)
@@ -471,6 +486,7 @@ class World:
         """Remove the peers' training sets. They keep mixing and forwarding models."""
         for peer in peers:
             self.learning.forget_data(peer)
+            self.waits.stop(peer, self.queue.now)
             self.counters["data_losses"] += 1
             self.steps_changed(peer)
 
@@ -514,6 +530,7 @@ class World:
         duration_s = self._time_of(steps, peer, round)
         self.batteries.train(peer, duration_s)
         self.workload.begin_steps(peer, self._gradients(peer, steps), duration_s)
+        self.waits.begin_steps(peer, self.queue.now, duration_s)
         return duration_s
 
     def step_time(self, peer: int, round: int) -> float:
@@ -555,6 +572,7 @@ class World:
     def check_done(self, peer: int) -> None:
         if not self.progress.is_done[peer] and self.protocol.is_done(peer):
             self.progress.end(peer)
+            self.waits.stop(peer, self.queue.now)
         if self.progress.has_news:
             self.look_at_rounds()
 

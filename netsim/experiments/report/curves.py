@@ -259,6 +259,14 @@ class Pool(NamedTuple):
     def gradients(self) -> MeanEstimate:
         return estimate([run.record.gradients for run in self.runs])
 
+    @property
+    def waiting(self) -> MeanEstimate:
+        return estimate([run.record.waits.total for run in self.runs if run.record.waits])
+
+    @property
+    def waiting_cut_off(self) -> MeanEstimate:
+        return estimate([run.record.waits.cut_off for run in self.runs if run.record.waits])
+
     def final(self, name: str) -> MeanEstimate:
         """Return the last value of a field of the totals, over the runs."""
         return estimate([None if is_undefined(run, name) else getattr(run.totals[-1], name) for run in self.runs])

@@ -38,6 +38,7 @@ from peer.versions.report.html import document, facts_table, table, tiles
 
 MAX_LEADING_GRAPHS = 2
 MAX_CONCLUSIONS = 4
+MAX_WAIT_GAP = 0.05  # of all peers' time
 
 
 def figures(plots: Iterable[Plot]) -> str:
@@ -180,6 +181,7 @@ def _of_many(
     body = [
         f"<h1>{escape(title)}</h1>",
         _conclusion(pools),
+        *map(paragraph, unequal_waits(pools)),
         paragraph(runs[0].record.scenario.get("about")) if len(names) == 1 else "",
         opening,
         "<h2>Results</h2>",
@@ -226,6 +228,24 @@ def conclusion(pools: Sequence[Pool]) -> str:
         f"{name}: {_conclusion_of([pool._replace(label=pool.curve or pool.label) for pool in group])}"
         for name, group in groups.items()
     )
+
+
+def unequal_waits(pools: Sequence[Pool]) -> list[str]:
+    """Return a warning for each comparison in which cut-off peers wait much longer under one variant."""
+    found = []
+    for group in comparable(pools).values():
+        measured = [pool for pool in group if pool.waiting_cut_off.num_runs and not pool.is_baseline]
+        waits = sorted((pool.waiting_cut_off.mean, pool.label) for pool in measured)
+        if len({pool.variant for pool in measured}) < 2:
+            continue
+        (least, fastest), (most, slowest) = waits[0], waits[-1]
+        if most - least > MAX_WAIT_GAP:
+            found.append(
+                f"warning: peers wait without a neighbour for {ratio(most)} of the time under {slowest}, and for"
+                f" {ratio(least)} under {fastest}, so the results also compare these waits; a lower rounds.deadline_s"
+                " shortens them, except under MoDeST (docs/guides/study.md#fair-comparisons)"
+            )
+    return found
 
 
 def _conclusion_of(pools: Sequence[Pool]) -> str:
@@ -412,12 +432,14 @@ def _work(pools: Sequence[Pool]) -> list[str]:
             _estimate(pool.final("round_median"), 1, "{:,.0f}"),
             _in_units(pool.final("bytes_sent"), _BYTES),
             _in_units(pool.final("at_s"), _TIMES),
+            _estimate(pool.waiting, 100, "{:.0f}"),
+            _estimate(pool.waiting_cut_off, 100, "{:.0f}"),
             escape(", ".join(dict.fromkeys(run.record.outcome.reason for run in pool.runs))),
         ]
         for colour, pool in zip(colours_of(pools), pools, strict=True)
     ]
-    head = ("", "gradients of samples", "rounds", "sent", "time", "ended by")
-    return ["<h2>Work</h2>", table(head, rows, numeric=range(1, 5))]
+    head = ("", "gradients of samples", "rounds", "sent", "time", "waiting, %", "waiting while cut off, %", "ended by")
+    return ["<h2>Work</h2>", table(head, rows, numeric=range(1, 7))]
 
 
 def _same(pools: Sequence[Pool]) -> list[str]:
@@ -432,10 +454,7 @@ def _same(pools: Sequence[Pool]) -> list[str]:
 def _what_differs(pools: Sequence[Pool]) -> list[str]:
     paths = list(pools[0].settings)
     if "variant" in paths:  # variants differ in too many settings for a column each
-        paths.remove("variant")
-        cells = [[path, *(shown_value(pool.settings.get(path, UNSET)) for pool in pools)] for path in paths]
-        listing = table(["", *(escape(pool.label) for pool in pools)], [list(map(escape, row)) for row in cells])
-        return [f"<details><summary>The settings of the variants</summary>{listing}</details>"]
+        return _variant_settings([pool for pool in pools if not pool.is_baseline])
     if len(pools) == 1 or (len(paths) <= 2 and not any("…" in pool.label for pool in pools)):
         return []  # the labels show the differences
     rows = [
@@ -446,6 +465,18 @@ def _what_differs(pools: Sequence[Pool]) -> list[str]:
         for colour, pool in zip(colours_of(pools), pools, strict=True)
     ]
     return ["<h2>Differences</h2>", table(["", *map(escape, paths)], rows)]
+
+
+def _variant_settings(pools: Sequence[Pool]) -> list[str]:
+    paths = dict.fromkeys(path for pool in pools for path in pool.settings if path != "variant")
+    values = {path: [pool.settings.get(path, UNSET) for pool in pools] for path in paths}
+    rows = [
+        [escape(path), *(escape(shown_value(value)) for value in row)]
+        for path, row in values.items()
+        if any(value != row[0] for value in row)
+    ]
+    head = ["", *(escape(pool.label) for pool in pools)]
+    return ["<h2>Settings in which the variants differ</h2>", table(head, rows)] if rows else []
 
 
 def _runs(pools: Sequence[Pool]) -> str:

@@ -4,17 +4,22 @@ from pathlib import Path
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 from aggregation.stages.momentum import LAST_MEAN
 from netsim.experiments.campaign import load_scenario
 from netsim.scenario.checks import check_scenario
+from netsim.scenario.fitted import DIGITS
 from netsim.scenario.reading import read_scenario, warn_once, with_settings
 from netsim.scenario.summary import describe_variant
 from netsim.virtual.run import learning_of, live_graph
 from netsim.virtual.world import World
 from peer.errors import ConfigError
 from peer.planning.choices import with_own_settings
+from peer.planning.fitting import draft_settings, fit_settings
 from peer.planning.plan import SwarmRequest, plan_swarm
+from peer.planning.recipe_fits import recipe_for
+from peer.train.task import public_task
 from topology.registry import ComponentSpec
 
 RING = """
@@ -80,12 +85,29 @@ def test_a_graph_that_replaces_hops_is_named_in_a_variant_too(read, capsys):
 
 
 @pytest.mark.parametrize("recipe", ["hops", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao"])
-def test_a_fitted_variant_has_the_settings_of_swarm_new(read, recipe):
+def test_a_built_in_task_gets_the_settings_of_a_python_file(read, recipe):
     study = read(f'{RING}[variants.a]\nfitted = true\nrecipe = "{recipe}"')
-    variant, swarm = with_settings(study, {"variant": "a"}), plan_swarm(SwarmRequest(method=recipe)).swarm
-    assert (variant.method, variant.protocol) == (swarm.method, swarm.protocol)
+    variant = with_settings(study, {"variant": "a"})
+    task = ComponentSpec("file")
+    trial = replace(DIGITS, is_public=False, samples=DIGITS.samples // 12, step_s=0.1)
+    swarm = fit_settings(draft_settings(recipe_for(recipe, task, {}), task), trial)
+    method = replace(variant.method, layout="canonical", selector=ComponentSpec("trained"))
+    assert (method, variant.protocol) == (swarm.method, swarm.protocol)
     assert (variant.topology.family.name, variant.topology.overlay) == ("ring", swarm.topology)
     assert (variant.rounds.total, variant.rounds.max_wait_s) == (3, swarm.rounds.max_wait_s)
+
+
+def test_the_known_sizes_are_those_of_the_default_task():
+    task = public_task(ComponentSpec("digits-mlp"))
+    assert DIGITS.parameters == sum(parameter.numel() for parameter in task.model().parameters())
+    assert DIGITS.samples == len(task.train_data().targets)
+
+
+def test_the_fitted_default_withstands_flipped_signs(study):
+    attack = 'attack = { attack = { name = "sign-flip" }, who = { name = "random", count = 1 } }'
+    run = study.run(f"{HOPS}fitted = true\npeers.count = 5\nrounds.total = 5\n{attack}")
+    assert run.record.scenario["method"]["round_momentum"]
+    assert run.totals[-1].accuracy_mean > 0.8
 
 
 @pytest.mark.slow

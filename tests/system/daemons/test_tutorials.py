@@ -24,6 +24,21 @@ from tests.third_party.test_package import installed_in
 pytestmark = pytest.mark.processes
 
 STARTS = r"process (\d+) starts at step (\d+)"
+STORM = """
+name = "storm"
+paired = true
+peers.count = 6
+data = { how = "dirichlet", alpha = 0.3 }
+topology = { family = { name = "star" }, upkeep = "repair" }
+links.latency_s = { name = "constant", value = 0.02 }
+method.local_steps = 10
+rounds = { total = 30, deadline_s = 2.0 }
+world.detection_s = 3.0
+
+[[timeline]]
+at_round = 4
+event = { name = "crash", who = { name = "hubs", count = 1 } }
+"""
 
 
 def save_files(page, folder):
@@ -184,12 +199,10 @@ def test_the_algorithm_beats_gossip_in_both_scenarios_and_runs_with_daemons(devi
 @pytest.mark.usefixtures("forked_commands")
 @pytest.mark.parametrize("world", ["processes", pytest.param("compose", marks=pytest.mark.slow)])
 def test_the_survivors_of_the_storm_repair_their_graph(devices, request, world):
-    page = "docs/research/tutorial-disaster.md"
     if world == "compose":
         request.getfixturevalue("docker")
-    save_files(page, devices.folder)
-    commands = [[world if word == "compose" else word for word in words] for words in commands_of(page)]
-    assert_shown(page, typed(devices, *commands))
+    (devices.folder / "storm.toml").write_text(STORM)
+    typed(devices, ["emulate", "storm.toml", "--in", world])
     last = last_row(devices, world)
     assert last.num_alive == 5
     assert last.accuracy_mean > 0.8  # about 0.6 without repair

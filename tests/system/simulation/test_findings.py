@@ -35,6 +35,8 @@ def test_it_can_be_run(name: str) -> None:
     assert scenario.name == name
     assert scenario.about
     check_scenario(scenario, name)
+    for variant in scenario.variants:
+        check_scenario(with_settings(scenario, {"variant": variant}), name)
 
 
 @pytest.mark.parametrize("name", scenario_names())
