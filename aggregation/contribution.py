@@ -7,6 +7,7 @@ standings, which may set mixing weights or guide the choice of neighbours. Stand
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -288,7 +289,11 @@ def _orders(scores_NC: Tensor, labels_N: Tensor) -> Iterator[tuple[tuple[int, ..
 
 def _kendall(given_N: Tensor, truth_N: Tensor) -> float:
     """Return Kendall's S of two rankings in standard errors. Ties count as 0."""
-    n, truth_N = len(truth_N), truth_N.double()
+    n = len(truth_N)
+    if truth_N.dtype == torch.bool:  # only the pairs of different classes count
+        signs = (given_N[truth_N, None] - given_N[~truth_N]).sign()
+        return float(signs.sum()) / math.sqrt(signs.numel() * (n + 1) / 3)
+    truth_N = truth_N.double()
     signs_NN = (given_N[:, None] - given_N).sign() * (truth_N[:, None] - truth_N).sign()
     equal_N = (truth_N[:, None] == truth_N).sum(dim=1)
     variance = (n * (n - 1) * (2 * n + 5) - ((equal_N - 1) * (2 * equal_N + 5)).sum()) / 18

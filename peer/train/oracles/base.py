@@ -223,11 +223,15 @@ class GradientOracle(ABC):
         if self._gradient is None:
             self._gradient = self._space.empty(self._model)
         loss = self._look(x, h, learns=True)
-        self._space.gradients(self._model, out=self._gradient)
+        self._collect(x[0], self._gradient)
         if h > self._newest:
             self.after_gradient()
         self._keep_statistics(x, h)
         return self._gradient.to(x.device).unsqueeze(0), loss.to(x.device).reshape(1)
+
+    def _collect(self, x: Tensor, gradient: Tensor) -> None:  # noqa: ARG002  for subclasses
+        """Copy the module's gradients at `x` [D] into `gradient` [D]."""
+        self._space.gradients(self._model, out=gradient)
 
     def end_round(self) -> None:
         """Free the gradients until the next local steps, because mixing needs the memory."""

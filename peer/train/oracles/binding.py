@@ -26,14 +26,18 @@ class Binding:
 
     def load(self, x: Tensor, gradient: Tensor | None) -> None:
         """Give the module the model `x` [D]. Its next gradients accumulate from zero, in `gradient` [D] if possible."""
-        if gradient is not None and x.is_cpu and gradient.is_cpu and self._is_bound(x.data_ptr(), gradient.data_ptr()):
+        if gradient is not None and self.has(x, gradient):
             gradient.zero_()
             return
         self._space.clear_gradients(self._model, gradient)
         self._space.unflatten_(self._model, x)
 
-    def _is_bound(self, x_at: int, gradient_at: int) -> bool:
-        return bool(self._parameters) and all(
+    def has(self, x: Tensor, gradient: Tensor) -> bool:
+        """Return whether all parameters and their gradients are views of these vectors."""
+        if not (self._parameters and x.is_cpu and gradient.is_cpu):
+            return False
+        x_at, gradient_at = x.data_ptr(), gradient.data_ptr()
+        return all(
             one.data_ptr() == x_at + offset and one.grad is not None and one.grad.data_ptr() == gradient_at + offset
             for one, offset in self._parameters
         )
