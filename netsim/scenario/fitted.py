@@ -25,6 +25,10 @@ from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
 
 MIN_STEP_S = 1e-6
+UNNAMED_STEP = (
+    "method.step has parameters but no name, so this built-in task trains with {own}."
+    ' To tune the fitted optimizer, also set method.step.name = "{usual}"'
+)
 DIGITS_PARAMETERS = 4810
 DIGITS = Trial(
     samples=NUM_TRAIN,
@@ -41,7 +45,9 @@ DIGITS = Trial(
 """The sizes of the default task. A real trial would take seconds for each variant."""
 
 
-def fitted_swarm(scenario: Scenario, recipe: str, files: list[Path]) -> tuple[SwarmFile, tuple[str, ...]]:
+def fitted_swarm(
+    scenario: Scenario, recipe: str, files: list[Path], *, tunes_step: bool
+) -> tuple[SwarmFile, tuple[str, ...]]:
     """Return the swarm, and the planner's notes. The founder has the first of the data's `files`.
 
     Raises `ConfigError` and `ComponentError`.
@@ -57,7 +63,7 @@ def fitted_swarm(scenario: Scenario, recipe: str, files: list[Path]) -> tuple[Sw
     plan = draft_plan(request, chosen)
     trial: Trial | None
     if tasks.is_builtin(task.name) and issubclass(tasks.piece(task.name), ClassTask):
-        plan = _as_python_file(plan)
+        plan = _as_python_file(plan, tunes_step=tunes_step)
         trial = replace(plan.try_on("cpu") if wants_trial(plan.task) else DIGITS, is_public=False)
     else:
         trial = plan.try_on("cpu") if wants_trial(plan.task) else None
@@ -65,12 +71,19 @@ def fitted_swarm(scenario: Scenario, recipe: str, files: list[Path]) -> tuple[Sw
     return plan.swarm, plan.notes
 
 
-def _as_python_file(plan: SwarmPlan) -> SwarmPlan:
-    """Return the plan with the method of a Python file. The model keeps its layout."""
+def _as_python_file(plan: SwarmPlan, *, tunes_step: bool) -> SwarmPlan:
+    """Return the plan with the method of a Python file. The model keeps its layout.
+
+    `tunes_step`: the scenario has parameters for a step that it does not name. They belong to the task's own optimizer.
+    """
     own = plan.swarm
     usual = draft_settings(own.recipe, ComponentSpec("file"))
     method = replace(usual.method, layout=own.method.layout, selector=own.method.selector)
-    return dataclasses.replace(plan, swarm=replace(usual, task=own.task, method=method))
+    notes = plan.notes
+    if tunes_step and method.step.name != own.method.step.name:
+        notes += (UNNAMED_STEP.format(own=own.method.step.name, usual=method.step.name),)
+        method = replace(method, step=own.method.step)
+    return dataclasses.replace(plan, swarm=replace(usual, task=own.task, method=method), notes=notes)
 
 
 def _on_simulated_peer(trial: Trial, scenario: Scenario, num_files: int) -> Trial:

@@ -275,8 +275,11 @@ def _fitted(given: Mapping[str, Any], folder: Path, source: str) -> SwarmFile:
     if not files and plain.data.path:
         path = Path(plain.data.path)
         files = [path] if path.exists() else entries(path) or [path]
+    method = given.get("method")
+    step = method.get("step") if isinstance(method, Mapping) else None
+    tunes_step = isinstance(step, Mapping) and "name" not in step
     try:
-        swarm, notes = fitted_swarm(plain, str(given.get("recipe", "")), files)
+        swarm, notes = fitted_swarm(plain, str(given.get("recipe", "")), files, tunes_step=tunes_step)
     except (ConfigError, TopologyError) as error:
         raise ConfigError(f"{source}: fitted: {error}") from error
     for line in notes:

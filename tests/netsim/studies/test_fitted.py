@@ -97,6 +97,11 @@ def test_a_built_in_task_gets_the_settings_of_a_python_file(read, recipe):
     assert (variant.rounds.total, variant.rounds.max_wait_s) == (3, swarm.rounds.max_wait_s)
 
 
+def test_a_rate_without_a_name_stays_one_for_sgd(read):
+    step = read(f'name = "old"\n{HOPS}fitted = true\nmethod.step.lr = 0.3').method.step
+    assert (step.name, step.params["lr"]) == ("sgd", 0.3)
+
+
 def test_the_known_sizes_are_those_of_the_default_task():
     task = public_task(ComponentSpec("digits-mlp"))
     assert DIGITS.parameters == sum(parameter.numel() for parameter in task.model().parameters())
