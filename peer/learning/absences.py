@@ -19,6 +19,10 @@ class Absence:
     num_missed: int = 0
     end: int | None = None  # the round of its next model
 
+    def reaches(self, round: int) -> bool:
+        """Return whether the neighbour has missed `round` or a later one. A round can have several mixes."""
+        return round <= self.last and round != self.end
+
 
 class Absences:
     """The newest absence of each member that has had a link with this device."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import trio
 
@@ -28,7 +28,8 @@ class MemberLog:
 
     async def note(self, survey: Survey, round: int, absences: Absences) -> None:
         """Save the changes since the last call. Raises `StoreError`."""
-        events = self._files.ledger.events
+        saved = self._files.ledger.events
+        events = _without_early_returns(saved, absences)
         newest = {event.peer: event for event in events}
         found = [
             MemberEvent(int(time.time()), since, peer, kind)
@@ -36,7 +37,7 @@ class MemberLog:
             for since, kind in self._changes(survey, peer, round, newest.get(peer), absences.of(peer))
         ]
         self._data |= survey.training
-        if found:
+        if found or len(events) < len(saved):
             await self._files.update_ledger(events=(*events, *found)[-MAX_EVENTS:])
 
     async def note_partners(self, survey: Survey) -> None:
@@ -56,7 +57,7 @@ class MemberLog:
     ) -> Iterator[tuple[int, EventKind]]:
         """Yield a member's new events with their rounds. An absence shows an outage sooner than the survey does."""
         kind = None if newest is None else newest.kind
-        if newest is not None and absence is not None and absence.last >= newest.round:
+        if newest is not None and absence is not None and absence.reaches(newest.round):
             if kind != "offline":
                 kind = "offline"
                 yield max(absence.first, newest.round), kind
@@ -80,3 +81,15 @@ class MemberLog:
             return "restart"
         before = self._data.get(peer, site)
         return "new data" if before.data != site.data and before.objections == site.objections else None
+
+
+def _without_early_returns(events: Sequence[MemberEvent], absences: Absences) -> list[MemberEvent]:
+    """Drop a member's return if its absence has gone on. A daemon reconnects before its trainer sends a model."""
+    kept = list(events)
+    newest = {event.peer: event for event in events}
+    for peer, event in newest.items():
+        absence = absences.of(peer)
+        is_within = absence is not None and absence.first < event.round and absence.reaches(event.round)
+        if event.kind == "online" and is_within:
+            kept.remove(event)
+    return kept

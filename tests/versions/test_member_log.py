@@ -41,3 +41,26 @@ async def test_outages_have_their_rounds(noted_every, unlinked, silent, dead, sp
             await log.note(replace(both, learners=frozenset("A")) if round in dead else both, round, absences)
     found = online_spans(files.ledger.events, 50)
     assert found == {"A": [(0, 50)], "B": spans}
+
+
+async def test_a_site_that_reconnects_before_it_trains_has_one_outage():
+    files, absences = Files(), Absences()
+    log = MemberLog(files, "A")
+    both = survey_of({"A": "improving", "B": "improving"})
+    dead, silent = range(14, 20), range(10, 30)
+    for round in range(40):
+        await log.note(replace(both, learners=frozenset("A")) if round in dead else both, round, absences)
+        absences.note_round(round, *([] if round in rounds else ["B"] for rounds in (dead, range(10, 20), silent)))
+    events = [(event.round, event.kind) for event in files.ledger.events if event.peer == "B"]
+    assert events == [(0, "joined"), (10, "offline"), (30, "online")]
+
+
+async def test_an_outage_that_ends_between_two_mixes_of_a_round_is_recorded_once():
+    files, absences = Files(), Absences()
+    log = MemberLog(files, "A")
+    for mix in range(40):
+        present = [] if mix in range(10, 21) else ["B"]
+        absences.note_round(mix // 2, ["B"], present, present)
+        await log.note(survey_of({"A": "improving", "B": "improving"}), mix // 2, absences)
+    events = [(event.round, event.kind) for event in files.ledger.events if event.peer == "B"]
+    assert events == [(0, "joined"), (5, "offline"), (10, "online")]
