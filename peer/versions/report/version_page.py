@@ -30,6 +30,9 @@ from peer.versions.report.html import document, facts_table, table, tiles
 from peer.versions.report.plots import answer_plots, learning_curve, online_spans
 
 UNKNOWN = "-"
+SCRIPT_SETTINGS = (
+    "Each script chooses its optimizer and its batches. method.step and method.batch_size do not show them."
+)
 MAX_EVENTS = 60
 REASONS = {
     "no progress": "the held-out loss had stopped improving",
@@ -278,7 +281,8 @@ class VersionPage:
             *_software(self._figures, self._names),
         ]
         settings = "\n".join(f"{path} = {toml_value(value)}" for path, value in flat_settings(swarm).items())
-        return f"<h2>Model and method</h2>{facts_table(facts)}<h2>Settings</h2><pre>{escape(settings)}</pre>"
+        note = _paragraph(SCRIPT_SETTINGS) if swarm.task.name == SCRIPT_TASK else ""
+        return f"<h2>Model and method</h2>{facts_table(facts)}<h2>Settings</h2>{note}<pre>{escape(settings)}</pre>"
 
     def _privacy(self) -> str:
         privacy = self._swarm.privacy

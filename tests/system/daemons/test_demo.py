@@ -2,11 +2,13 @@
 
 import json
 import os
+import re
+import runpy
 from pathlib import Path
 
 import psutil
 import pytest
-from safetensors.torch import load_file
+import torch
 
 from peer.cli.main import EXIT_FAILED, exit_code_of
 from tests.wording import mentions
@@ -49,11 +51,18 @@ def test_scripts_run_to_their_last_line_and_give_a_version(
     for site in "01":
         assert mentions(out, f"[{site}] last line of train{site}.py … Version 1 is ready: 2 members … join TICKET")
     assert mentions(err, "Warning … same.pt")
-    assert "own optimizer and the mixer linear" in Path("demo-output/report.html").read_text()
+    report = Path("demo-output/report.html").read_text()
+    assert "own optimizer and the mixer linear" in report
+    assert "method.step and method.batch_size do not show them" in report
     results = json.loads(Path("demo-output/results.json").read_text())
     assert results["version"]["members"] == 2
     assert [Path(site["folder"], "swarm.toml").exists() for site in results["sites"]] == [True, True]
-    assert load_file(Path(results["export"], "model.safetensors"))["bias"].item() > 1  # it began between -1 and 1
+    monkeypatch.chdir(results["export"])
+    (program,) = re.findall(r"```python\n(.*?)```", Path("README.md").read_text(), re.DOTALL)
+    Path("lines.py").write_text(program)
+    model = runpy.run_path("lines.py", {"model": torch.nn.Linear(1, 1)})["model"]
+    assert model.bias.item() > 1  # it began between -1 and 1
+    assert not model.training
 
 
 def test_a_failing_script_ends_the_demo_and_its_children(
