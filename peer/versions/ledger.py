@@ -137,6 +137,9 @@ class SavedVersions:
         if version is None or self._is_rolled_back or not version.learned_from < self._partners.keys():
             return False
         served = self.log.standing(version).served
+        unlearned = version.present - version.learned_from
+        if version.is_interim and len(served - unlearned) == 1:  # the other sites have joined during the agreement
+            return True
         weights = {peer: version.weight_of(site.rows) for peer, site in self._partners.items()}
         return len(served) == 1 or sum(weights.get(peer, 0) for peer in served) < COMPLETE_SHARE * sum(weights.values())
 
@@ -197,9 +200,8 @@ class SavedVersions:
         """Return the reason why commands use this device's newest model, although there is a version."""
         if self.current is None or self._is_off:
             return []
-        later = [
-            site.name or short_id(peer) for peer, site in self._partners.items() if peer not in self.current.present
-        ]
+        learned = self.current.learned_from
+        later = [site.name or short_id(peer) for peer, site in self._partners.items() if peer not in learned]
         return [f"This is the newest model of this device, because the last version lacks {listed(sorted(later))}."]
 
     def _notes_on_newer(self, version: Version) -> list[str]:

@@ -247,6 +247,23 @@ def test_commands_name_a_member_that_has_trained_since_the_version(says: Says, c
     assert exported(says) == exported(says, *(["--newest"] if uses_newest else ["--version", "1"]))
 
 
+@pytest.mark.parametrize(
+    ("shares", "is_interim", "uses_newest"),
+    [((1, 0, 0), True, True), ((1, 0, 0), False, False), ((0.5, 0.5, 0), True, False)],
+)
+def test_sites_that_join_during_the_agreement_do_not_get_the_founders_model(
+    says: Says, capsys, shares, is_interim, uses_newest
+) -> None:
+    members = ("A", "B", "C")
+    sites = tuple(Contributor(one, one, 100, share, True) for one, share in zip(members, shares, strict=True))
+    version = msgspec.structs.replace(site_of().add_version(members), contributors=sites, is_interim=is_interim)
+    change_ledger(entries=((version.model, msgspec.msgpack.encode(LogEntry(b"", members, version))),))
+    assert exported(says) == exported(says, "--version", "1")
+    change_ledger(partners=Partners((1,), {one: Partner(one, 100) for one in members}))
+    assert exported(says) == exported(says, *(["--newest"] if uses_newest else ["--version", "1"]))
+    assert ("the last version lacks B, C" in origin(capsys)) == uses_newest
+
+
 def test_commands_use_a_provisional_version_and_say_so(says: Says, capsys) -> None:
     version = msgspec.structs.replace(site_of().add_version(), number=0)
     weights = exported(says)
