@@ -23,14 +23,19 @@ import * as raw from 'multiformats/codecs/raw'
 
 const ECHO = '/test/echo/1'
 const SHA_256 = 0x12
+// By default, js-libp2p waits 5 s for identify and ping, and a peer that misses either stays out of its routing table.
+// A test's process may stall for longer on a busy machine.
+const GUARD_MS = 60_000
 
 const config = JSON.parse(process.argv[2])
 process.env.NODE_TLS_REJECT_UNAUTHORIZED = '0' // our listeners make their own certificates
-const services = { identify: identify(), ping: ping() }
+const services = { identify: identify({ timeout: GUARD_MS }), ping: ping() }
 if (config.kad) {
   services.dht = kadDHT({
     protocol: config.kad,
     clientMode: !config.serves,
+    onPeerConnectTimeout: GUARD_MS,
+    pingNewContactTimeout: { minTimeout: GUARD_MS },
     peerInfoMapper: passthroughMapper, // loopback is where the test lives
     validators: { murmuration: async () => {}, ipns: async () => {} }, // kubo checks our IPNS records
     selectors: { murmuration: () => 0, ipns: () => 0 }
@@ -45,6 +50,7 @@ const node = await createLibp2p({
   transports: [tcp(), webSockets({ https: config.pem && { key: config.pem, cert: config.pem } }), circuitRelayTransport()],
   connectionEncrypters: [noise()],
   streamMuxers: [yamux()],
+  connectionMonitor: { enabled: false }, // only one ping may be open, so its pings can make those of the DHT fail
   services
 })
 
