@@ -91,6 +91,14 @@ class ExchangeConfig:
         """The time between two reports of work. A report is valid for `deadline_s`, so one may get lost."""
         return self.deadline_s / 3
 
+    @property
+    def follows_latest(self) -> bool:
+        """Whether one neighbour that is far ahead makes this device catch up.
+
+        A swarm that waits for every member already trusts each one's pace. Without a last round, a skip ends nothing.
+        """
+        return self.max_wait_s > 0 and self.quorum == 1 and not self.total_rounds
+
     def oldest_to_mix(self, gossip_step: int) -> int:
         """Return the oldest gossip step whose snapshots are mixed in `gossip_step`."""
         return (gossip_step // self.gossip_steps - self.max_age_rounds) * self.gossip_steps
@@ -158,6 +166,8 @@ class ExchangeSchedule:
       all models close to the mean ([Zhu et al. 2025]).
     - A device *catches up* if the lower median of the received rounds is more than `max_age_rounds` ahead. It continues
       after that median, like a logical clock [Lamport 1978]. A lying minority cannot move the median.
+    - If `config.follows_latest`, the latest received round replaces the median. Otherwise several devices that join or
+      return together stay behind. They then mix a model that ignores theirs, and their loss looks flat too early.
     """
 
     __slots__ = ("_config", "_merge_from", "_total")
@@ -198,8 +208,9 @@ class ExchangeSchedule:
         if not received or max(received) <= ahead:
             return 0
         received.sort()
-        median = min(received[(len(received) - 1) // 2], MAX_CATCH_UP_STEP)
-        return median - gossip_step if median > ahead else 0
+        target = received[-1] if self._config.follows_latest else received[(len(received) - 1) // 2]
+        target = min(target, MAX_CATCH_UP_STEP)
+        return target - gossip_step if target > ahead else 0
 
     def after(self, gossip_step: int) -> int:
         """Return the next gossip step, or the total after the last one."""

@@ -513,6 +513,15 @@ def test_peer_that_was_away_goes_on_from_the_median_round() -> None:
     assert all(len(net[name].mixes[0].slots) == 1 for name in "bc"), "its own model was too old for them"
 
 
+@pytest.mark.parametrize(("settings", "step"), [({}, 51), ({"total_rounds": 60}, 1), ({"quorum": 0.9}, 1)])
+def test_a_majority_follows_one_member_if_unlimited_rounds_wait_for_all(settings, step) -> None:
+    net = Net("abc", max_age_rounds=2, max_wait_s=600.0, **settings)
+    net["c"].core.gossip_step = 50
+    net.train_all()
+    net.run()
+    assert [net[name].core.gossip_step for name in "ab"] == [step, step]
+
+
 def test_one_liar_cannot_move_the_round() -> None:
     net = Net("abcd", max_age_rounds=2)
     net["d"].core.gossip_step = 10**9
