@@ -248,6 +248,8 @@ class SiteReporter:
             return "unmeasured", b""
         if self.training_era != survey.log.era:
             return "improving", b""
+        if survey.has_settled_before_others_joined(self._board.own_id):  # the version would hardly know their data
+            return "improving", b""
         own = self._board.own
         if own.site is not None and own.site.stage == "flat" and own.offer is not None:  # the agreement has begun
             return "flat", own.site.settled or b""

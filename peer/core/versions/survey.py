@@ -234,8 +234,15 @@ class Survey:
     @cached_property
     def period(self) -> bytes:
         """A stamp of the newest version, the settings, and all members' data. Progress is judged within one."""
-        data = {peer: site.data for peer, site in self.sites.items()}
+        return self._period_of(self.sites)
+
+    def _period_of(self, members: Iterable[PeerId]) -> bytes:
+        data = {peer: self.sites[peer].data for peer in members}
         return stamp_of(msgspec.msgpack.encode([self.log.epoch, self.settings, data]))
+
+    def has_settled_before_others_joined(self, peer: PeerId) -> bool:
+        """Return whether a member found its loss flat as the only site, and the swarm now has further sites."""
+        return len(self.sites) > 1 and peer in self.sites and self.sites[peer].settled == self._period_of([peer])
 
     @cached_property
     def has_news(self) -> bool:

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from peer.config.peer_file import AttackerSettings
+from peer.versions.merging import VersionMerge
 from tests.node import quality_worlds
 from tests.node.quality_worlds import CLASSES, DISASTERS, MAX_BEHIND, METHODS, Setting, Site, outcome, played
 from tests.wording import mentions
@@ -91,6 +92,44 @@ def test_rollback_in_hops_removes_wrong_labels_although_a_member_misses_it():
         assert min(world.accuracies(absent.saved().path(last), world.devices)) > 0.9
 
     played(Setting(1, "hops", [*[Site("ab", 150)] * 9, Site("ab", 3000)], 5, LINEAR), story)
+
+
+@pytest.mark.parametrize(
+    "method", [pytest.param(name, marks=[] if name == "vc-average" else pytest.mark.slow) for name in METHODS]
+)
+def test_sites_that_join_while_a_lone_founder_makes_its_version_are_learned_first(method, monkeypatch):
+    async def story(world):
+        founder, *newcomers = world.devices
+        proposed = []
+        with monkeypatch.context() as patched:  # the founder's agreement lasts until the others have arrived
+            patched.setattr(VersionMerge, "entry", lambda _, survey: proposed.extend(survey.candidates))
+            world.start(founder)
+            await world.until(lambda: proposed)
+            world.start(*newcomers)
+            await world.until(lambda: len(founder.saved().log.voters) == 3)
+        await world.until(lambda: founder.saved().current)
+        first = founder.saved().numbered(1)
+        assert (first.is_interim, len(first.learned_from)) == (False, 3)
+        assert world.accuracy(founder.saved().path(first), newcomers) > 0.8
+
+    played(Setting(1, method, [Site("ab", 150), Site("abcc", 150), Site("abcc", 150)], 10, LINEAR, newcomers=2), story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", METHODS)
+def test_most_sites_are_learned_if_they_return_after_one_has_trained_alone(method):
+    async def story(world):
+        survivor, *lost = world.devices
+        world.start(*world.devices)
+        await world.until(lambda: len(survivor.saved().log.voters) == 3)
+        await world.until_round(1)
+        await world.stop(*lost)
+        with trio.move_on_after(3000.0):  # under MoDeST, the survivor only waits
+            await world.until_rest()
+        world.start(*lost)
+        assert world.accuracy(survivor.saved().path(await world.until_rest()), lost) > 0.8
+
+    played(Setting(1, method, [Site("ab", 150), Site("abcc", 150), Site("abcc", 150)], 10, LINEAR), story)
 
 
 def test_survivors_get_a_provisional_version_and_a_founder_gives_it_a_number():
