@@ -374,12 +374,13 @@ async def kill_soon(world):
 async def acted(world, acts, *, with_kills=False, finish_in=0):
     """Play the acts after a first version, and return the accuracy of the last default version.
 
-    The founder orders that first version in the round `finish_in`, if that is set.
+    The founder orders that first version in the round `finish_in`, if that is set and the swarm still trains.
     """
     world.start(*world.members)
     if finish_in:
-        await world.until_round(finish_in)
-        await order(world.members[0], lambda daemon: daemon.versions.finish())
+        await world.until(lambda: world.rests() or any(one.learning.round >= finish_in for one in world.online))
+        if not world.rests():
+            await order(world.members[0], lambda daemon: daemon.versions.finish())
     version = await world.until_rest()
     for act in acts:
         async with trio.open_nursery() as faults:
