@@ -95,7 +95,8 @@ class ExchangeConfig:
     def follows_latest(self) -> bool:
         """Whether one neighbour that is far ahead makes this device catch up.
 
-        A swarm that waits for every member already trusts each one's pace. Without a last round, a skip ends nothing.
+        A swarm that waits for every member already trusts each one's pace.
+        Limited rounds keep the median, so that one member cannot skip all others to the last round.
         """
         return self.max_wait_s > 0 and self.quorum == 1 and not self.total_rounds
 
