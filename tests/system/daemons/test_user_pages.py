@@ -54,9 +54,7 @@ class Reader:
             case ["murmuration", *words]:
                 self._murmuration(words, is_rejected="is rejected" in line.text)
             case ["cd", folder]:
-                self.devices.folder = here / folder
-                for name, scenario in scenarios().items():  # the page asks to save them
-                    (self.devices.folder / name).write_text(scenario)
+                self.devices.folder = (here / folder).resolve()
             case ["pip", "install", "-e", "."]:
                 (site := self.home / "site").mkdir()
                 self._monkeypatch.syspath_prepend(installed_in(site, here))
@@ -105,7 +103,7 @@ class Reader:
                 self.printed["TICKET"] = self._does(*words).strip()
             case ["id", _]:
                 self.printed["PEER"] = re.search(r"12D3\w+", self._does(*words))[0]
-            case ["kv", "get", *_]:
+            case ["kv", "get", *_] | ["swarm", "finish", *_]:  # they fail before the value arrives, or a round ends
                 self.devices.until(lambda: self.devices.does(*words).returncode == 0)
             case ["kv", "watch", *_]:
                 self._watches(words)
@@ -166,7 +164,6 @@ def _shortcuts(words: list[str]) -> list[str]:
         return []
     return {
         "demo": ["--rounds", str(ROUNDS)],
-        "audit": ["--seconds", "2"],
         "curves": ["--once"],
         "open": ["--no-open"],
         "service": ["--print"],
