@@ -107,7 +107,7 @@ def write_card(
         usage = _table_usage(task, ready.form)
     elif isinstance(task, ScriptWeights):
         usage = _script_usage(ready.form, is_app=bool(task.arrays))
-        usage += [in_markdown(task.lacks), ""] if task.lacks else []
+        usage += [in_markdown(task.buffer_note), ""] if task.buffer_note else []
         usage += PEFT_USAGE if (folder / ADAPTER_CONFIG).exists() else []
         usage += write_pooled(folder, pooled) if pooled else []
     else:

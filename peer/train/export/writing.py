@@ -59,7 +59,7 @@ def prepare_export(
         name = type(model).__name__
         raise TrainerError(f"{name} is not a Hugging Face model (it has no save_pretrained()); use --as safetensors")
     form = form or (HUGGINGFACE if is_pretrained else "safetensors")
-    notice = stored.task.lacks if isinstance(stored.task, ScriptWeights) else ""
+    notice = stored.task.buffer_note if isinstance(stored.task, ScriptWeights) else ""
     if form == HUGGINGFACE and has_adapters(model) and not merge and (missing := _beyond_adapters(stored)):
         merge, notice = True, f"adapters are merged into the base model, because they alone would lack {missing}"
     merge = merge or (form == ONNX and has_adapters(model))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import torch
 from torch import Tensor, nn
 
 LOSS_CLASS = re.compile(r"(Loss|Criterion)(?![a-z])")
@@ -19,6 +20,19 @@ def loss_buffers(model: nn.Module) -> dict[str, Tensor]:
         for name, buffer in layer.named_buffers(prefix, recurse=False)
         if buffer.is_floating_point()
     }
+
+
+def saved_loss_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Return the dense buffers inside of losses, of any type, under each name that they have in the state dict."""
+    losses = [layer for prefix, layer in model.named_modules(remove_duplicate=False) if _is_loss(prefix, layer)]
+    found = {id(one) for loss in losses for one in loss.buffers() if _is_dense(one)}
+    state = model.state_dict(keep_vars=True) if found else {}
+    return {name: one for name, one in state.items() if id(one) in found}
+
+
+def _is_dense(buffer: Tensor) -> bool:
+    is_odd = buffer.is_meta or buffer.is_quantized or buffer.is_complex()
+    return type(buffer) is Tensor and buffer.layout == torch.strided and not is_odd
 
 
 def _is_loss(name: str, layer: nn.Module) -> bool:

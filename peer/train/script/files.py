@@ -3,7 +3,7 @@
     state   the script's number of steps, optimizer and schedule; one entry for each process that has a shard
     end     how far the script has ended (`ScriptEndRecord`)
     run     the name of this attempt, if an earlier one has trained the model (`peer.core.versions.runs`)
-    layout  the names and shapes of the exchanged tensors, for `export`
+    layout  the names and shapes of the exchanged tensors, and the local buffers of losses, for `export`
 
 The first three belong to one script with its arguments. A changed script keeps only the current model.
 """
@@ -53,6 +53,7 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     adapter: PeftAdapter | None = None
     keeps_layers: bool = False  # `keep` has a module, which is personal
     local: tuple[str, ...] = ()  # the buffers that stay at the site
+    losses: bytes = b""  # a safetensors file with those of losses; empty before version 0.10.0
 
 
 class _Attempt(msgspec.Struct, frozen=True, array_like=True):
@@ -131,6 +132,7 @@ class ScriptFiles:
 
     def write_layout(self, layout: ScriptLayout) -> None:
         if read_layout(self.folder.parent) != layout:
+            self._make_folder()
             write_record(self.folder / LAYOUT, layout)
 
     def _make_folder(self) -> None:

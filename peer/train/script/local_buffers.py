@@ -1,4 +1,4 @@
-"""Describes the buffers of a script's model that stay at its site. Their values never leave it. Imports torch."""
+"""Describes the buffers of a script's model that stay at its site. No member gets their values. Imports torch."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 import zlib
 from collections import defaultdict
 
+import safetensors.torch
 import torch
 from torch import Tensor, nn
 
@@ -13,7 +14,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
 from peer.core.versions.buffers import MAX_BUFFERS, BufferChecksum
 from peer.train.models.layout import unwrapped, written_names
-from peer.train.models.losses import loss_buffers
+from peer.train.models.losses import loss_buffers, saved_loss_buffers
 
 MAX_READ = 1 << 18  # entries of one buffer
 LAYER_NUMBER = re.compile(r"(?<=\.)\d+(?=\.)")
@@ -30,6 +31,14 @@ def local_buffers(model: nn.Module, space: ParamSpace) -> dict[str, Tensor]:
         if exchanged.isdisjoint((name, written[name])) and not name.endswith("num_batches_tracked")
         if not (buffer.is_floating_point() and name.rpartition(".")[0] in frozen)
     }
+
+
+def loss_file(model: nn.Module, space: ParamSpace) -> bytes:
+    """Return a safetensors file with the local buffers of all losses, which `load_state_dict` needs in an export."""
+    saved = saved_loss_buffers(unwrapped(model))
+    local = set(map(id, local_buffers(model, space).values())) if saved else set()
+    copies = {name: one.detach().to("cpu", copy=True).contiguous() for name, one in saved.items() if id(one) in local}
+    return safetensors.torch.save(copies)
 
 
 class ConstantBuffers:

@@ -13,7 +13,8 @@ from peer.errors import StoreError
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import TrainerOpened
 from peer.train.failures import describe_error
-from peer.train.script.files import ScriptFiles, script_hash
+from peer.train.script.files import ScriptFiles, ScriptLayout, script_hash
+from peer.train.script.local_buffers import loss_file
 from peer.train.script.process import ScriptProcess
 from peer.train.script.trainer import ScriptTrainer
 from peer.train.trainer.checkpoint import heartbeats
@@ -30,10 +31,12 @@ class SavedLoop:
         if files.open(has_checkpoint=opened.resumed):
             says = "the script or its arguments have changed; it has a new optimizer and the saved model"
             notice("script_changed", says)
+        keeps_layers = any(isinstance(part, nn.Module) for part in site.state.parts)
+        self._layout = replace(trainer.layout, keeps_layers=keeps_layers)
+        self._loss_file = partial(loss_file, trainer.learner.model, trainer.learner.space)
         try:
             files.name_attempt(is_trained=bool(opened.steps or opened.round))
-            keeps_layers = any(isinstance(part, nn.Module) for part in site.state.parts)
-            files.write_layout(replace(trainer.layout, keeps_layers=keeps_layers))
+            files.write_layout(self._layout)
         except StoreError as error:
             notice("script_not_saved", str(error))
         try:
@@ -51,9 +54,10 @@ class SavedLoop:
         """Copy the script's state for a checkpoint of the model. Return the function that writes it, in any thread."""
         with heartbeats(self._heartbeat, "saving"):
             states = self._site.dump_states() if with_state and end.steps != self._steps else []
-        return partial(self._write, states, end)
+            layout = replace(self._layout, losses=self._loss_file()) if with_state else self._layout
+        return partial(self._write, states, layout, end)
 
-    def _write(self, states: list[bytes], end: ScriptEndRecord) -> None:
+    def _write(self, states: list[bytes], layout: ScriptLayout, end: ScriptEndRecord) -> None:
         try:
             if states:
                 self.files.write_states(states)
@@ -62,5 +66,8 @@ class SavedLoop:
             if is_news and (end.has_loop_ended or end.has_exited or end.has_failed):
                 self.files.write_end(end)
                 self.end = end
+            if layout != self._layout:
+                self.files.write_layout(layout)
+                self._layout = layout
         except StoreError as error:
             self._notice("script_not_saved", str(error))

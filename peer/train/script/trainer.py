@@ -46,11 +46,11 @@ from peer.train.client.version_requests import AdmitModel, EvaluateModel, WriteM
 from peer.train.hardware.defaults import has_own_dtype, own_defaults
 from peer.train.local_task import read_hashed
 from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, unwrapped, with_huge_tensors
-from peer.train.models.losses import loss_buffers
+from peer.train.models.losses import loss_buffers, saved_loss_buffers
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.script.files import ScriptLayout
-from peer.train.script.local_buffers import local_buffers
+from peer.train.script.local_buffers import local_buffers, loss_file
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.parts.background import Background
 from peer.train.script.parts.checkpoints import CheckpointPlan
@@ -164,7 +164,8 @@ class ScriptTrainer:
         if params.get("start") and not params.get("flower"):  # an app loads it itself
             path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))
             content = read_hashed(path, params.get("start_sha256", ""))
-            take_flat_values(x, space, content, path.name, loss_buffers(unwrapped(model)))
+            plain = unwrapped(model)
+            take_flat_values(x, space, content, path.name, loss_buffers(plain) | saved_loss_buffers(plain))
             loop.load(x)
         return script_setup(config, self._script, space, loop, bounds_in_module(model, space))
 
@@ -210,9 +211,14 @@ class ScriptTrainer:
     @property
     def layout(self) -> ScriptLayout:
         model, space = self.learner.model, self.learner.space
-        local = tuple(local_buffers(model, space))
-        tensors = tuple((one.shared_name, one.shape, one.kind) for one in space.segments)
-        return ScriptLayout(tensors, space.base, tied=tied_names(model), adapter=self._script.adapter, local=local)
+        return ScriptLayout(
+            tuple((one.shared_name, one.shape, one.kind) for one in space.segments),
+            space.base,
+            tied=tied_names(model),
+            adapter=self._script.adapter,
+            local=tuple(local_buffers(model, space)),
+            losses=loss_file(model, space),
+        )
 
     @property
     def has_loop_ended(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, cast
 
+import safetensors.torch
 import torch
 from torch import nn
 
@@ -39,27 +40,41 @@ class ScriptWeights(LocalTask):
         self.arrays = layout.arrays
         self.adapter = layout.adapter
         self._tied = layout.tied
-        self._local = layout.local
+        self._knows_losses = bool(layout.losses)
+        self._losses = safetensors.torch.load(layout.losses) if layout.losses and not layout.arrays else {}
+        self._lacking = [name for name in layout.local if name not in self._losses]
 
     @property
-    def lacks(self) -> str:
-        """A sentence that names the buffers that no export has, or ""."""
-        if not self._local:
-            return ""
-        return (
-            f"The export lacks these buffers, which each site's script makes itself: {listed(self._local, MAX_NAMED)}."
-        )
+    def buffer_note(self) -> str:
+        """The sentences that name the local buffers that an export has and lacks, or ""."""
+        notes = []
+        if self._losses:
+            names = listed(sorted(self._losses), MAX_NAMED)
+            notes.append(
+                f"The export has the exporting site's buffers of the loss, which can describe its data: {names}."
+            )
+        if self._lacking:
+            names = listed(self._lacking, MAX_NAMED)
+            notes.append(f"The export lacks these buffers, which each site's script makes itself: {names}.")
+        if self._lacking and not self._knows_losses:
+            notes.append("Load it with strict=False. Exports have those of a loss after the script's next start.")
+        return " ".join(notes)
 
     def model(self) -> nn.Module:
         return module_for(self.space.segments)
 
     def as_exported(self, model: nn.Module) -> nn.Module:
-        """Return `model` with the names and types of a Flower app's arrays, or else with all names of tied tensors."""
+        """Return `model` with the names and types of a Flower app's arrays, or else with all names of tied tensors.
+
+        Only this adds the local buffers of losses, so that they reach no other use of the model.
+        """
         if not self.arrays:
             tensors = model.state_dict(keep_vars=True)
             for alias, original in self._tied:
                 if original in tensors:
                     add_tensor(model, alias, tensors[original])
+            for name, buffer in sorted(self._losses.items()):
+                add_tensor(model, name, buffer)
             return model
         arrays = {}
         for (name, kind), values in zip(self.arrays, model.state_dict().values(), strict=True):

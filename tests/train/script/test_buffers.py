@@ -151,4 +151,4 @@ def test_the_export_names_the_buffers_that_it_lacks(tmp_path):
     layout = site(tmp_path, new_swarm(), 1).trainer.layout
     files.open(has_checkpoint=False)
     files.write_layout(layout)
-    assert ScriptWeights(tmp_path).lacks.endswith(": records, objective.weight.")
+    assert ScriptWeights(tmp_path).buffer_note.endswith("makes itself: records.")

@@ -3,16 +3,22 @@
 import pytest
 import safetensors.torch
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from peer.config.peer_file import PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.settings import TrainConfig
 from peer.train.export.writing import prepare_export, write_file
-from peer.train.script.files import ScriptFiles
+from peer.train.script.files import ScriptFiles, read_layout
+from peer.train.script.resuming import SavedLoop
 from peer.train.script.script import Script
 from peer.train.script.trainer import ScriptTrainer
 from peer.train.stored.model import load_model
+from peer.train.stored.script_model import ScriptWeights
+from tests.train.script.sites import Site, new_swarm
+from tests.wording import mentions
 from topology.registry import ComponentSpec
 
 
@@ -25,6 +31,7 @@ def stored_model(folder, model, adapter=None):
         task=swarm.task,
         folder=folder / "snapshots",
         layout="canonical",
+        edition=1,
         selector=ComponentSpec("trained"),
     )
     trainer = ScriptTrainer(config, Script(model, 1, adapter=adapter))
@@ -42,9 +49,57 @@ def tied_network():
     return model
 
 
-@pytest.mark.parametrize(("form", "load"), [("state-dict", torch.load), ("safetensors", safetensors.torch.load_file)])
+in_each_form = pytest.mark.parametrize(
+    ("form", "load"), [("state-dict", torch.load), ("safetensors", safetensors.torch.load_file)]
+)
+
+
+@in_each_form
 def test_tied_weights_load_strictly(tmp_path, form, load):
     trained, fresh = tied_network(), tied_network()
     write_file(prepare_export(stored_model(tmp_path, trained), form, merge=False), tmp_path / "model", ())
     fresh.load_state_dict(load(tmp_path / "model"))
     assert torch.equal(fresh["head"].weight, trained["embedding"].weight)
+
+
+class FocalLoss(nn.Module):
+    def __init__(self, weight):
+        super().__init__()
+        self.inner = nn.BCEWithLogitsLoss(pos_weight=weight.double())
+        self.register_buffer("counts", weight.long())
+        self.register_buffer("scratch", weight.clone(), persistent=False)
+
+
+def with_losses(value):
+    weight = torch.full((2,), value)
+    model = nn.ModuleDict({"layer": nn.Linear(3, 2), "focal": FocalLoss(weight), "first": nn.NLLLoss(weight)})
+    model.update({"same_weight": nn.CrossEntropyLoss(weight), "same_layer": model["focal"]})
+    return model
+
+
+@in_each_form
+def test_the_export_has_this_sites_buffers_of_losses(tmp_path, form, load):
+    trained = with_losses(7.0)
+    stored = stored_model(tmp_path, nn.DataParallel(trained))
+    assert list(stored.model.state_dict()) == ["layer.weight", "layer.bias"], "`swarm new --from` sends this model"
+    ready = prepare_export(stored, form, merge=False)
+    write_file(ready, tmp_path / "model", ())
+    torch.testing.assert_close(dict(load(tmp_path / "model")), dict(trained.state_dict()), rtol=0, atol=0)
+    assert mentions(ready.notice, "exporting site … first.weight … lacks … focal.scratch")
+
+
+def test_a_checkpoint_saves_class_weights_that_the_loop_has_set(tmp_path):
+    model = nn.ModuleDict({"layer": nn.Linear(3, 2), "criterion": nn.CrossEntropyLoss()})
+    site = Site(tmp_path / "snapshots", new_swarm(), Script(model, 8), [])
+    saved = SavedLoop(site.trainer, site.process, site.opened)
+    model["criterion"].weight = torch.tensor([1.0, 3.0])
+    saved.copy(ScriptEndRecord(), with_state=True)()
+    weights = ScriptWeights(tmp_path / "snapshots")
+    assert weights.as_exported(weights.model()).state_dict()["criterion.weight"].tolist() == [1, 3]
+
+
+def test_the_files_of_0_9_export_without_the_buffers_of_losses(tmp_path):
+    stored_model(tmp_path, with_losses(7.0))
+    folder = tmp_path / "snapshots"
+    ScriptFiles(folder, b"script").write_layout(replace(read_layout(folder), losses=b""))
+    assert mentions(ScriptWeights(folder).buffer_note, "lacks … first.weight … strict=False … next start")
