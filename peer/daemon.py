@@ -128,6 +128,7 @@ from peer.train.client.requests import Executor
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.team.task_files import consent_needed
 from peer.versions.completion import RunEnd
+from peer.versions.ledger import SavedVersions
 from peer.versions.service import VersionService
 from topology.families import registry as families
 
@@ -170,8 +171,9 @@ async def run_daemon(
                 transport = new_transport(peer.net.listen)
                 reach = Reachability(transport, reach_config(peer), random.Random(f"{identity.peer_id}/reach"))
                 transport.hop.set_limits(relay_limits(peer))
+                config = train_config(peer, swarm, identity)
                 executor = new_executor(
-                    msgspec.structs.replace(train_config(peer, swarm, identity), memory=memory),
+                    msgspec.structs.replace(config, memory=memory, version_space=SavedVersions.of(peer).space),
                     hang_timeout_s=peer.train.hang_timeout_s,
                     start_timeout_s=peer.train.start_timeout_s,
                     prewarmed=prewarmed,

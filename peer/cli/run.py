@@ -200,7 +200,7 @@ def _run_device(
 
 
 def _forget_script(peer: PeerFile) -> None:
-    """Delete the script's steps and optimizer. Raises `LockedError` if its daemon is running."""
+    """Let the next script discard its steps and optimizer. Raises `LockedError` if its daemon is running."""
     from peer.store.ownership import only_one_daemon
     from peer.train.script.files import forget_script
 

@@ -28,7 +28,7 @@ MAX_BYTES = 4 * 1024**2  # `MAX_TENSORS` with the longest names
 TOPIC = "other model"
 REMEDY = (
     "All sites need the same model. At the site whose model is wrong, correct the code or its packages, delete the "
-    "folder state/snapshots, and start the device again."
+    "folder state/snapshots, and start the device again. To change the model at all sites, make a new swarm."
 )
 
 

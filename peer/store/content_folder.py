@@ -21,8 +21,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from peer.errors import StoreError
-from peer.store.dag import MAX_ROOT_BYTES, parse_root_cid, root_cid, root_digest
+from peer.errors import RootError, StoreError
+from peer.store.dag import MAX_ROOT_BYTES, decode_root, parse_root_cid, root_cid, root_digest
 from peer.system.atomic import Disk, atomic_write, is_temporary, plain_reason
 
 MAX_BYTES = 1024**2  # the largest file that is kept in memory
@@ -119,6 +119,14 @@ def object_file(folder: Path, digest: bytes) -> Path:
 def root_file(path: Path) -> Path:
     """Return the spare copy of the root block beside an `object_file`."""
     return path.with_suffix(_ROOT)
+
+
+def space_of_object(path: Path) -> bytes:
+    """Return the hash of the layout of the model in an `object_file`. It is empty if that is unknown."""
+    try:
+        return decode_root(root_file(path).read_bytes()).space
+    except (OSError, RootError):
+        return b""
 
 
 class ContentFolder:

@@ -362,6 +362,12 @@ def committed(folder: Path) -> list[StoredSnapshot]:
     return found
 
 
+def checkpoint_space(folder: Path, swarm: bytes) -> bytes:
+    """Return the hash of the layout in the swarm's newest checkpoint, or nothing. Raises as `committed` does."""
+    headers = (one.header for one in committed(folder) if one.header.kind == "checkpoint")
+    return next((bytes.fromhex(one.space) for one in headers if one.swarm == swarm.hex()), b"")
+
+
 def _digest_of(path: Path, chunk_bytes: int) -> FileDigest:
     digest, buffer = FileHash(chunk_bytes), memoryview(bytearray(_PIECE_BYTES))
     with path.open("rb", buffering=0) as file:

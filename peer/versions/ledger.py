@@ -28,7 +28,7 @@ from peer.status.site_figures import (
     pooled,
 )
 from peer.status.versions import FLAWS, SiteRow, VersionFlaw, VersionRow, missed_notes
-from peer.store.content_folder import object_file
+from peer.store.content_folder import object_file, space_of_object
 from peer.store.dag import root_cid
 from peer.store.record import read_record
 
@@ -241,6 +241,15 @@ class SavedVersions:
     def path(self, version: Version) -> Path:
         """Return the file of a version's model. It may be missing."""
         return object_file(self._content_folder, version.model)
+
+    @property
+    def space(self) -> bytes:
+        """The hash of the layout that the members have last agreed on. It is empty if no such model is here."""
+        return self.space_of(self.log.current)
+
+    def space_of(self, version: Version | None) -> bytes:
+        """Return the hash of a version's layout. It is empty if its model is not here."""
+        return space_of_object(self.path(version)) if version else b""
 
     def is_intact(self, version: Version) -> bool:
         """Return whether the file of a version is here, and has the agreed hash."""

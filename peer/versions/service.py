@@ -127,7 +127,7 @@ class VersionService:
 
     async def until_done(self, status: Callable[[], Status]) -> RunEnd:
         """Return when a run with `--until-done` ends. `status()` is that of the daemon."""
-        return await UntilDone(self._board, self._run, self._shared_state, self._notices, status).wait()
+        return await UntilDone(self._board, self._run, self._shared_state, self._notices, status, self._saved).wait()
 
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""

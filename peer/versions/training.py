@@ -19,10 +19,12 @@ import trio
 from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
+from peer.core.layouts import NEW_SWARM
 from peer.core.sources import Source
 from peer.core.versions.log import Version
-from peer.errors import StoreError
+from peer.errors import ConfigError, StoreError
 from peer.learning.shell import LearningLoop
+from peer.quoting import escape_unprintable
 from peer.status.waiting import Wait
 from peer.store.content_index import FIRST_WEIGHTS
 from peer.train.client.version_requests import RestoreModel, WriteModel
@@ -61,6 +63,7 @@ class VersionedTraining:
         self._review = parts.review
         self._board = parts.board
         self._files = parts.files
+        self._node = parts.node
         self._notices = parts.node.notices
         self._learning = learning
         self._swarm = swarm
@@ -141,6 +144,7 @@ class VersionedTraining:
             nursery.start_soon(self._release_script)
         await self._catch_up()
         if run is not None:
+            await self._check_newcomer()
             await self._until_done(partial(run.enter, self._forget_run))
         if self._board.survey().current is not None:
             await self._files.release(FIRST_WEIGHTS)
@@ -158,6 +162,25 @@ class VersionedTraining:
                 await self._catch_up()  # news may arrive before a missed rollback, and the old model must not spread
             resting.cancel_scope.cancel()
         self._learning.progress.enter("starting")
+
+    async def _check_newcomer(self) -> None:
+        """Raise `ConfigError` if an untrained script has another model than all linked sites of the current version.
+
+        It would otherwise train alone, and the next version would wait for it.
+        """
+        version, layouts, progress = self._board.log.current, self._node.layouts, self._learning.progress
+        if version is None or layouts is None or progress.opened is None or progress.opened.steps or progress.trained:
+            return
+        found = ""
+        for peer in filter(self._node.links.is_linked, sorted(version.learned_from)):
+            if not await layouts.differs(peer):
+                return
+            found = escape_unprintable(layouts.mismatched[peer])
+        if found:
+            raise ConfigError(
+                f"the script has another model than the sites of {version.title}: {found}. "
+                f"To join them, give the script their model. {NEW_SWARM}"
+            )
 
     def _follow_runs(self, nursery: trio.Nursery) -> RunMember | None:
         """Return a script's part in the runs. The loop ends if the script has changed after a crash or a pause."""

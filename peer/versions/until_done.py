@@ -9,6 +9,7 @@ import structlog
 import trio
 
 from peer.config.components import SCRIPT_TASK
+from peer.core.layouts import NEW_SWARM
 from peer.errors import StateError, StoreError
 from peer.state.shared_state import SharedState
 from peer.status.device import Status
@@ -16,6 +17,7 @@ from peer.status.notices import Notices
 from peer.status.versions import VersionRow
 from peer.status.waiting import Wait
 from peer.versions.completion import MAX_FAILURES, Completion, LocalRun, Outlook, RunEnd, duration
+from peer.versions.ledger import SavedVersions
 from peer.versions.posts import LOOK_S, PostBoard
 from peer.versions.run_state import RunReporter
 
@@ -41,13 +43,20 @@ class UntilDone:
     """Watches the running daemon whose status is `status()`."""
 
     def __init__(
-        self, board: PostBoard, run: RunReporter, state: SharedState, notices: Notices, status: Callable[[], Status]
+        self,
+        board: PostBoard,
+        run: RunReporter,
+        state: SharedState,
+        notices: Notices,
+        status: Callable[[], Status],
+        saved: Callable[[], SavedVersions],
     ) -> None:
         self._board = board
         self._run = run
         self._state = state
         self._notices = notices
         self._status = status
+        self._saved = saved
         self._is_script = board.settings.genesis.task.name == SCRIPT_TASK
         self._quiet_until = 0.0
 
@@ -73,10 +82,19 @@ class UntilDone:
             obstacle=self._obstacle(status),
             awaits_start=status.wait_reason in (Wait.MEMBERS, Wait.POOL),
             is_idle=has_stopped or status.wait_reason in IDLE_WAITS,
-            version=judgement(version, is_default=status.version.default is None) if version else None,
+            version=self._judge(version, is_default=status.version.default is None) if version else None,
             is_script_running=script is not None and not (script.has_finished or script.failure),
             script_failure=run.script_failure,
         )
+
+    def _judge(self, version: VersionRow, *, is_default: bool) -> RunEnd:
+        """A version of another model is no result of this device's script."""
+        saved, supervisor = self._saved(), self._run.supervisor
+        opened = supervisor.progress.opened if supervisor and self._is_script else None
+        if opened is not None and saved.space_of(saved.newest) not in (b"", opened.space):
+            says = f"{version.title} has another model than this device's script."
+            return RunEnd("unfit", f"{says} To use it, start the script that has trained it. {NEW_SWARM}")
+        return judgement(version, is_default=is_default)
 
     def _obstacle(self, status: Status) -> RunEnd | None:
         if status.wait_reason in (Wait.CONSENT, Wait.CORRECTION):

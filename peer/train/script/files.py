@@ -6,6 +6,8 @@
     layout  the names and shapes of the exchanged tensors, and the local buffers of losses, for `export`
 
 The first three belong to one script with its arguments. A changed script keeps only the current model.
+
+The state folder has a copy of each layout under its hash. So a version stays readable without the trainer's folder.
 """
 
 from __future__ import annotations
@@ -17,9 +19,12 @@ import pickle
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import cast
 
 import msgspec
 
+from aggregation.param_space import Kind, ParamSpace, Segment
+from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 from peer.system.atomic import atomic_write, is_temporary
@@ -28,6 +33,8 @@ from peer.train.client.outcome import ScriptEndRecord
 
 FOLDER = "script"  # inside the trainer's folder
 LAYOUT = "layout"
+NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes the first three files
+LAYOUT_COPIES = "layouts"  # beside the trainer's folder
 ATTEMPT_BYTES = 8
 
 ArrayTypes = tuple[tuple[str, str], ...]
@@ -54,6 +61,19 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     keeps_layers: bool = False  # `keep` has a module, which is personal
     local: tuple[str, ...] = ()  # the buffers that stay at the site
     losses: bytes = b""  # a safetensors file with those of losses; empty before version 0.10.0
+    frozen: tuple[TensorSpec, ...] | None = None  # the parameters in `base`; None before version 0.10.0
+
+    @property
+    def space(self) -> ParamSpace:
+        segments: list[Segment] = []
+        for name, shape, kind in self.tensors:
+            segments.append(Segment(name, segments[-1].span.stop if segments else 0, shape, cast(Kind, kind)))
+        return ParamSpace(segments, self.base)
+
+    @property
+    def described(self) -> ModelLayout:
+        exchanged = (TensorSpec(name[:MAX_NAME], shape, kind) for name, shape, kind in self.tensors)
+        return ModelLayout(self.space.space_hash, (*exchanged, *(self.frozen or ()))[:MAX_TENSORS])
 
 
 class _Attempt(msgspec.Struct, frozen=True, array_like=True):
@@ -63,14 +83,38 @@ class _Attempt(msgspec.Struct, frozen=True, array_like=True):
 def forget_script(trainer_folder: Path) -> None:
     """Make the next script begin a new run, even if it is unchanged. Raises `StoreError`."""
     with as_store_errors(trainer_folder / FOLDER):
-        for path in list((trainer_folder / FOLDER).glob("*")):
-            if path.name != LAYOUT:
-                path.unlink()
+        if (trainer_folder / FOLDER).exists():
+            atomic_write(trainer_folder / FOLDER / NEW_RUN, b"")
+
+
+def cancel_new_run(trainer_folder: Path) -> None:
+    """Undo `forget_script`, so that the earlier script can resume. Raises `StoreError`."""
+    with as_store_errors(trainer_folder / FOLDER):
+        (trainer_folder / FOLDER / NEW_RUN).unlink(missing_ok=True)
 
 
 def read_layout(trainer_folder: Path) -> ScriptLayout | None:
     """Return the layout of the script that has run last, or None if none has. Raises `StoreError`."""
     return read_record(trainer_folder / FOLDER / LAYOUT, ScriptLayout)
+
+
+def find_layout(trainer_folder: Path, space: bytes) -> ScriptLayout | None:
+    """Return the layout with the hash `space`, or None if no script has had it here. Raises `StoreError`."""
+    last = read_layout(trainer_folder)
+    if last is not None and last.space.space_hash == space:
+        return last
+    return read_record(trainer_folder.parent / LAYOUT_COPIES / space.hex(), ScriptLayout)
+
+
+def copy_layout(trainer_folder: Path) -> None:
+    """Keep the layout of the script that has run last for `find_layout`. Raises `StoreError`."""
+    if (layout := read_layout(trainer_folder)) is None:
+        return
+    path = trainer_folder.parent / LAYOUT_COPIES / layout.space.space_hash.hex()
+    if read_record(path, ScriptLayout) != layout:
+        with as_store_errors(path.parent):
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+        write_record(path, layout)
 
 
 def script_hash() -> bytes:
@@ -92,14 +136,21 @@ class ScriptFiles:
         self.attempt = b""  # changes each time that a script starts again with a trained model
 
     def open(self, *, has_checkpoint: bool) -> bool:
-        """Remove the files of other scripts, and return whether there were any. Without a checkpoint, remove all."""
-        kept = (self.folder / LAYOUT, *((self._state, self.end, self._run) if has_checkpoint else ()))
+        """Remove the files of other scripts, and return whether there were any.
+
+        Without a checkpoint or after `forget_script`, remove this script's files too.
+        """
         with as_store_errors(self.folder):
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            is_new_run = (self.folder / NEW_RUN).exists()
+            own = (self._state, self.end, self._run) if has_checkpoint and not is_new_run else ()
+            kept = (self.folder / LAYOUT, self.folder / NEW_RUN, *own)
             removed = [path for path in self.folder.iterdir() if path not in kept]
             for path in removed:
                 path.unlink()
-        return any(path.stem != self._state.stem and not is_temporary(path.name) for path in removed)
+            (self.folder / NEW_RUN).unlink(missing_ok=True)
+        has_others = any(path.stem != self._state.stem and not is_temporary(path.name) for path in removed)
+        return has_others and not is_new_run
 
     def name_attempt(self, *, is_trained: bool) -> None:
         """Read `attempt`, or draw a new one. The files of version 0.8.0 belong to the first attempt."""

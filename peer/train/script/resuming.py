@@ -13,7 +13,7 @@ from peer.errors import StoreError
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import TrainerOpened
 from peer.train.failures import describe_error
-from peer.train.script.files import ScriptFiles, ScriptLayout, script_hash
+from peer.train.script.files import ScriptFiles, ScriptLayout, copy_layout, script_hash
 from peer.train.script.local_buffers import loss_file
 from peer.train.script.process import ScriptProcess
 from peer.train.script.trainer import ScriptTrainer
@@ -37,6 +37,7 @@ class SavedLoop:
         try:
             files.name_attempt(is_trained=bool(opened.steps or opened.round))
             files.write_layout(self._layout)
+            copy_layout(config.folder)
         except StoreError as error:
             notice("script_not_saved", str(error))
         try:

@@ -28,6 +28,8 @@ from torch import Tensor
 
 from aggregation.param_space import ParamSpace
 from peer.config.protocols import traits_of
+from peer.core.layouts import NEW_SWARM
+from peer.errors import TrainerError
 from peer.train.client.event_requests import BeginSteps, ContinueSteps
 from peer.train.client.notices import UNFITTED_SCRIPT, NoticeHook
 from peer.train.client.requests import (
@@ -45,13 +47,21 @@ from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import AdmitModel, EvaluateModel, WriteModel
 from peer.train.hardware.defaults import has_own_dtype, own_defaults
 from peer.train.local_task import read_hashed
-from peer.train.models.layout import space_of, tied_names, unfreezable_parameters, unwrapped, with_huge_tensors
+from peer.train.models.layout import (
+    described,
+    space_of,
+    tied_names,
+    unfreezable_parameters,
+    unwrapped,
+    with_huge_tensors,
+)
 from peer.train.models.losses import loss_buffers, saved_loss_buffers
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.script.files import ScriptLayout
 from peer.train.script.local_buffers import local_buffers, loss_file
 from peer.train.script.loop import ScriptLoop
+from peer.train.script.model_change import check_same_model
 from peer.train.script.parts.background import Background
 from peer.train.script.parts.checkpoints import CheckpointPlan
 from peer.train.script.parts.divergence import Divergence
@@ -159,13 +169,17 @@ class ScriptTrainer:
     def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:
         model = self._script.model
         space = with_huge_tensors(model, config, space)
+        check_same_model(config, self._script, space)
         loop = ScriptLoop(self._script, space, config.batch_size, on_notice)
         params = config.task.params
         if params.get("start") and not params.get("flower"):  # an app loads it itself
             path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))
             content = read_hashed(path, params.get("start_sha256", ""))
             plain = unwrapped(model)
-            take_flat_values(x, space, content, path.name, loss_buffers(plain) | saved_loss_buffers(plain))
+            try:
+                take_flat_values(x, space, content, path.name, loss_buffers(plain) | saved_loss_buffers(plain))
+            except TrainerError as error:
+                raise TrainerError(f"{error}. {NEW_SWARM}") from error
             loop.load(x)
         return script_setup(config, self._script, space, loop, bounds_in_module(model, space))
 
@@ -218,6 +232,7 @@ class ScriptTrainer:
             adapter=self._script.adapter,
             local=tuple(local_buffers(model, space)),
             losses=loss_file(model, space),
+            frozen=described(model, space).tensors[len(space.segments) :],
         )
 
     @property

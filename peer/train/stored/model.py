@@ -37,7 +37,8 @@ from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
 from peer.errors import IntegrityError, TrainerError
 from peer.evaluation.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
-from peer.store.snapshots import StoredSnapshot, committed, verify_file
+from peer.store.content_folder import space_of_object
+from peer.store.snapshots import StoredSnapshot, checkpoint_space, committed, verify_file
 from peer.store.tensor_file import snapshot_layout
 from peer.train.conventions.recognition import layout_of, recognise
 from peer.train.data.loaders import Collate, batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device
@@ -146,7 +147,10 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     if there is no model. Exceptions from the team's code propagate.
     """
     if swarm.task.name == SCRIPT_TASK:
-        weights = ScriptWeights(peer.store.folder / "snapshots")
+        folder = peer.store.folder / "snapshots"
+        weights = ScriptWeights(
+            folder, space_of_object(given.path) if given else checkpoint_space(folder, swarm_id(swarm))
+        )
         model = weights.model()
         space = with_exact_tensors(weights.space) if swarm.method.exact_tensors else weights.space
         round = _WeightLoader(peer, swarm, weights, model, space).load(given)
@@ -296,7 +300,7 @@ class _WeightLoader:
         reason, _ = form.look(path, self._space)
         if reason:
             raise TrainerError(f"{path}: no model of this swarm ({reason.replace('_', ' ')})")
-        if self._load_newest(with_snapshots=False) is None:
+        if not isinstance(self._task, ScriptWeights) and self._load_newest(with_snapshots=False) is None:
             self._check_complete(path)
         own = torch.empty(0)  # not used, because the snapshot is whole
         width = self._space.width

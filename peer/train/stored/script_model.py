@@ -3,40 +3,44 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import safetensors.torch
 import torch
 from torch import nn
 
-from aggregation.param_space import Kind, ParamSpace, Segment
 from peer.errors import TrainerError
 from peer.quoting import listed
 from peer.train.local_task import LocalConfig, LocalTask
 from peer.train.models.layout import add_tensor, module_for
 from peer.train.script.adapters import adapter_file
-from peer.train.script.files import read_layout
+from peer.train.script.files import find_layout, read_layout
 
 MAX_NAMED = 30
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"  # the names that peft expects
 
 
 class ScriptWeights(LocalTask):
-    """The tensors that the script of the trainer in `folder` exchanges. Raises `TrainerError` before its first run."""
+    """The tensors that the script of the trainer in `folder` exchanges, or has exchanged under the hash `space`.
+
+    Raises `TrainerError` if no such script has run.
+    """
 
     is_conventional = True
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, space: bytes = b"") -> None:
         super().__init__(LocalConfig())
-        layout = read_layout(folder)
+        layout = find_layout(folder, space) if space else read_layout(folder)
+        if layout is None and read_layout(folder):
+            raise TrainerError(
+                "this model has other tensors than this device's script, so their names are unknown here; export it "
+                "at another site, or start the script that has trained it once with `murmuration run`"
+            )
         if layout is None:
             raise TrainerError(
                 f"{folder}: the names of the script's weights are not saved yet; start it once with `murmuration run`"
             )
-        segments: list[Segment] = []
-        for name, shape, kind in layout.tensors:
-            segments.append(Segment(name, segments[-1].span.stop if segments else 0, shape, cast("Kind", kind)))
-        self.space = ParamSpace(segments, layout.base)
+        self.space = layout.space
         self.arrays = layout.arrays
         self.adapter = layout.adapter
         self._tied = layout.tied

@@ -21,6 +21,7 @@ from peer.train.oracles.base import ignore
 from peer.train.script.files import ArrayTypes, ScriptLayout
 from peer.train.script.flower.start import ClientStart
 from peer.train.script.loop import ScriptLoop
+from peer.train.script.model_change import check_same_model
 from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.trainer import NewPart, ScriptTrainer, script_setup
@@ -99,6 +100,8 @@ class ClientTrainer(ScriptTrainer):
 
     def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:  # noqa: ARG002  the interface
         space = with_huge_tensors(self._script.model, config, space)
+        if not config.task.params.get("flower"):  # the swarm's id covers the code of an app
+            check_same_model(config, self._script, space)
         loop = ClientLoop(self._script, space, config.batch_size, self._client)
         return script_setup(config, self._script, space, loop, self._client.bounds)
 
