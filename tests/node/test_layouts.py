@@ -1,11 +1,16 @@
 """Both ends of a link learn that their models differ, in whichever order their questions arrive."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 
 from peer.core.layouts import ModelLayout, TensorSpec
+from peer.errors import ConfigError
+from peer.learning.trainer_supervisor import LearningProgress
 from peer.node.layouts import LayoutChecker
 from peer.status.notices import Notices
+from peer.versions.training import VersionedTraining
 from tests.doubles.memory_transport import MemoryNetwork
 
 
@@ -37,3 +42,17 @@ async def test_a_member_that_has_forgotten_the_difference_is_reminded(checkers):
     b.forget("a")
     await a.remind("b")
     assert "a" in b.mismatched
+
+
+async def test_only_an_untrained_script_ends_if_the_sites_of_the_version_have_another_model(checkers):
+    version = SimpleNamespace(title="version 1", learned_from={"b", "offline"})
+    progress = LearningProgress(opened=SimpleNamespace(steps=1))
+    training = SimpleNamespace(
+        _board=SimpleNamespace(log=SimpleNamespace(current=version)),
+        _node=SimpleNamespace(layouts=checkers[0], links=SimpleNamespace(is_linked=lambda peer: peer == "b")),
+        _learning=SimpleNamespace(progress=progress),
+    )
+    await VersionedTraining._check_newcomer(training)
+    progress.opened.steps = 0
+    with pytest.raises(ConfigError, match=r"version 1: weight has the shape \[4, 16\] here"):
+        await VersionedTraining._check_newcomer(training)
