@@ -17,11 +17,11 @@ export PYTHONDONTWRITEBYTECODE :=
 
 # Installations share .venv, and the tests use all cores by themselves.
 .NOTPARALLEL:
-.PHONY: help setup dev setup-all kubo demo sim test check test-all test-system lint lint-async types collect unit quick lowest pretrained slow \
+.PHONY: help setup dev setup-all kubo gcc-8 demo sim test check test-all test-system lint lint-async types collect unit quick lowest pretrained slow \
 	methods soak experiments bench reference site docs clean
 
 help:            ## Show the targets
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
+	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
 
 $(VENV)/.created: pyproject.toml constraints.txt deploy/install.py
 	@$(PYTHON) -c 'import sys; sys.exit("Murmuration needs Python 3.11 or newer; this is " + sys.version.split()[0]) if sys.version_info < (3, 11) else None'
@@ -69,6 +69,9 @@ setup-all: dev $(INTEROP)/node_modules/.package-lock.json ## Also what test-all 
 
 kubo: dev        ## Install kubo from conda-forge, for the tests of the public network (needs micromamba; they need root)
 	test -x $(VENV)/kubo/bin/ipfs || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubo -c conda-forge kubo=0.40
+
+gcc-8: dev       ## Install gcc 8 from conda-forge, for the test of the oldest compiler (needs micromamba and x86-64)
+	test -d $(VENV)/gcc-8 || micromamba create --yes --quiet --prefix $(abspath $(VENV))/gcc-8 -c conda-forge gcc_impl_linux-64=8
 
 demo: $(VENV)/.demo ## Four hospitals learn together on this machine, and one survives a kill (options: DEMO="--method modest")
 	$(BIN)/murmuration demo --data examples/heart --by file --test examples/heart/test.csv --kill-one $(DEMO)

@@ -2,6 +2,9 @@
 at it. A pass returns 0 if it meets NaN or infinity, or cannot do the work. The caller then uses torch. */
 
 #include "kernels.h"
+#if defined(__x86_64__)
+#include <cpuid.h>
+#endif
 
 static inline const float *own_of(const neighbourhood *h, int64_t b) { return h->own + b * h->own_stride; }
 static inline float *out_of(const neighbourhood *h, int64_t b) { return (float *)h->out + (h->top + b) * h->width + h->left; }
@@ -283,7 +286,9 @@ int32_t middle(const neighbourhood *h) { return in_threads(h, middle_job, NULL);
 /* Whether this processor has the instructions that this file is compiled for. */
 int32_t runs_here(void) {
 #if defined(__x86_64__)
-    return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma") && __builtin_cpu_supports("f16c");
+    unsigned eax, ebx, ecx, edx; /* gcc 8 and clang 14 cannot ask for "f16c" by name */
+    int has_f16c = __get_cpuid(1, &eax, &ebx, &ecx, &edx) && (ecx & bit_F16C);
+    return has_f16c && __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
 #else
     return 1;
 #endif

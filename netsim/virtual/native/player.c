@@ -119,7 +119,7 @@ static inline vec exp8(vec x) {
     p = fma8(p, r, all(1.6666665459e-1f));
     p = fma8(p, r, all(5.0000001201e-1f));
     p = fma8(p, r * r, r + 1.0f);
-    ivec power = (__builtin_convertvector(k, ivec) + 127) << 23;
+    ivec power = ((ivec)(k + magic) - (ivec)all(magic) + 127) << 23; /* the last bits of the sum are k */
     return where(fits, p * (vec)power);
 }
 
