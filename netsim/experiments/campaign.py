@@ -31,7 +31,7 @@ import msgspec
 from netsim.experiments.workers import import_simulator
 from netsim.results.run_folder import PART, TOTALS, Files, note_settings, packed, unpack
 from netsim.results.run_order import HASH_DIGITS, note_order
-from netsim.scenario.checks import check_scenario
+from netsim.scenario.checks import check_scenario, rejects_step
 from netsim.scenario.reading import ADVICE, read_scenario, scenario_hash, with_settings
 from netsim.scenario.scenario_file import BASELINES, Scenario
 from peer.config.reading import read_text
@@ -143,6 +143,8 @@ def run_specs(
         settings = dict(zip(grid, values, strict=True))
         with _advising_variants(grid):
             changed = with_settings(scenario, settings) if settings else scenario
+            if changed.fitted and rejects_step(changed):  # only now, because a grid may choose the algorithm
+                changed = _with_step_of_task(source, scenario.seeds, settings)
             check_scenario(changed, f"{source}, variant {changed.variant!r}" if changed.variant else source)
         options = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in settings.items())
         hashes.append(scenario_hash(changed)[:HASH_DIGITS])
@@ -155,6 +157,12 @@ def run_specs(
                 tasks[task.folder] = msgspec.structs.replace(first, same=(*first.same, task.overrides))
     sweep = tuple(hashes)
     return [msgspec.structs.replace(task, sweep=sweep) for task in list(tasks.values())[shard.number - 1 :: shard.of]]
+
+
+def _with_step_of_task(source: str, seeds: tuple[int, ...], settings: Mapping[str, Any]) -> Scenario:
+    """Return the scenario with a fit that keeps the task's local step. A step that the user has named still applies."""
+    scenario = read_scenario(find_scenario(source), settings, keeps_step=True)
+    return with_settings(msgspec.structs.replace(scenario, seeds=seeds), settings)
 
 
 @contextlib.contextmanager

@@ -11,6 +11,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from aggregation.algorithms import registry as algorithms
 from aggregation.attacks import registry as attacks
 from aggregation.attacks.base import Attack
@@ -88,6 +90,15 @@ def check_scenario(scenario: Scenario, source: str) -> None:
         except (TopologyError, AggregationError, MurmurationError, ValueError) as error:
             where = f"{path}: " if path else ""
             raise ConfigError(f"{source}: {where}{error}") from error
+
+
+def rejects_step(scenario: Scenario) -> bool:
+    """Return whether the algorithm rejects the local step. `check_scenario` reports all other faults."""
+    try:
+        check_algorithm(replace(scenario.method, outer=None), scenario.task)
+    except (TopologyError, AggregationError, MurmurationError, ValueError) as error:
+        return isinstance(error, ConditionError)
+    return False
 
 
 def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:

@@ -25,9 +25,9 @@ from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
 
 MIN_STEP_S = 1e-6
-UNNAMED_STEP = (
-    "Under {recipe}, your changes to method.step apply to this built-in task's {own}."
-    ' To tune the fitted optimizer instead, first set method.step = {{ name = "{usual}" }}.'
+KEPT_STEP = (
+    "Under {recipe}, this built-in task keeps its {own} if you change a part of method.step, or if the algorithm"
+    ' rejects {usual}. To tune the fitted optimizer, first set method.step = {{ name = "{usual}" }}.'
 )
 DIGITS_PARAMETERS = 4810
 DIGITS = Trial(
@@ -46,7 +46,7 @@ DIGITS = Trial(
 
 
 def fitted_swarm(
-    scenario: Scenario, recipe: str, files: list[Path], *, tunes_step: bool
+    scenario: Scenario, recipe: str, files: list[Path], *, keeps_step: bool
 ) -> tuple[SwarmFile, tuple[str, ...]]:
     """Return the swarm, and the planner's notes. The founder has the first of the data's `files`.
 
@@ -63,7 +63,7 @@ def fitted_swarm(
     plan = draft_plan(request, chosen)
     trial: Trial | None
     if tasks.is_builtin(task.name) and issubclass(tasks.piece(task.name), ClassTask):
-        plan = _as_python_file(plan, tunes_step=tunes_step)
+        plan = _as_python_file(plan, keeps_step=keeps_step)
         trial = replace(plan.try_on("cpu") if wants_trial(plan.task) else DIGITS, is_public=False)
     else:
         trial = plan.try_on("cpu") if wants_trial(plan.task) else None
@@ -71,17 +71,17 @@ def fitted_swarm(
     return plan.swarm, plan.notes
 
 
-def _as_python_file(plan: SwarmPlan, *, tunes_step: bool) -> SwarmPlan:
+def _as_python_file(plan: SwarmPlan, *, keeps_step: bool) -> SwarmPlan:
     """Return the plan with the method of a Python file. The model keeps its layout.
 
-    `tunes_step`: the scenario has parameters for a step that it does not name. They belong to the task's own optimizer.
+    `keeps_step`: the scenario needs the task's own optimizer, or has parameters for a step that it does not name.
     """
     own = plan.swarm
     usual = draft_settings(own.recipe, ComponentSpec("file"))
     method = replace(usual.method, layout=own.method.layout, selector=own.method.selector)
     notes = plan.notes
-    if tunes_step and method.step.name != own.method.step.name:
-        notes += (UNNAMED_STEP.format(recipe=own.recipe, own=own.method.step.name, usual=method.step.name),)
+    if keeps_step and method.step.name != own.method.step.name:
+        notes += (KEPT_STEP.format(recipe=own.recipe, own=own.method.step.name, usual=method.step.name),)
         method = replace(method, step=own.method.step)
     return dataclasses.replace(plan, swarm=replace(usual, task=own.task, method=method), notes=notes)
 

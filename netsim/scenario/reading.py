@@ -7,7 +7,7 @@ import hashlib
 import os
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Literal, cast
@@ -205,20 +205,20 @@ DURATIONS = ("over_s", "for_s")
 """Parameters of events that shrink with `stop.time_s`."""
 
 
-def read_scenario(path: Path, overrides: Collection[str] = ()) -> Scenario:
+def read_scenario(path: Path, overrides: Collection[str] = (), *, keeps_step: bool = False) -> Scenario:
     """Read a scenario file, and make the paths in it absolute. Raises `ConfigError`.
 
     With a graph file and no `peers.count`, there is a peer for each node. If the task names a person column and
     `data.how` is not set, samples are split by person. `checks.check_scenario` checks the components.
     `overrides` has the key paths that `with_settings` will change, because a fit must suit them.
+    With `keeps_step`, a fit leaves the local step of a built-in task as it is.
     """
     folder = path.absolute().parent
     given = read_toml(path, advice=ADVICE)
     tables = variant_tables(given, str(path))
-    scenario = _completed(given, folder, str(path), overrides)
-    variants = {
-        name: as_tables(_completed(one, folder, f"{path}, variant {name!r}", overrides)) for name, one in tables.items()
-    }
+    complete = partial(_completed, folder=folder, overrides=overrides, keeps_step=keeps_step)
+    scenario = complete(given, source=str(path))
+    variants = {name: as_tables(complete(one, source=f"{path}, variant {name!r}")) for name, one in tables.items()}
     return msgspec.structs.replace(scenario, variants=variants)
 
 
@@ -234,12 +234,14 @@ def _on_swarm(swarm: SwarmFile, folder: Path, given: Mapping[str, Any]) -> dict[
     return merged(tables, given)
 
 
-def _completed(given: Mapping[str, Any], folder: Path, source: str, overrides: Collection[str] = ()) -> Scenario:
+def _completed(
+    given: Mapping[str, Any], folder: Path, source: str, overrides: Collection[str] = (), *, keeps_step: bool = False
+) -> Scenario:
     """Return the scenario of a parsed file, with the settings that follow from others."""
     own_graph = None
     sets_steps = isinstance(method := given.get("method"), Mapping) and "gossip_steps" in method
     if given.get("fitted") is True:
-        swarm = _fitted(given, folder, source, tunes_step=_tunes_step(given, overrides))
+        swarm = _fitted(given, folder, source, keeps_step=keeps_step or _tunes_step(given, overrides))
         own_graph = swarm.topology
         given = _on_fitted(swarm, folder, given)
     elif isinstance(name := given.get("swarm"), str) and name:
@@ -277,7 +279,7 @@ def _tunes_step(given: Mapping[str, Any], overrides: Collection[str]) -> bool:
     return any(key.startswith("method.step.") for key in overrides)
 
 
-def _fitted(given: Mapping[str, Any], folder: Path, source: str, *, tunes_step: bool) -> SwarmFile:
+def _fitted(given: Mapping[str, Any], folder: Path, source: str, *, keeps_step: bool) -> SwarmFile:
     """Return the swarm that `swarm new` would create for a parsed file."""
     from netsim.scenario.fitted import fitted_swarm  # late, because it loads the planner
 
@@ -290,7 +292,7 @@ def _fitted(given: Mapping[str, Any], folder: Path, source: str, *, tunes_step: 
         path = Path(plain.data.path)
         files = [path] if path.exists() else entries(path) or [path]
     try:
-        swarm, notes = fitted_swarm(plain, str(given.get("recipe", "")), files, tunes_step=tunes_step)
+        swarm, notes = fitted_swarm(plain, str(given.get("recipe", "")), files, keeps_step=keeps_step)
     except (ConfigError, TopologyError) as error:
         raise ConfigError(f"{source}: fitted: {error}") from error
     for line in notes:

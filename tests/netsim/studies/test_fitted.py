@@ -7,7 +7,7 @@ import torch
 from msgspec.structs import replace
 
 from aggregation.stages.momentum import LAST_MEAN
-from netsim.experiments.campaign import load_scenario
+from netsim.experiments.campaign import load_scenario, run_specs
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.fitted import DIGITS
 from netsim.scenario.reading import read_scenario, warn_once, with_settings
@@ -115,6 +115,21 @@ def test_a_rate_without_a_name_stays_one_for_sgd(read):
 def test_an_option_gives_the_step_of_release_0_8(read, line, settings, step):
     study = read(f'name = "old"\nfitted = true\n{line}\n[variants.a]\n{HOPS}', settings)
     assert with_settings(study, {"variant": "a", **settings}).method.step == step
+
+
+@pytest.mark.parametrize("algorithm", ["one-bit-adam", "pbt"])
+def test_an_algorithm_that_rejects_the_fitted_step_gets_that_of_the_task(study, algorithm):
+    top, line = "fitted = true\npeers.count = 4\n", f'method.algorithm = {{ name = "{algorithm}" }}\n'
+    (in_file,), variants = (
+        study.specs(top + line),
+        study.specs(f"{top}baselines = false\n[variants.a]\n[variants.b]\n{line}"),
+    )
+    assert [one.scenario.method.step.name for one in (in_file, *variants)] == ["sgd", "adam", "sgd"]
+    path = study.write("sweep.toml", f'name = "sweep"\n{top}')
+    sweep = run_specs(load_scenario(path, [7]), {"method.algorithm": ["gossip", algorithm]}, path)
+    assert [(one.seed, one.scenario.method.step.name) for one in sweep] == [(7, "adam"), (7, "sgd")]
+    with pytest.raises(ConfigError, match=f"{algorithm}.*'adam'"):
+        study.specs(f'{top}{line}method.step = {{ name = "adam" }}')
 
 
 def test_the_known_sizes_are_those_of_the_default_task():
