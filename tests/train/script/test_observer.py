@@ -44,6 +44,37 @@ def test_optimizers_work_until_a_later_one_replaces_them():
         assert found.working() == working
 
 
+class SignDescent(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.sub_(parameter.grad.sign())
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method`")  # in a module that the compiler imports for Adam
+@pytest.mark.parametrize(("kind", "is_one_graph"), [(SignDescent, True), (torch.optim.Adam, False)])
+def test_a_compiled_step_counts_and_is_compiled_once(kind, is_one_graph):
+    model, graphs = nn.Linear(4, 1), []
+    found = ScriptOptimizers(model)
+    model(torch.ones(4)).backward()
+    warm_up, optimizer = torch.optim.SGD(model.parameters()), kind(model.parameters())
+    warm_up.step()
+    update = torch.compile(
+        optimizer.step, fullgraph=is_one_graph, backend=lambda graph, _: graphs.append(graph) or graph
+    )
+    for _ in range(2):
+        update()
+        update()
+        assert found.working() == [optimizer]
+    assert len(found.adam_states()) == (2 if kind is torch.optim.Adam else 0)
+    warm_up.step()
+    update()
+    assert (found.working(), len(graphs)) == ([warm_up, optimizer], 1)
+
+
 def test_the_second_optimizer_of_a_gan_counts_before_its_first_step():
     generator, critic = network(), network()
     first, _second = (torch.optim.Adam(one.parameters()) for one in (generator, critic))

@@ -32,6 +32,16 @@ _ticks = count(1)
 _steps: MutableMapping[Optimizer, tuple[int, int]] = WeakIdKeyDictionary()  # ticks of the first and last step, or 0
 
 
+class _CompiledSteps:
+    """Has an attribute for each optimizer whose compiled step has no tick yet.
+
+    The compiler would watch the content of a list or a dictionary, and compile again when it changes.
+    """
+
+
+_compiled = _CompiledSteps()
+
+
 class OptimizerFacts(NamedTuple):
     """The optimizers that train a model."""
 
@@ -118,6 +128,7 @@ class ScriptOptimizers:
 
 def live_optimizers() -> list[Optimizer]:
     """Return the optimizers of this process that existed at `join`, or have taken a step since."""
+    _note_steps()
     return list(filter(_is_whole, list(_steps)))
 
 
@@ -136,14 +147,28 @@ def wrap_closures(wrapped: Callable[[Optimizer, Closure], Closure]) -> Removable
 
 @cache
 def _watch_steps() -> None:
-    """The compiler must not trace the hook. It is asked only in a step, because its import takes a second."""
-    register_optimizer_step_pre_hook(lambda optimizer, *_: torch.compiler.disable(_note_step)(optimizer))  # type: ignore[no-untyped-call]
+    register_optimizer_step_pre_hook(_before_step)
 
 
-def _note_step(optimizer: Optimizer) -> None:
-    first, _ = _steps.get(optimizer, (0, 0))
-    tick = next(_ticks)
-    _steps[optimizer] = first or tick, tick
+def _before_step(optimizer: Optimizer, *_: object) -> None:
+    """The compiler traces this. It must read nothing that changes, and call nothing that ends a graph."""
+    if torch.compiler.is_compiling():
+        setattr(_compiled, str(id(optimizer)), optimizer)  # the compiled code repeats this in each call
+    else:  # but maybe between two graphs
+        torch.compiler.disable(_note_steps)(optimizer)  # type: ignore[no-untyped-call]
+
+
+def _note_steps(*latest: Optimizer) -> None:
+    """Give ticks to the compiled steps since the last call, and then to `latest`.
+
+    Compiled steps leave no order. An optimizer's first step counts as the later one, because it may begin a phase.
+    """
+    compiled = [vars(_compiled).pop(name) for name in list(vars(_compiled))]
+    compiled.sort(key=lambda one: _steps.get(one, (0, 0))[0] or math.inf)
+    for optimizer in (*compiled, *latest):
+        first, _ = _steps.get(optimizer, (0, 0))
+        tick = next(_ticks)
+        _steps[optimizer] = first or tick, tick
 
 
 def _has_replaced(later: Optimizer, earlier: Optimizer) -> bool:
