@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -30,8 +31,9 @@ async def serve_calls(
             with script.waiting():
                 await _reply(stream, request, answer)
 
+    shutil.rmtree(script.socket_folder, ignore_errors=True)  # a killed daemon leaves its sockets
     try:
-        listening = ScriptSocket(script.memory_folder)
+        listening = ScriptSocket(*script.socket_places)
     except OSError as error:
         raise StoreError(f"cannot make a socket for the script: {error}") from error
     with contextlib.closing(listening):

@@ -58,6 +58,7 @@ STATE_FILES = frozenset(
         "python-call",
         "restored-statements",
         "result",
+        "script-sockets",
         "secret-mean",
         "secret-merge",
         "secret-merge-2",

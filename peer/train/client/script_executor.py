@@ -49,7 +49,8 @@ class ScriptExecutor(ProcessExecutor):
         self.constant_buffers: tuple[BufferChecksum, ...] | None = None
         self.is_restarting = False  # the script has ended in order to skip epochs, which is no failure
         self.environment: dict[str, str] = {}  # further variables of the script
-        self.memory_folder = config.memory
+        self.socket_folder = config.folder.parent / "script-sockets"
+        self.socket_places = (self.socket_folder, config.memory) if config.memory else (self.socket_folder,)
         self._command = tuple(script)
         self._script: WorkerProcess | None = None  # after its release, this is no longer the worker
         self._report = protocol.ScriptReport()
@@ -158,7 +159,7 @@ class ScriptExecutor(ProcessExecutor):
         self.output.kept.clear()
         self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
         self._script = await WorkerProcess.start_script(
-            self.output, self._command, self.memory_folder, self._take_news, self.environment
+            self.output, self._command, self.socket_places, self._take_news, self.environment
         )
         return self._script
 

@@ -1,10 +1,12 @@
 """The socket by which a script reaches its daemon. Imports no torch.
 
 Launchers such as `srun` pass on the environment, but no descriptors. So a variable has the socket's path.
+The script may use that path hours later, so it is in the state folder: a logout may empty /dev/shm and $TMPDIR.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import socket
@@ -22,12 +24,19 @@ SOCKET_VARIABLE = "MURMURATION_TRAINER"
 class ScriptSocket:
     """Listens for one start of a script, in a new folder that only this user can open. Raises `OSError`.
 
-    That folder is inside `parent` if it exists, or else among the temporary files.
+    That folder is inside the first of `parents` that takes a socket, or else among the temporary files.
     """
 
-    def __init__(self, parent: Path | None) -> None:
-        folder = tempfile.mkdtemp(prefix="murmuration-script-", dir=parent if parent and parent.is_dir() else None)
-        self.path = Path(folder, "socket").absolute()
+    def __init__(self, *parents: Path) -> None:
+        for parent in parents:
+            with contextlib.suppress(OSError):  # its disk is full, or its file system has no sockets
+                parent.mkdir(mode=0o700, exist_ok=True)
+                self._listen_in(parent)
+                return
+        self._listen_in(None)
+
+    def _listen_in(self, parent: Path | None) -> None:
+        self.path = Path(tempfile.mkdtemp(prefix="murmuration-script-", dir=parent), "socket").absolute()
         self.listener = socket.socket(socket.AF_UNIX)
         try:
             with short_path(self.path) as name:

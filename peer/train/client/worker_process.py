@@ -122,13 +122,13 @@ class WorkerProcess:
         cls,
         output: OutputSplitter,
         script: Sequence[str],
-        folder: Path | None,
+        folders: Sequence[Path],
         on_report: Callable[[protocol.ScriptNews], None],
         environment: Mapping[str, str],
     ) -> WorkerProcess:
-        """Start a script, whose socket may be in `folder`. Raises `TrainerError`."""
+        """Start a script, whose socket may be in one of `folders`. Raises `TrainerError`."""
         with _starting() as undo:
-            listening = ScriptSocket(folder)
+            listening = ScriptSocket(*folders)
             undo.callback(listening.close)
             process = await _open_process(list(script), env=os.environ | environment | _for_script(listening.path))
         return cls(process, listening, output, on_report)

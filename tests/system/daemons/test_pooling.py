@@ -2,19 +2,23 @@
 
 import json
 import math
-from contextlib import aclosing
+from contextlib import aclosing, closing
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from netsim.local_swarm import LocalSwarm, log_events
 from peer.cli.device.backup import backup_files
 from peer.cli.main import exit_code_of
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_peer_file
+from peer.core.pooling.results import combined
 from peer.errors import TrainerError
 from peer.planning.plan import SwarmRequest, plan_swarm
+from peer.pooling.server import serve_calls
 from peer.train.client.script_executor import ScriptExecutor
+from peer.train.client.script_socket import ScriptSocket
 from tests.processes.whole_run import until
 from tests.system.daemons.test_scripts import printed
 from tests.system.trainers.test_script import config
@@ -61,6 +65,41 @@ def test_all_sites_and_ranks_get_one_result(tmp_path, launcher):
     assert exported == {"inputs": {"mean": 8, "std": 5}, "classes": {"categories": [1, 7, 9, 15]}}
     settings = south.folder / "peer.toml"
     assert "state/pooled" in backup_files(read_peer_file(settings), settings, swarm.swarm, with_model=False)
+
+
+LOGS_OUT = """
+import shutil, sys
+import murmuration, torch
+
+for name in ("before", "between"):
+    shutil.rmtree(sys.argv[1], ignore_errors=True)
+    murmuration.all_gather(name, 1)
+shutil.rmtree(sys.argv[1], ignore_errors=True)
+murmuration.join(torch.nn.Linear(1, 1), 2, batch_size=2).step(1.0)
+"""
+
+
+async def test_a_logout_removes_no_socket(tmp_path):
+    async def echo(request):
+        return combined(request.call.function, [request.value])
+
+    memory, orphan = tmp_path / "memory", tmp_path / "script-sockets" / "of a killed daemon"
+    memory.mkdir()
+    orphan.mkdir(parents=True)
+    settings = replace(config(tmp_path / "snapshots"), memory=memory)
+    async with aclosing(ScriptExecutor(settings, ["python", "-c", LOGS_OUT, str(memory)])) as script:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(serve_calls, script, echo)
+            await script.open()
+            nursery.cancel_scope.cancel()
+        assert script.has_joined
+    assert not any(orphan.parent.iterdir())
+
+
+def test_a_socket_takes_the_first_folder_that_works(tmp_path):
+    (tmp_path / "file").touch()
+    with closing(ScriptSocket(tmp_path / "file", tmp_path / "folder")) as listening:
+        assert listening.path.is_relative_to(tmp_path / "folder")
 
 
 async def test_the_wait_for_other_sites_is_no_hang(tmp_path, autojump_clock, monkeypatch):
