@@ -45,6 +45,7 @@ STATE_FILES = frozenset(
         "incarnation",
         "incarnation.copy",
         "last-exchange",
+        "layouts",
         "log",
         "log.1",
         "log.2",
