@@ -124,13 +124,14 @@ def join(
     adapters. A script that unfreezes other parameters is stopped.
 
     The loop may count epochs or steps. A small site does fewer steps in a round and its progress is scaled up, so
-    loops over epochs end together. A site whose loop ends early keeps pulling the model towards its data. With
-    `by_epochs=False`, all sites do the same steps in a round, which is faster for a loop that counts steps.
+    loops over epochs end together. A site whose loop ends early keeps pulling the model towards its data. In a loop
+    over `swarm.range`, all sites do the same steps in a round. `by_epochs=False` gives any loop these equal steps, and
+    `by_epochs=True` gives it steps that follow the rows.
 
     After a crash or a pause, the daemon restarts the script. `model` then gets the newest saved weights, and the
-    objects in `keep` get their saved `state_dict`. `epochs` and `batches` skip what is done, and what this site has
-    missed. So does a loop that begins at `steps`. The schedulers in `keep` move with the loop. `round` has the number
-    of rounds that the swarm has finished.
+    objects in `keep` get their saved `state_dict`. Each parameter's `requires_grad` and the optimizers' groups return
+    too. `epochs`, `batches` and `range` skip what is done, and what this site has missed. So does a loop that begins at
+    `steps`. The schedulers in `keep` move with the loop. `round` has the number of rounds that the swarm has finished.
 
     The loop may end by itself, or `step` ends the script when all rounds are done. Use `with` if the last lines need
     the swarm's final model. The end of the block waits for the other devices:

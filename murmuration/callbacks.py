@@ -18,7 +18,7 @@ from peer.train.oracles.base import ignore
 from peer.train.script.joining import join_swarm
 from peer.train.script.moving_average import averages_of, is_copy_of, is_named_average
 from peer.train.script.observer.batches import TrainerLosses
-from peer.train.script.position.cursor import length_of
+from peer.train.script.position.loaders import length_of
 from peer.train.script.process import swapped
 from peer.train.script.script import Evaluate
 from peer.train.script.session import RoundsOver, ScriptSession
@@ -228,8 +228,13 @@ class LightningSwarm(SwarmCallback):
             averages=self._new_averages(trainer, module),
         )
         swarm = self._join(module, loop)
-        saved_steps = swarm.steps
-        if not loop.is_resumed and (loop.epoch_steps or not loop.by_epochs):  # Lightning loads its checkpoint later
+        if loop.is_resumed:  # Lightning loads its checkpoint later
+            return
+        if trainer.fit_loop.epoch_loop.batch_progress.is_last_batch:
+            # Lightning would begin the next epoch without its hooks and counters, and repeat it after another restart.
+            _begin_epoch(trainer, trainer.current_epoch + 1)
+        saved_steps = swarm.saved_steps
+        if loop.epoch_steps or not loop.by_epochs:
             steps = swarm.skip_missed(loop.epoch_steps if loop.by_epochs else None)
             if steps > saved_steps:
                 _move_fit_loop(trainer, steps, loop.epoch_steps)
@@ -290,17 +295,22 @@ class LightningSwarm(SwarmCallback):
 
 def _move_fit_loop(trainer: Any, steps: int, epoch_steps: int | None) -> None:
     """Let Lightning begin a new epoch after `steps`. Its `global_step` counts those of each optimizer."""
-    fit, epoch = trainer.fit_loop, trainer.fit_loop.epoch_loop
-    epochs = steps // epoch_steps if epoch_steps else trainer.current_epoch
-    for counter, number in (
-        (fit.epoch_progress.total, epochs),
-        (fit.epoch_progress.current, epochs),
-        (epoch.automatic_optimization.optim_progress.optimizer.step.total, steps),
-        (epoch.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers)),
-    ):
-        counter.load_state_dict(dict.fromkeys(counter.state_dict(), number))
-    epoch.batch_progress.reset_on_run()
+    epoch = trainer.fit_loop.epoch_loop
+    _set_counter(epoch.automatic_optimization.optim_progress.optimizer.step.total, steps)
+    _set_counter(epoch.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers))
+    _begin_epoch(trainer, steps // epoch_steps if epoch_steps else trainer.current_epoch)
+
+
+def _begin_epoch(trainer: Any, epoch: int) -> None:
+    fit = trainer.fit_loop
+    _set_counter(fit.epoch_progress.total, epoch)
+    _set_counter(fit.epoch_progress.current, epoch)
+    fit.epoch_loop.batch_progress.reset_on_run()
     fit.restarting = False
+
+
+def _set_counter(counter: Any, number: int) -> None:
+    counter.load_state_dict(dict.fromkeys(counter.state_dict(), number))
 
 
 def lightning_base() -> type:

@@ -12,16 +12,20 @@ from peer.core.versions.position import Position, swarm_position
 from peer.core.versions.runs import are_in_one_run, run_of
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
+from peer.quoting import short_id
+from peer.status.notices import Notices
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.completion import failing_members
 from peer.versions.posts import LOOK_S, POSITION, PostBoard
+from peer.versions.trained import TrainedComparison
 
 
 class PositionRelay:
     """Connects the posts to the script of one device, over all its learning loops."""
 
-    def __init__(self, board: PostBoard) -> None:
+    def __init__(self, board: PostBoard, notices: Notices) -> None:
         self._board = board
+        self._comparison = TrainedComparison(notices)
         self._script: ScriptExecutor | None = None
         self._informed: frozenset[PeerId] = frozenset()  # the members that were online at the last look
 
@@ -42,6 +46,18 @@ class PositionRelay:
             await self._board.publish({POSITION: own})
             await trio.sleep(LOOK_S)  # short rounds must not flood the shared state
         self._informed = online
+
+    async def compare_trained(self) -> None:
+        """Update the notice about sites that train other parameters. An offline site's post may be old."""
+        if self._script is None or (own := self._script.position) is None:
+            return
+        survey = self._board.survey()
+        others = {
+            survey.name_of(peer) or short_id(peer): position
+            for peer, position in self._of_run().items()
+            if peer != self._board.own_id and (peer in survey.online or position.has_ended)
+        }
+        self._comparison.update(own, others, trio.current_time())
 
     def missed_epochs(self) -> dict[PeerId, float]:
         """Return the members that have missed any epochs of this run."""

@@ -84,7 +84,7 @@ class VersionService:
         self._rows: tuple[object, dict[Version, VersionRow]] = (None, {})
         self._member_log = MemberLog(self._files, self._board.own_id)
         self._shared_state = state
-        self._position = PositionRelay(self._board)
+        self._position = PositionRelay(self._board, device.notices)
         self._run = RunReporter(self._board, device.node, device.notices, self.status)
 
     @property
@@ -109,6 +109,7 @@ class VersionService:
             nursery.start_soon(self._run.watch_failures)
             nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._position.publish, self._board.changed, PUBLISHING)
+            nursery.start_soon(self._retries.repeat, self._position.compare_trained, self._board.changed, PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._compare_buffers, self._board.changed, PUBLISHING)
             await self._until_on()
             for step in (

@@ -24,10 +24,17 @@ Positive = Annotated[int, msgspec.Meta(ge=1, le=MAX_STEPS)]
 
 
 class Cadence(NamedTuple):
-    """How often a loop steps a scheduler. Both numbers are 0 if that is unknown."""
+    """How often a loop steps a scheduler. Both numbers are 0 if it has shown no cadence."""
 
     per_step: Annotated[int, msgspec.Meta(ge=0, le=2**20)] = 0
     per_epoch: Annotated[int, msgspec.Meta(ge=0, le=1)] = 0
+
+
+class Trained(NamedTuple):
+    """The parameters that a script trains."""
+
+    entries: Count
+    checksum: Count  # of their names
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
@@ -49,6 +56,11 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     missed_epochs: Annotated[Steps, Source.PUBLIC] = 0.0
     has_ended: Annotated[bool, Source.PUBLIC] = False
     attempt: Annotated[Stamp, Source.PUBLIC] = b""  # as in `ScriptRun`
+    phase: Annotated[Count, Source.PUBLIC] = 0  # the calls of `swarm.epochs` and `swarm.range` so far
+    phase_cadences: Annotated[
+        tuple[Cadence | None, ...], msgspec.Meta(max_length=MAX_SCHEDULERS), Source.PUBLIC
+    ] = ()  # since the last of these calls; None: the scheduler has stepped at other times
+    trained: Annotated[Trained | None, Source.PUBLIC] = None  # in the round before
 
     @property
     def has_whole_passes(self) -> bool:

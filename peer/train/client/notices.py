@@ -59,11 +59,16 @@ RISKY_MOMENTUM = Topic(
     "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",
 )
 RISKY_GROWTH = Topic("long rounds", "To mix after each epoch, use `murmuration swarm set method.max_growth 0`.")
-BEHIND = Topic("behind", "Write the loop as `for epoch in swarm.epochs(N)`, which skips the epochs that it has missed.")
+BEHIND = Topic("behind", "Loop over `swarm.epochs(N)` or `swarm.range(N)`, which skip what the site has missed.")
 BEHIND_IN_OLD_SWARM = Topic(
     "behind", "A new swarm lets it skip them: `murmuration swarm new NEW_DIR --from DIR --newest-edition`."
 )
 SCHEDULE_BEHIND = Topic("schedule", "List each scheduler in `keep`, and step it after each step or after each epoch.")
+NO_LONGER_TRAINED = Topic(
+    "trained parameters",
+    "A restart skips a line such as `if epoch == 2`. Make all optimizers before `join`, list them in `keep`, and "
+    "choose one in each epoch, as by `if epoch >= 2`.",
+)
 SHARED_BUFFERS = Topic(
     "shared buffers",
     "Ignore this if they are random. Compute a scale with murmuration.pooled_mean_std. To keep a buffer local, use "

@@ -2,10 +2,11 @@
 
     state   the script's number of steps, optimizer and schedule; one entry for each process that has a shard
     end     how far the script has ended (`ScriptEndRecord`)
+    encores an empty file, if a restarted script has failed before its first step (`Guidance.wants_encores`)
     run     the name of this attempt, if an earlier one has trained the model (`peer.core.versions.runs`)
     layout  the names and shapes of the exchanged tensors, and the local buffers of losses, for `export`
 
-The first three belong to one script with its arguments. A changed script keeps only the current model.
+The first four belong to one script with its arguments. A changed script keeps only the current model.
 
 The state folder has a copy of each layout under its hash. So a version stays readable without the trainer's folder.
 """
@@ -33,7 +34,7 @@ from peer.train.client.outcome import ScriptEndRecord
 
 FOLDER = "script"  # inside the trainer's folder
 LAYOUT = "layout"
-NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes the first three files
+NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes the first four files
 LAYOUT_COPIES = "layouts"  # beside the trainer's folder
 ATTEMPT_BYTES = 8
 
@@ -133,6 +134,7 @@ class ScriptFiles:
         name = script.hex()[:16]
         self._state, self.end = self.folder / f"{name}.state", self.folder / f"{name}.end"
         self._run = self.folder / f"{name}.run"
+        self.encores = self.folder / f"{name}.encores"
         self.attempt = b""  # changes each time that a script starts again with a trained model
 
     def open(self, *, has_checkpoint: bool) -> bool:
@@ -143,7 +145,7 @@ class ScriptFiles:
         with as_store_errors(self.folder):
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             is_new_run = (self.folder / NEW_RUN).exists()
-            own = (self._state, self.end, self._run) if has_checkpoint and not is_new_run else ()
+            own = (self._state, self.end, self._run, self.encores) if has_checkpoint and not is_new_run else ()
             kept = (self.folder / LAYOUT, self.folder / NEW_RUN, *own)
             removed = [path for path in self.folder.iterdir() if path not in kept]
             for path in removed:

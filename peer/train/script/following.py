@@ -16,9 +16,11 @@ from peer.config.protocols import traits_of
 from peer.core.lockstep import longest_pause_s
 from peer.core.versions.position import MAX_SCHEDULERS, Position
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM, SCHEDULE_BEHIND
-from peer.train.script.position.cursor import Guidance, Moves
+from peer.train.script.position.place import Guidance, Moves
+from peer.train.script.position.schedules import IDLE, Mark
 from peer.train.script.process import ScriptProcess
 from peer.train.script.round_length import RoundLength
+from peer.train.script.trained import TrainedWatch
 from peer.train.trainer.learner import Learner
 
 POST_WAIT_S = 10.0  # after a start or a gap, a post of another member has arrived by then
@@ -30,11 +32,11 @@ FAR_BEHIND = 0.1  # of the swarm's steps; so a site that is always too slow rest
 class Following:
     """Guides the loop in `process`. The caller keeps `swarm` up to date, and `on_post` gets this site's position."""
 
-    def __init__(self, learner: Learner, process: ScriptProcess, length: RoundLength) -> None:
+    def __init__(self, learner: Learner, process: ScriptProcess, length: RoundLength, trained: TrainedWatch) -> None:
         self.swarm: Position | None = None
         self.on_post: Callable[[Position], None] = lambda _: None
         self._learner, self._process, self._length = learner, process, length
-        self._cursor = process.state.cursor
+        self._cursor, self._trained = process.state.cursor, trained
         self._has_common_rounds = traits_of(learner.config.protocol).mixes_in_rounds
         self._may_jump = edition_of(learner.config).shares_position
         self._round: int | None = None  # of the current steps
@@ -42,6 +44,7 @@ class Following:
         self._gap_at: float | None = None  # None: this site is not behind
         self._goal: Position | None = None
         self._idle_rounds: set[int] = set()
+        self._has_named_schedule = False
 
     def sits_out(self) -> bool:
         """Return whether the loop must not begin yet, because the device will drop its model to catch up."""
@@ -68,6 +71,7 @@ class Following:
         if self._goal is not None and not guidance.pass_steps:
             guess = math.ceil(self._learner.oracle.num_samples / (self._length.batch_size or self._goal.batch_size))
             guidance = guidance._replace(pass_steps=guess, is_guess=True)
+        guidance = guidance._replace(wants_encores=self._process.state.wants_encores)
         if guidance != cursor.guidance:
             self._process.guide(guidance)
 
@@ -89,11 +93,14 @@ class Following:
         cursor, length = self._cursor, self._length
         cursor.place.pass_steps = length.known_epoch or length.own_epoch
         length.counts_epochs = self._may_jump and cursor.counts_epochs
-        length.shares_epochs = self._may_jump and cursor.moves is Moves.ALWAYS
+        length.shares_epochs = self._may_jump and cursor.moves is Moves.IN_EPOCHS
+        length.counts_steps = cursor.moves is Moves.IN_STEPS
         if cursor.moves is not Moves.NEVER:
             length.move_to(cursor.place.steps)
         if is_first and self._goal is not None:
             self._compare(self._goal)
+        if is_first and cursor.place.missed and not self._has_named_schedule:
+            self._check_schedules()
         if is_first and not length.turn and (self._goal is None or self._gap_at is None):
             self.on_post(self._position(cursor.place.steps - 1))
 
@@ -121,7 +128,11 @@ class Following:
             length.catch_up(goal_steps, turn=(self._round or 0) - goal.round)
         if not goal.pace or (lag <= 0 and not length.turn):
             self._gap_at = None
-        if cursor.place.missed and cursor.schedules.is_one_left_out:
+
+    def _check_schedules(self) -> None:
+        schedules = self._cursor.schedules
+        if schedules.is_one_left_out or None in schedules.seen(self._cursor.point, schedules.start):
+            self._has_named_schedule = True
             self._learner.on_notice(SCHEDULE_BEHIND, "The script has skipped steps, but a scheduler could not follow.")
 
     def _report_lag(self, lag: int) -> None:
@@ -136,7 +147,7 @@ class Following:
 
     def _position(self, steps: int) -> Position:
         cursor, length = self._cursor, self._length
-        cursor.schedules.learn(cursor.point)
+        schedules, point = cursor.schedules, cursor.point
         return Position(
             round=self._round or 0,
             steps=steps,
@@ -148,6 +159,9 @@ class Following:
             follows_rows=bool(length.follows_rows),
             batch_size=length.batch_size or self._learner.config.batch_size,
             accumulated=cursor.place.accumulated or 1,
-            cadences=tuple(cursor.schedules.cadences[:MAX_SCHEDULERS]),
+            cadences=tuple(one or IDLE for one in schedules.seen(point, Mark())[:MAX_SCHEDULERS]),
             missed_epochs=self.missed_epochs,
+            phase=cursor.num_phases,
+            phase_cadences=tuple(schedules.seen(point, schedules.start)[:MAX_SCHEDULERS]),
+            trained=self._trained.summary,
         )

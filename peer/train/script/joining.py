@@ -16,6 +16,7 @@ from peer.evaluation.metrics import name_of
 from peer.train.client.notices import LATER_JOIN
 from peer.train.client.script_socket import connect_to_daemon, take_socket_path
 from peer.train.hardware.defaults import own_defaults
+from peer.train.models.layout import unwrapped
 from peer.train.models.watch import trained_parameters
 from peer.train.script.adapters import adapter_of
 from peer.train.script.gloo import new_gloo_group
@@ -64,8 +65,8 @@ def join_swarm(
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_distributed():
         raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
     check_no_local_results()
-    state = LoopState(keep, averages, is_resumed=is_resumed)
     model = as_one_module(model)
+    state = LoopState(keep, averages, model=unwrapped(model), is_resumed=is_resumed)
     trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
     if is_distributed() and dist.get_rank() > 0:  # it ends when its connection to rank 0 does
         _sessions.append(FollowerSession(FollowerRank(model, evaluate, state, unfreezes)))

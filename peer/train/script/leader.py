@@ -3,6 +3,7 @@
     join     answers the daemon until it requests local steps, then returns to the script
     step     counts a step; after the last step of a round, it answers the daemon until the next round starts
     finish   answers without local steps until the model is final
+    stop     lets the script take one more step if its state is open, and then saves without that step
     exit     answers without local steps, if the daemon has not yet released the process
 
 So the script needs only one thread, and the daemon sees the same protocol as from `peer.train.trainer.worker`.
@@ -11,7 +12,6 @@ So the script needs only one thread, and the daemon sees the same protocol as fr
 from __future__ import annotations
 
 import contextlib
-import math
 import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -33,6 +33,7 @@ from peer.train.failures import describe_error, describe_exit
 from peer.train.script.lifecycle import NEXT, NO_STEP, Event, Lifecycle, Phase
 from peer.train.script.local_buffers import ConstantBuffers
 from peer.train.script.observer.interpreter import SignalWatch, at_exit, with_exit_code
+from peer.train.script.position.place import Guidance
 from peer.train.script.process import (
     RankCommand,
     ScriptProcess,
@@ -84,31 +85,32 @@ class LeaderSession(ScriptSession):
             self._stop()
         if self._life.phase is not Phase.LOOP:
             self._trainer.show(self._final)
-            self._site.broadcast(RankCommand.START)  # the script runs one step, and that `step` call ends it
+            self._site.guide(Guidance(is_over=True, has_loop_ended=self._end.has_loop_ended))
+            self._site.broadcast(RankCommand.START)  # the script runs an encore, or a step whose `step` call ends it
         self._may_unwind = True
         at_exit(self._at_exit)
 
-    def step(self, loss: Tensor | float = math.nan) -> None:
-        if self._pending is not None:
-            super().step()
-            self._count(self._pending, loss)
-        if self._life.phase is not Phase.LOOP:
-            self._leave_loop()
-            raise RoundsOver
-
     def finish(self) -> None:
-        command = self._pending
+        command, cursor = self._pending, self._state.cursor
+        cursor.encore.end()
         if command is not None:
             self._observe_averages()
             self._site.broadcast(RankCommand.GATHER)
-        if interruption := self._interruption():
+        interruption = self._interruption()
+        if isinstance(command, protocol.Close):
+            self._close_after_loop(command, is_interrupted=bool(interruption))
+        elif interruption:
             self._pending = None
             self._note(Event.SIGNAL_ENDS_LOOP, interruption)
         elif command is not None:
             if self._has_no_steps:
                 raise TrainerError(NO_STEP)
-            self._end_loop(command, is_current=True)
-            self._answer()
+            if self._has_skipped_whole_loop:
+                self._note_end_of_loop()
+                self._restart()
+            else:
+                self._end_loop(command, is_current=True)
+                self._answer()
         self._leave_loop()
 
     def notice(self, topic: Topic, says: str) -> None:
@@ -117,6 +119,26 @@ class LeaderSession(ScriptSession):
 
     def note_missed(self, what: str, error: str) -> None:
         self.notice(MISSED, f"This site has missed {what}: {error}.")
+
+    def _take_step(self, loss: Tensor | float) -> None:
+        if (command := self._pending) is not None:
+            super()._take_step(loss)
+            if isinstance(command, protocol.Close):
+                self._close(command)
+            else:
+                self._count(command, loss)
+                self._note_signal()
+        if self._life.phase is not Phase.LOOP:
+            self._leave_loop()
+            raise RoundsOver
+
+    def _drop_step(self) -> None:
+        super()._drop_step()
+        if self._pending is not None:
+            self._site.counter.forget()
+            self._state.trained = ()
+            with contextlib.suppress(InterruptedCommand):  # the next real step raises it again
+                self._channel.progress("training")
 
     def _showing_shared(self) -> AbstractContextManager[None]:
         return contextlib.nullcontext() if self._pending is None else self._site.showing(self._trainer.show)
@@ -129,12 +151,27 @@ class LeaderSession(ScriptSession):
         """A loop over rounds may be over before a late site joins."""
         return not self._state.steps and not self._state.counts_rounds
 
-    def _interruption(self) -> str:
-        """Note new signals, and return why the loop is unfinished if it ends now, or ""."""
-        steps, missed = self._state.steps, self._state.cursor.place.missed
+    @property
+    def _has_skipped_whole_loop(self) -> bool:
+        """Whether a loop that begins at `steps` has turned out empty. Only another start can give it an encore."""
+        cursor = self._state.cursor
+        return self._begins_at_steps and not (cursor.has_stepped or cursor.encore.num_dropped) and bool(cursor.steps)
+
+    def _note_signal(self) -> bool:
+        """Return whether a new one has come."""
         if name := self._signals.take():
-            self._life.note_signal(name, steps - missed, self._trainer.epoch_steps)
-        return self._life.interruption(steps, missed)
+            self._life.note_signal(name, self._state.steps - self._state.cursor.place.missed, self._trainer.epoch_steps)
+        return bool(name)
+
+    def _interruption(self, *, is_exiting: bool = False) -> str:
+        """Return why the script is unfinished if it ends now, or "".
+
+        An exhausted loop has finished. But without `with`, a signal after its last step may have cut the last lines.
+        """
+        cursor, is_new = self._state.cursor, self._note_signal()
+        if cursor.is_exhausted and not (is_exiting and is_new):
+            return ""
+        return self._life.interruption(cursor.place.steps, cursor.place.missed)
 
     def _count(self, command: protocol.Command, loss: Tensor | float) -> None:
         trainer = self._trainer
@@ -163,7 +200,6 @@ class LeaderSession(ScriptSession):
     def _collect(self) -> None:
         """Give the trainer the model after the script's steps."""
         self._is_ahead = False
-        self._interruption()
         if self._watch:
             self._watch.note_trained()
         self._site.broadcast(RankCommand.GATHER)
@@ -195,10 +231,18 @@ class LeaderSession(ScriptSession):
         if not (traits_of(config.protocol).all_members_train or config.total_rounds or config.has_versions):
             self._note(Event.MODEL_IS_FINAL)  # no final model will come
 
+    def _note_end_of_loop(self) -> None:
+        """Record the end in a process that must stop. The next one waits for the final model."""
+        self._site.broadcast(RankCommand.ACCEPT_STEPS)
+        self._trainer.end_loop()
+        self._note(Event.LOOP_ENDS)
+
     def _leave_loop(self) -> None:
         """Give all processes of the script the final model, which discards any step since the last round."""
         if self._life.phase is Phase.STOPPED:
             self._stop()
+        self._state.cursor.leave()
+        self._signals.take()  # only later ones interrupt the last lines
         if self._life.phase is not Phase.INTERRUPTED:
             self._trainer.show(self._final)
         self._site.broadcast(RankCommand.OVER)
@@ -211,8 +255,8 @@ class LeaderSession(ScriptSession):
         while self._life.answers_daemon:
             command = next(self._commands, None) or leave()
             if isinstance(command, protocol.Close):
-                self._service.close()
-                self._part(command, Event.STOP)
+                if not self._begin_last_step(command):
+                    self._close(command)
                 return
             is_light = isinstance(command, protocol.RunRequest) and not self._trainer.needs_model(command.request)
             if self._is_ahead and not is_light:
@@ -227,6 +271,25 @@ class LeaderSession(ScriptSession):
                 case protocol.Release() if self._service.attempt(command, self._save_for_stand_in):
                     self._part(command, Event.RELEASE)
         self._state.round = self._trainer.learner.cycle
+
+    def _begin_last_step(self, command: protocol.Close) -> bool:
+        """Return True if the lines after the script's last `swarm.step` must run before it is saved."""
+        is_in_loop = self._life.phase is Phase.LOOP and self._service.trainer is not None
+        return is_in_loop and self._trainer.begin_last_step() and self._start_steps(command)
+
+    def _close(self, command: protocol.Close, *, saves: bool = True) -> None:
+        if self._pending is not None:
+            self._pending = None
+            self._trainer.drop_last_step()
+        if saves:
+            self._service.close()
+        self._part(command, Event.STOP)
+
+    def _close_after_loop(self, command: protocol.Close, *, is_interrupted: bool) -> None:
+        """The script has left its loop instead of that step. An open state must not replace the last checkpoint."""
+        if not is_interrupted:
+            self._note_end_of_loop()
+        self._close(command, saves=not (is_interrupted and self._state.is_open))
 
     def _end_training(self, *, awaits_version: bool) -> None:
         self._checkpoint()
@@ -299,17 +362,24 @@ class LeaderSession(ScriptSession):
     def _exit(self, code: int | None, error: BaseException | None) -> None:
         """Judge the script's end. Keep answering unless the loop has failed, because a version needs its figures."""
         command, is_in_loop = self._pending, not self._life.has_begun_last_lines
-        failure = self._failure or self._interruption()
+        failure = self._failure or self._interruption(is_exiting=True)
         if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
             failure = describe_error(error)
         elif code and not is_in_loop:
             failure = f"the script {describe_exit(code)}"
         elif is_in_loop and not (code or failure) and self._has_no_steps:
             failure = NO_STEP
+        self._state.cursor.encore.end()
+        if isinstance(command, protocol.Close):
+            self._site = self._site.alone()
+            self._close_after_loop(command, is_interrupted=code != 0 or bool(failure))
+            return
         if code is None and not failure:
             self._leave_unjudged()
             return
         has_failed = code or failure or (is_in_loop and command is None)
+        if code and is_in_loop and self._saved and self._state.steps and not self._state.cursor.has_stepped:
+            self._saved.request_encores()
         self._note(Event.FAILS if has_failed else Event.EXITS, failure)
         if self._life.phase is not Phase.SERVING:
             return

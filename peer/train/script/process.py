@@ -13,12 +13,12 @@ from torch.nn.parallel import DistributedDataParallel
 from aggregation.param_space import ParamSpace
 from peer.errors import TrainerError
 from peer.train.hardware.defaults import script_defaults
-from peer.train.models.layout import local_part, unwrapped
-from peer.train.models.modes import evaluating, rewriting
-from peer.train.models.watch import trained_parameters
+from peer.train.models.layout import unwrapped
+from peer.train.models.modes import evaluating
+from peer.train.script.copies import SavedWeights
 from peer.train.script.observer.batches import SampleCounter
 from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.position.cursor import Guidance
+from peer.train.script.position.place import Guidance
 from peer.train.script.script import Evaluate
 from peer.train.script.sharpness import Ball, SecondGradient
 from peer.train.script.state import LoopState
@@ -162,20 +162,6 @@ def unwrap_model(model: nn.Module) -> nn.Module:
             model = compiled
         else:
             return model
-
-
-class SavedWeights:
-    """A copy in main memory of the tensors that training changes in `model`, or of their local shards."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._model = model
-        self._tensors = [*trained_parameters(model), *model.buffers()]
-        self._values = [local_part(tensor).to("cpu", copy=True) for tensor in self._tensors]
-
-    def restore(self) -> None:
-        with rewriting(self._model):
-            for tensor, values in zip(self._tensors, self._values, strict=True):
-                local_part(tensor).copy_(values)
 
 
 @contextmanager

@@ -21,15 +21,15 @@ from peer.train.models.modes import evaluating, rewriting
 from peer.train.models.replica import replica_of
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
+from peer.train.script.copies import SavedWeights
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.master_weights import MasterWeights
 from peer.train.script.observer.batches import SampleCounter
 from peer.train.script.observer.interpreter import at_exit
 from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.position.cursor import Guidance
+from peer.train.script.position.place import Guidance
 from peer.train.script.process import (
     RankCommand,
-    SavedWeights,
     ScriptProcess,
     run_locally,
     sharpened,

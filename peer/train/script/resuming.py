@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -46,23 +47,30 @@ class SavedLoop:
                     site.load_states(states)
         except Exception as error:  # a damaged file, or another optimizer
             notice("script_not_resumed", f"{files.folder}: {describe_error(error)}; the script starts at step 0")
-        self._steps, self.end = site.state.steps, files.read_end(config.total_rounds)
+        self._revision, self.end = site.state.revision, files.read_end(config.total_rounds)
+        site.state.wants_encores = files.encores.exists()
         if self.end.has_exited:
             site.state.cursor.place.steps = self.end.steps  # the saved state may be older
             sys.stdout.write("This script has finished before. To train again, change it or use `run --new-run`.\n")
 
+    def request_encores(self) -> None:
+        """Note that the restarted script has failed before a step, perhaps by reading a variable of an empty loop."""
+        with contextlib.suppress(OSError):
+            self.files.encores.touch()
+
     def copy(self, end: ScriptEndRecord, *, with_state: bool) -> Callable[[], None]:
         """Copy the script's state for a checkpoint of the model. Return the function that writes it, in any thread."""
+        revision = self._site.state.revision
         with heartbeats(self._heartbeat, "saving"):
-            states = self._site.dump_states() if with_state and end.steps != self._steps else []
+            states = self._site.dump_states() if with_state and revision != self._revision else []
             layout = replace(self._layout, losses=self._loss_file()) if with_state else self._layout
-        return partial(self._write, states, layout, end)
+        return partial(self._write, states, revision, layout, end)
 
-    def _write(self, states: list[bytes], layout: ScriptLayout, end: ScriptEndRecord) -> None:
+    def _write(self, states: list[bytes], revision: int, layout: ScriptLayout, end: ScriptEndRecord) -> None:
         try:
             if states:
                 self.files.write_states(states)
-                self._steps = end.steps
+                self._revision = revision
             is_news = end != self.end and not self.end.has_exited
             if is_news and (end.has_loop_ended or end.has_exited or end.has_failed):
                 self.files.write_end(end)

@@ -34,6 +34,7 @@ class RoundLength:
     def __init__(self, learner: Learner, script: Script, counter: SampleCounter) -> None:
         self.some_have_ended = False  # the script of a neighbour
         self.counts_epochs = False  # the loop has shown that
+        self.counts_steps = False  # the loop is over `swarm.range`
         self.shares_epochs = False  # the loop is over `swarm.epochs`, so no setting gives all sites the same steps
         self._learner = learner
         self._script = script
@@ -198,8 +199,8 @@ class RoundLength:
         config, script = self._learner.config, self._script
         if script.by_epochs is not None:
             return script.by_epochs
-        if self.shares_epochs:
-            return True
+        if self.shares_epochs or self.counts_steps:
+            return self.shares_epochs
         is_fixed = config.local_steps or config.site_weights == "equal"
         may_count_steps = self.some_have_ended and not self.counts_epochs
         return not (is_fixed or may_count_steps or traits_of(config.protocol).is_asynchronous)

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from types import TracebackType
+from types import CodeType, TracebackType
 from typing import NoReturn, Self, TypeVar
 
 from torch import Tensor
@@ -18,7 +19,7 @@ from torch import Tensor
 from peer.errors import TrainerError
 from peer.train.script.moving_average import MovingAverage, following
 from peer.train.script.observer.source import loop_start
-from peer.train.script.position.cursor import Moves
+from peer.train.script.position.loaders import Batches
 from peer.train.script.process import RankCommand
 from peer.train.script.ranks import FollowerRank
 from peer.train.script.state import LoopState
@@ -38,30 +39,48 @@ class ScriptSession:
         self._state = state
         self._shows_shared = False
         self._may_unwind = self._is_stopped = False
+        self._readers: set[tuple[CodeType, int]] = set()  # the places in the script that have read `steps`
+        self._begins_at_steps = False  # its loop
 
     @property
     def steps(self) -> int:
         """The number of calls of `step` so far, also before a restart. A loop that begins here skips missed steps."""
         cursor = self._state.cursor
-        may_move = cursor.guidance is not None and cursor.moves is Moves.NEVER and not cursor.has_stepped
-        if may_move and (loop := loop_start(depth=1)) is not None:
-            cursor.start(loop.epoch_steps, repeats_epoch=True)
-        return self._state.steps
+        if cursor.may_start:
+            frame = sys._getframe(1)
+            if (reader := (frame.f_code, frame.f_lasti)) not in self._readers:
+                self._readers.add(reader)
+                if (loop := loop_start(depth=1)) is not None:
+                    self._begins_at_steps = True
+                    cursor.start(loop.epoch_steps, repeats_epoch=True)
+                cursor.prevent_empty_loop()
+        return cursor.steps
 
     def epochs(self, number: int) -> Iterator[int]:
         """Count like `range(number)`, without the epochs that are done, or that this site has missed."""
-        if not hasattr(number, "__index__") or number < 0:
-            raise TrainerError(f"swarm.epochs needs the number of epochs, not {number!r}")
-        return self._state.cursor.epochs(int(number))
+        return self._state.cursor.epochs(_checked(number, "swarm.epochs needs the number of epochs"))
 
-    def batches(self, loader: Iterable[T]) -> Iterator[T]:
-        """Yield the training batches of an epoch of `epochs`, without those that are done or missed."""
-        return self._state.cursor.batches(loader)
+    def range(self, number: int) -> Iterator[int]:
+        """Count like `range(number)`, without the steps that are done, or that this site has missed."""
+        return self._state.cursor.numbers(_checked(number, "swarm.range needs the number of steps"))
+
+    def batches(self, loader: Iterable[T]) -> Batches[T]:
+        """Yield the training batches of an epoch of `epochs`, without those that are done or missed.
+
+        The iterator has the length of a whole epoch, and the loader's attributes, such as `dataset`.
+        """
+        cursor = self._state.cursor
+        return Batches(loader, cursor.batches, lambda: cursor.num_epochs_begun)
+
+    @property
+    def saved_steps(self) -> int:
+        """For the callbacks: `steps`, without a move of the loop."""
+        return self._state.steps
 
     def skip_missed(self, epoch_steps: int | None = None, resumed_steps: int = 0) -> int:
         """For the callbacks: skip the missed steps, or whole epochs of them, and return the steps of the loop."""
         cursor = self._state.cursor
-        if cursor.guidance is None or cursor.has_stepped:
+        if cursor.guidance is None or cursor.guidance.is_over or cursor.has_stepped:
             return resumed_steps or cursor.place.steps
         cursor.place.steps = resumed_steps or cursor.place.steps
         cursor.start(epoch_steps, repeats_epoch=False)
@@ -76,12 +95,21 @@ class ScriptSession:
         self._state.counts_rounds = self._state.round > 0
         return self._state.round
 
-    def step(self, loss: Tensor | float = math.nan) -> None:  # noqa: ARG002  subclasses report it
+    def step(self, loss: Tensor | float = math.nan) -> None:
         """Call this after each step of the optimizer and its schedule, with the loss of the batch."""
         if self._shows_shared:
             raise TrainerError("swarm.step was called inside `with swarm.shared()`, whose end would undo the step")
-        self._state.cursor.step()
+        if self._state.cursor.encore.steps:
+            self._drop_step()
+        else:
+            self._take_step(loss)
+
+    def _take_step(self, loss: Tensor | float) -> None:  # noqa: ARG002  subclasses report it
+        self._state.step()
         self._observe_averages()
+
+    def _drop_step(self) -> None:
+        self._state.cursor.encore.drop_step()
 
     @property
     def is_fitted(self) -> bool:
@@ -166,13 +194,14 @@ class FollowerSession(ScriptSession):
         self._follow()
         self._may_unwind = True
 
-    def step(self, loss: Tensor | float = math.nan) -> None:
-        super().step(loss)  # only the loss of rank 0 is reported
+    def _take_step(self, loss: Tensor | float) -> None:
+        super()._take_step(loss)  # only the loss of rank 0 is reported
         self._follow()
         if self._is_over:
             raise RoundsOver
 
     def finish(self) -> None:
+        self._state.cursor.leave()
         self._observe_averages()
         self._follow()
 
@@ -187,3 +216,9 @@ class FollowerSession(ScriptSession):
             self._is_over = command is RankCommand.OVER
             if command is not RankCommand.CONTINUE:
                 self._note_mix()
+
+
+def _checked(number: int, need: str) -> int:
+    if not hasattr(number, "__index__") or number < 0:
+        raise TrainerError(f"{need}, not {number!r}")
+    return int(number)

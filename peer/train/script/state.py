@@ -1,22 +1,31 @@
-"""The state that one process of a script needs to resume, besides the model. Imports torch."""
+"""The state that one process of a script needs to resume, besides the model. Imports torch.
+
+The lines after `swarm.step` belong to that step: they may step a scheduler, or unfreeze a layer after an epoch. So the
+state of a round's start is *open* at first. It is copied again when the loop asks for its next turn. If the loop gets
+no turns from us, only the hyperparameters are recorded again, just before the optimizer's next step.
+"""
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import io
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
-from torch import Tensor
+from torch import nn
 
-from peer.train.failures import Attempt
 from peer.train.hardware.defaults import script_defaults
+from peer.train.oracles.base import ignore
+from peer.train.script.copies import copied
+from peer.train.script.hyperparameters import Hyperparameters
 from peer.train.script.moving_average import MovingAverage
-from peer.train.script.position.cursor import Cursor, Place
-
-MAX_COPIED = 5_000_000  # entries of one object; Adam has two for each parameter
+from peer.train.script.observer.optimizers import watch_steps
+from peer.train.script.position.cursor import Cursor
+from peer.train.script.position.place import Place
+from peer.train.script.position.schedules import Mark
 
 
 @runtime_checkable
@@ -28,66 +37,159 @@ class Stateful(Protocol):
     def load_state_dict(self, state: Any, /) -> Any: ...
 
 
+class _Moment(NamedTuple):
+    """All that is saved. Releases before 0.10.0 saved only the first two fields."""
+
+    place: Place
+    states: list[Any] | None  # None: the script has had no step, so its objects may have no state
+    hyperparameters: Hyperparameters | None = None
+    at_next_step: Hyperparameters | None = None
+    at_epoch_start: Hyperparameters | None = None
+    phase_start: Mark = Mark()
+    unfinished_loaders: tuple[int, ...] = ()
+    trained: tuple[str, ...] = ()
+
+    def dumped(self) -> bytes:
+        """The file names none of our classes, so they can move."""
+        place, states, *records = self
+        plain = [None if one is None else tuple(one) for one in records]
+        file = io.BytesIO()
+        torch.save((place.steps, states, dataclasses.asdict(place), *plain), file)
+        return file.getvalue()
+
+    @classmethod
+    def loaded(cls, dumped: bytes) -> _Moment:
+        # Schedules save more than tensors. This device has written the bytes itself.
+        steps, states, *rest = torch.load(io.BytesIO(dumped), map_location="cpu", weights_only=False)
+        if len(rest) < 2:  # releases before 0.9.0 saved only the steps
+            return cls(Place(**rest[0]) if rest else Place(steps), states)
+        place, *records, phase_start, loaders, trained = rest
+        now, at_next_step, at_epoch_start = (one and Hyperparameters(*one) for one in records)
+        return cls(Place(**place), states, now, at_next_step, at_epoch_start, Mark(*phase_start), loaders, trained)
+
+
 class LoopState:
-    """The place in the loop, and `parts`. With `is_resumed`, a library has loaded its own checkpoint into those."""
+    """The place in the loop on `model`, and `parts`. With `is_resumed`, a library has loaded its own checkpoint."""
 
     def __init__(
-        self, parts: Sequence[Stateful] = (), averages: Sequence[MovingAverage] = (), *, is_resumed: bool = False
+        self,
+        parts: Sequence[Stateful] = (),
+        averages: Sequence[MovingAverage] = (),
+        *,
+        model: nn.Module | None = None,
+        is_resumed: bool = False,
     ) -> None:
         self.parts = [*parts, *averages]
         self.averages = list(averages)
-        self.cursor = Cursor(parts)
+        self.cursor = Cursor(model, parts, self._before_turn, self._hold)
         self.round = 0  # finished rounds, or cycles with pieces; the trainer saves it
         self.counts_rounds = False  # the script has read a `round` above 0
         self.is_fitted = False  # `method.script_fit` is on
+        self.trained: tuple[str, ...] = ()  # the names of the parameters that the last round has trained
+        self.wants_encores = False  # as in `Guidance`; only rank 0 knows it
+        self.revision = 0  # grows whenever the result of `dump` may change
         self._is_resumed = is_resumed
-        self._at_start: tuple[Place, list[Any]] | None = None  # of the steps that the trainer's model lacks
+        self._has_states = False  # the parts have loaded some
+        self._loaded: bytes | None = None  # until the first step
+        self._at_start: _Moment | bytes | None = None  # of the steps that the trainer's model lacks
+        self._is_open = False
+        self._thread = threading.get_ident()  # of the last step
+        if model is not None:
+            watch_steps(self)
 
     @property
     def steps(self) -> int:
         return self.cursor.place.steps
 
+    @property
+    def is_open(self) -> bool:
+        """Whether `dump` would lack the effect of the lines after the last `swarm.step`."""
+        return self._is_open if self._at_start is not None else self.cursor.has_stepped
+
+    def step(self) -> None:
+        self.cursor.step()
+        self.revision += 1
+        self._is_open, self._loaded = False, None
+        self._thread = threading.get_ident()
+
     def begin_steps(self) -> None:
         """Let `dump` return the present state until `accept_steps`, because a stop drops these steps from the model."""
-        with script_defaults():
-            self._at_start = dataclasses.replace(self.cursor.place), [_copied(one.state_dict()) for one in self.parts]
+        self._at_start = self._loaded or self._moment(copied)
+        self._is_open = self.cursor.has_stepped
 
     def accept_steps(self) -> None:
-        self._at_start = None
+        self._at_start, self._loaded, self._is_open = None, None, False
+        self.revision += 1
 
     def dump(self) -> bytes:
-        file = io.BytesIO()
+        moment = self._at_start or self._loaded or self._moment(lambda state: state)
         with script_defaults():
-            place, states = self._at_start or (self.cursor.place, [part.state_dict() for part in self.parts])
-            torch.save((place.steps, states, dataclasses.asdict(place)), file)
-        return file.getvalue()
+            return moment if isinstance(moment, bytes) else moment.dumped()
 
     def load(self, dumped: bytes) -> None:
-        # Schedules save more than tensors. This device has written the bytes itself.
-        steps, states, *place = torch.load(io.BytesIO(dumped), map_location="cpu", weights_only=False)
-        num_saved = max(len(states), len(self.parts) - len(self.averages))  # releases before 0.8.0 saved no averages
-        if not self._is_resumed:
+        moment, cursor = _Moment.loaded(dumped), self.cursor
+        if moment.states is not None and not self._is_resumed:
+            self._restore(moment)
+            cursor.saved = moment.at_next_step or moment.hyperparameters
+            cursor.for_next_step = moment.at_next_step
+            cursor.schedules.start, cursor.at_epoch_start = moment.phase_start, moment.at_epoch_start
+            cursor.loaders.unfinished = set(moment.unfinished_loaders)
+        cursor.place, self.trained, self._loaded = moment.place, moment.trained, dumped
+        self._has_states = moment.states is not None
+
+    def before_optimizer_step(self) -> None:
+        """Record the hyperparameters of an open state."""
+        self.cursor.before_optimizer_step()
+        if self._is_open and isinstance(moment := self._at_start, _Moment) and moment.at_next_step is None:
+            place = dataclasses.replace(moment.place, is_complete=True)
+            self._at_start = moment._replace(place=place, at_next_step=self.cursor.recorder.record())
+
+    def _restore(self, moment: _Moment) -> None:
+        recorder = self.cursor.recorder
+        if moment.hyperparameters is not None:
+            recorder.restore_groups(moment.hyperparameters)
+        if (states := moment.states) is not None:
+            num_saved = max(
+                len(states), len(self.parts) - len(self.averages)
+            )  # releases before 0.8.0 saved no averages
             for part, state in zip(self.parts[:num_saved], states, strict=True):
                 part.load_state_dict(state)
+        if (record := moment.at_next_step or moment.hyperparameters) is not None:
+            recorder.restore(record)
+        else:
             self.cursor.schedules.restore_rates()
-        self.cursor.place = Place(**place[0]) if place else Place(steps)  # releases before 0.9.0 saved only the steps
 
+    def _hold(self) -> Callable[[], None]:
+        """Prepare an encore, and return the function that undoes it."""
+        moment = self._moment(copied)._replace(hyperparameters=self.cursor.recorder.record())
+        self.cursor.schedules.make_room()
+        return partial(self._restore, moment)
 
-def tensors_in(state: object) -> Iterator[Tensor]:
-    """Yield the tensors in nested dictionaries and lists."""
-    if isinstance(state, Tensor):
-        yield state
-    elif isinstance(state, Mapping | list | tuple):
-        for value in state.values() if isinstance(state, Mapping) else state:
-            yield from tensors_in(value)
+    def _moment(self, copy: Callable[[Any], Any]) -> _Moment:
+        cursor = self.cursor
+        place = dataclasses.replace(cursor.place)
+        if not (self._has_states or cursor.has_stepped or cursor.encore.num_dropped):
+            return _Moment(place, None)
+        with script_defaults():
+            return _Moment(
+                place,
+                [copy(one.state_dict()) for one in self.parts],
+                cursor.recorder.record(),
+                at_epoch_start=cursor.at_epoch_start,
+                phase_start=cursor.schedules.start,
+                unfinished_loaders=tuple(cursor.loaders.unfinished),
+                trained=self.trained,
+            )
 
+    def _before_turn(self) -> Callable[[], None]:
+        """A thread that fetches batches ahead is at no certain point of the loop."""
+        if not self._is_open or threading.get_ident() != self._thread:
+            return ignore
+        for average in self.averages:  # an update since the mix has had the swarm's weights
+            average.accept()
+            average.restart_samples()
+        return partial(self._complete, self._moment(copied))
 
-def _copied(state: Any) -> Any:
-    """Return a copy. It shares sharded and quantized tensors, and all but the counters of a large state."""
-    shared = {id(one): one for one in tensors_in(state)}
-    plain = [one for one in shared.values() if type(one) is Tensor]
-    is_large = sum(one.numel() for one in plain) > MAX_COPIED
-    copies = {id(one): one.detach().clone() for one in plain if one.numel() == 1 or not is_large}
-    with Attempt():  # some objects can be saved, but not copied
-        return copy.deepcopy(state, shared | copies)
-    return state
+    def _complete(self, moment: _Moment) -> None:
+        moment.place.is_complete = True
+        self._at_start, self._is_open = moment, False

@@ -37,6 +37,7 @@ from peer.train.script.round_length import RoundLength
 from peer.train.script.script import Script
 from peer.train.script.sharpness import Ball
 from peer.train.script.squares import ScriptSquares
+from peer.train.script.trained import TrainedWatch
 from peer.train.tensors import norm
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.learner import Learner
@@ -83,10 +84,12 @@ class ScriptSteps(LocalSteps):
     ) -> None:
         self.loop = cast(ScriptLoop, learner.oracle)
         self.length = length
-        self.following = Following(learner, process, length)
+        self._trained = TrainedWatch(process, learner.on_notice)
+        self.following = Following(learner, process, length, self._trained)
         self.squares = ScriptSquares(learner, process)
         self.optimizers = process.optimizers.facts()  # after the newest round with steps
         self.has_loop_ended = False
+        self.has_saved_open_state = False
         self.result: Tensor | None = None  # the model [D] for the script's last lines, if that is not the trainer's
         self._running_since = time.monotonic()  # the script's loop, without its stops in this round
         self._loop_s = 0.0  # the time of its steps in this round
@@ -169,6 +172,7 @@ class ScriptSteps(LocalSteps):
         # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
         loop.sum_of_losses = loop.sum_of_losses + (loss.detach() if isinstance(loss, Tensor) else loss)
         self.length.count(passes=2 if second is not None and second.was_used else 1)
+        self._trained.note_step(loop.num_steps)
         self.following.note_step(is_first=loop.num_steps == 1)
         self._learner.on_step("training", loop.num_steps, self.length.steps_of_turn)
 
@@ -225,7 +229,7 @@ class ScriptSteps(LocalSteps):
         if not is_new:
             return saved or (writer.status() if self.has_loop_ended else None)
         if is_large_script(self._learner) and not self.has_loop_ended:
-            writer.then(self._on_checkpoint())  # the script's files must not be ahead of the model
+            writer.then(self.copy_state())  # the script's files must not be ahead of the model
             return saved
         if self._script.has_parts or self.has_loop_ended:
             saved = writer.settled() or saved
@@ -233,8 +237,13 @@ class ScriptSteps(LocalSteps):
             self.closed()
         return saved
 
+    def copy_state(self) -> Callable[[], None]:
+        """Copy the script's state, and return the function that writes the copy."""
+        self.has_saved_open_state = self._process.state.is_open
+        return self._on_checkpoint()
+
     def closed(self) -> None:
-        write = self._on_checkpoint()
+        write = self.copy_state()
         with heartbeats(self._learner.heartbeat, "saving"):
             write()
 
@@ -287,6 +296,7 @@ class ScriptSteps(LocalSteps):
     def _note_round(self, store: Store, loss: float) -> None:
         direction = self.loop.direction
         self.optimizers = self._process.optimizers.facts()
+        self._trained.note_round()
         self.loop.is_trained = True
         self.loop.statistics.note_trained()
         direction.note_loss(loss)

@@ -68,6 +68,7 @@ from peer.train.script.parts.divergence import Divergence
 from peer.train.script.parts.early_end import EarlyEnd
 from peer.train.script.parts.lean_checkpoints import LeanCheckpoints
 from peer.train.script.parts.median_statistics import MedianStatistics
+from peer.train.script.parts.open_state import OpenState
 from peer.train.script.parts.pieces import ScriptInPieces
 from peer.train.script.parts.random_start import StartCheck
 from peer.train.script.parts.result_check import ResultCheck
@@ -141,6 +142,7 @@ class ScriptTrainer:
                 Divergence,
                 CheckpointPlan,
                 LeanCheckpoints,
+                partial(OpenState, process=process, has_later_lines=not script.is_client),
                 *self._own_parts(),
             ],
             on_progress=on_progress,
@@ -149,6 +151,7 @@ class ScriptTrainer:
         self.learner = self.trainer.learner
         self._steps = self.trainer.part(ScriptSteps)
         self._loop = self._steps.loop
+        self._open_state = self.trainer.part(OpenState)
         self.following = self._steps.following
         self._is_hurried = is_hurried
         self._background = Background()
@@ -320,6 +323,8 @@ class ScriptTrainer:
         """Count an optimizer step, and return whether the trainer needs the model now. `on_progress` may raise."""
         steps = self._steps
         steps.count(loss)
+        if self._loop.num_steps == 1:
+            self._open_state.after_first_step()
         if steps.are_done or self._background.has_answer:
             return True
         return self._slice_ends_at is not None and (time.monotonic() >= self._slice_ends_at or self._is_hurried())
@@ -338,6 +343,16 @@ class ScriptTrainer:
             self._steps.restarted()
         self.trainer.interrupt()
         self.trainer.undo_steps()
+
+    @own_defaults()
+    def begin_last_step(self) -> bool:
+        """Return whether the script must take one more step before a stop, and load the model for it."""
+        self._background.wait()
+        return self._open_state.begin_last_step()
+
+    @own_defaults()
+    def drop_last_step(self) -> None:
+        self._open_state.drop_last_step()
 
     @own_defaults()
     def show(self, final: Tensor | None = None) -> None:

@@ -53,6 +53,10 @@ class Part:
         """Complete the answer to a request that has ended a gossip step."""
         return mixed
 
+    def defers_checkpoint(self) -> bool:
+        """Return whether the part will write the checkpoint that is due now, during the next local steps."""
+        return False
+
     def interrupt(self) -> None:
         """Drop unfinished local steps, because their settings, their data or their module will change."""
 

@@ -190,7 +190,7 @@ class Trainer:
         """Start a checkpoint if one is due. Return the result of the newest complete one, unless it was returned."""
         with self.saver.stops:
             saved = self.saver.settled()
-            is_due = self.saver.is_due
+            is_due = self.saver.is_due and not any(part.defers_checkpoint() for part in self._parts)
             if is_due:
                 saved = self.saver.start_saving() or saved
             return self.steps.saving(self.saver.writer, saved, is_new=is_due)
@@ -299,6 +299,11 @@ class Trainer:
         if self._before is None and not self.learner.turns.has_pieces:
             self._before = self.saver.copy_before_steps()
             self.steps.before_steps(self._before)
+
+    @property
+    def before_steps(self) -> TrainerState | None:
+        """The copy of `prepare_steps`, until the steps are done."""
+        return self._before
 
     def undo_steps(self) -> None:
         """Return to the state of `prepare_steps`, unless the steps are done."""

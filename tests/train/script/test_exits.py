@@ -18,7 +18,8 @@ def main(code):
     return code
 
 signals, temporary = SignalWatch(), tempfile.NamedTemporaryFile()
-signal.signal(signal.SIGHUP, lambda *_: None)
+for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGCHLD, signal.SIGALRM):
+    signal.signal(number, lambda *_: None)
 child = multiprocessing.get_context("fork").Process(target=signal.raise_signal, args=[signal.SIGHUP])
 child.start()
 child.join()
@@ -35,6 +36,9 @@ atexit.register(os.write, 2, b"handler")
         ("raise SystemExit(main('no data'))", "1 True"),
         ("1 / main(0)", "1 True"),
         ("signal.raise_signal(main(signal.SIGHUP))", "0 True SIGHUP"),
+        ("signal.raise_signal(main(signal.SIGUSR1))", "0 True SIGUSR1"),
+        ("signal.raise_signal(main(signal.SIGALRM))", "0 True SIGALRM"),
+        ("signal.alarm(main(99)); signal.raise_signal(signal.SIGALRM)", "0 True"),
     ],
 )
 def test_an_exit_handler_learns_the_code_without_any_effect(line, seen):

@@ -58,6 +58,13 @@ def from_a_step(swarm, loader, step, end_epoch):
             end_epoch()
 
 
+def by_range(swarm, loader, step, end_epoch):
+    for number in swarm.range(EPOCHS * len(loader)):
+        yield step(*divmod(number, len(loader)))
+        if (number + 1) % len(loader) == 0:
+            end_epoch()
+
+
 def only_reading(swarm, loader, step, end_epoch):
     assert swarm.steps // len(loader) == 0
     for epoch in range(EPOCHS):
@@ -106,9 +113,10 @@ class Site:
             on_notice=lambda topic, _: self.notices.append(topic),
         )
         counter = SimpleNamespace(stop=lambda: SimpleNamespace(samples=1, batches=1))
-        self.length = RoundLength(learner, Script(None, len(self.loader), batch_size=1), counter)
+        script = Script(None, len(self.loader), batch_size=1, by_epochs=self.loop is by_range or None)
+        self.length = RoundLength(learner, script, counter)
         process = SimpleNamespace(state=self.state, guide=lambda given: setattr(self.state.cursor, "guidance", given))
-        self.following = Following(learner, process, self.length)
+        self.following = Following(learner, process, self.length, SimpleNamespace(summary=None))
         self.following.on_post = self.publish
         self.life, self.swarm = Lifecycle(self.end), ScriptSession(self.state)
         self.steps = self.loop(self.swarm, self.loader, self.step, self.schedulers[1].step)
@@ -118,12 +126,18 @@ class Site:
             self.post = position
 
     def step(self, epoch, batch):
+        """Return whether the step counts."""
+        if self.state.cursor.encore.steps:
+            self.schedulers[0].step()
+            self.swarm.step()
+            return False
         number = epoch * len(self.loader) + batch
         found = [one.optimizer.param_groups[0]["lr"] for one in self.schedulers]
         assert (self.state.steps, found) == (number, pytest.approx([self.rates[0][number], self.rates[1][epoch]]))
         self.taken.append(number)
         self.schedulers[0].step()
         self.swarm.step()
+        return True
 
     def save(self):
         self.saved, self.end = self.state.dump(), self.life.record(self.state.steps, 0)
@@ -145,7 +159,7 @@ class Site:
             self.interrupt(Event.STOP)
             self.train(round, swarm)
             return
-        for number, _ in enumerate(self.steps, start=1):
+        for number, _ in enumerate(filter(None, self.steps), start=1):
             self.last_round = round
             self.length.count()
             self.following.note_step(is_first=number == 1)
@@ -168,7 +182,7 @@ def play(steady, site, rounds, absent=()):
             site.train(round, steady.post)
 
 
-@pytest.mark.parametrize("loop", [by_epochs_and_batches, by_epochs, from_an_epoch, from_a_step])
+@pytest.mark.parametrize("loop", [by_epochs_and_batches, by_epochs, from_an_epoch, from_a_step, by_range])
 @pytest.mark.parametrize("round_steps", [3, 5, TYPICAL, 2 * TYPICAL])
 def test_after_any_faults_each_step_has_its_rate_and_the_loops_end_together(loop, round_steps):
     for seed in range(6):
@@ -191,7 +205,7 @@ def test_after_any_faults_each_step_has_its_rate_and_the_loops_end_together(loop
         assert steady.taken == list(range(EPOCHS * len(steady.loader))), seed
         assert {site.life.phase for site in sites} == {Phase.WAITING}, seed
         for site in others:
-            if loop is by_epochs_and_batches:
+            if loop in (by_epochs_and_batches, by_range):
                 assert site.last_round <= steady.last_round, seed
             assert site.last_round <= max(steady.last_round, back_at[site]) + TYPICAL // round_steps + 1, seed
 
@@ -248,9 +262,10 @@ def test_a_scheduler_from_the_scripts_own_checkpoint_does_not_move():
 
 
 def test_the_state_at_a_rounds_start_has_no_copy_of_large_tensors(monkeypatch):
-    monkeypatch.setattr("peer.train.script.state.MAX_COPIED", 4)
+    monkeypatch.setattr("peer.train.script.copies.MAX_COPIED", 4)
     layer = torch.nn.BatchNorm1d(2)
     state = LoopState([layer])
+    state.step()
     state.begin_steps()
     layer(torch.ones(3, 2))
     state.load(state.dump())

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from peer.core.versions.position import Position
-from peer.train.script.position.cursor import Guidance
+from peer.train.script.position.place import Guidance
 from peer.train.script.session import ScriptSession
 from peer.train.script.state import LoopState
 

@@ -47,6 +47,10 @@ class SampleCounter:
             self._sizes = []
             self._wait_for_call()
 
+    def forget(self) -> None:
+        """Count from 0 again."""
+        self._sizes.clear()
+
     def stop(self) -> Counted:
         """Return the count since `start`."""
         self._replace_hook(None)

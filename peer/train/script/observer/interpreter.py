@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType, ModuleType
 from typing import Any
 
-ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGPROF", "SIGVTALRM")  # no request to end
 COPY_LIMIT_S = 60
 
 
@@ -24,6 +24,7 @@ class SignalWatch:
     """Sees the signals that a Python handler gets, whenever the script has set it. Other signals kill the process."""
 
     def __init__(self) -> None:
+        self._routine = {getattr(signal, name) for name in ROUTINE}
         self._pipe, written = os.pipe()
         for end in (self._pipe, written):
             os.set_blocking(end, False)
@@ -36,9 +37,12 @@ class SignalWatch:
 
     def take(self) -> str:
         """Return the name of a signal that has asked for the end since the last call, or ""."""
+        if any(signal.getitimer(signal.ITIMER_REAL)):  # the script has set its own alarm
+            self._routine.add(signal.SIGALRM)
         with contextlib.suppress(BlockingIOError):
-            numbers = os.read(self._pipe, 1 << 16)
-            return next((one.name for one in ENDING if one in numbers), "")
+            numbers = [one for one in os.read(self._pipe, 1 << 16) if one not in self._routine]
+            names = {one.value: one.name for one in signal.Signals}
+            return names.get(numbers[-1], f"signal {numbers[-1]}") if numbers else ""
         return ""
 
 

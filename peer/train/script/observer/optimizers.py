@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import gc
 import math
+import weakref
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from functools import cache
 from itertools import combinations, count
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -21,7 +22,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from peer.train.failures import Attempt
 from peer.train.models.layout import is_quantized, local_part
-from peer.train.script.state import tensors_in
+from peer.train.script.copies import tensors_in
 
 SQUARES = "exp_avg_sq"
 RATES = ("lr", "initial_lr", "max_lr")  # the keys of a group of parameters; schedulers add the last two
@@ -39,7 +40,14 @@ class _CompiledSteps:
     """
 
 
+class StepWatcher(Protocol):
+    """Sees each step of an optimizer, unless that is compiled."""
+
+    def before_optimizer_step(self) -> None: ...
+
+
 _compiled = _CompiledSteps()
+_watchers: weakref.WeakSet[StepWatcher] = weakref.WeakSet()
 
 
 class OptimizerFacts(NamedTuple):
@@ -73,7 +81,7 @@ class ScriptOptimizers:
     def __init__(self, model: nn.Module, kept: Sequence[object] = ()) -> None:
         self._model = model
         self._kept = [one for one in kept if isinstance(one, Optimizer)]
-        _watch_steps()
+        _register_hook()
         for optimizer in _search():
             _steps.setdefault(optimizer, (0, 0))
         self._eager = {type(one) for one in live_optimizers() if one.state}  # their steps may not build a state
@@ -145,8 +153,14 @@ def wrap_closures(wrapped: Callable[[Optimizer, Closure], Closure]) -> Removable
     return register_optimizer_step_pre_hook(before_step)
 
 
+def watch_steps(watcher: StepWatcher) -> None:
+    """Call `watcher` for as long as it lives."""
+    _register_hook()
+    _watchers.add(watcher)
+
+
 @cache
-def _watch_steps() -> None:
+def _register_hook() -> None:
     register_optimizer_step_pre_hook(_before_step)
 
 
@@ -155,7 +169,13 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
     if torch.compiler.is_compiling():
         setattr(_compiled, str(id(optimizer)), optimizer)  # the compiled code repeats this in each call
     else:  # but maybe between two graphs
-        torch.compiler.disable(_note_steps)(optimizer)  # type: ignore[no-untyped-call]
+        torch.compiler.disable(_before_eager_step)(optimizer)  # type: ignore[no-untyped-call]
+
+
+def _before_eager_step(optimizer: Optimizer) -> None:
+    _note_steps(optimizer)
+    for watcher in _watchers:
+        watcher.before_optimizer_step()
 
 
 def _note_steps(*latest: Optimizer) -> None:

@@ -1,1 +1,1 @@
-"""Moves a script's loop and its schedules."""
+"""Moves a script's loop and its schedules, and resumes its loaders."""

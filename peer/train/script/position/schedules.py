@@ -18,7 +18,7 @@ from peer.train.failures import Attempt
 
 SKIPPED = 0.05  # mixed precision may leave a scheduler out in this share of the steps
 SCHEDULED = ("lr", "momentum", "betas")  # keys of a group of parameters
-UNKNOWN, EACH_EPOCH = Cadence(), Cadence(per_epoch=1)
+IDLE, EACH_EPOCH = Cadence(), Cadence(per_epoch=1)
 
 
 class Point(NamedTuple):
@@ -26,10 +26,15 @@ class Point(NamedTuple):
 
     steps: int
     epochs: int
+    is_open: bool = False  # the lines after the last epoch's last step may not have run
 
-    def due(self, cadence: Cadence) -> int:
-        """Return the counter of a scheduler at this point."""
-        return self.steps * cadence.per_step + self.epochs * cadence.per_epoch
+
+class Mark(NamedTuple):
+    """A point from which the schedulers are counted."""
+
+    steps: int = 0
+    epochs: int = 0
+    counters: tuple[int, ...] = ()  # (): all are 0
 
 
 class Schedules:
@@ -40,13 +45,18 @@ class Schedules:
         self._optimizers = [one for one in kept if isinstance(one, Optimizer)]
         self._first_states = [copy.deepcopy(one.state_dict()) for one in self._all]
         self._first_values = [_scheduled_values(group) for group in self._groups]
-        self.cadences = [UNKNOWN] * len(self._all)
+        self.start = Mark()  # of the loop's present phase
+        self.cadences: list[Cadence | None] = [IDLE] * len(self._all)  # in that phase
+
+    @property
+    def counters(self) -> tuple[int, ...]:
+        return tuple(one.last_epoch for one in self._all)
 
     @property
     def most_steps(self) -> int | None:
         """The steps after which a schedule raises an error, as OneCycleLR does."""
         pairs = zip(self._all, self.cadences, strict=True)
-        ends = (getattr(one, "total_steps", 0) // cadence.per_step for one, cadence in pairs if cadence.per_step)
+        ends = (getattr(one, "total_steps", 0) // how.per_step for one, how in pairs if how and how.per_step)
         return min(filter(None, ends), default=None)
 
     @property
@@ -54,26 +64,32 @@ class Schedules:
         """Whether a running scheduler cannot move, or is not kept."""
         if not self._all:
             return any("initial_lr" in group for one in self._optimizers for group in one.param_groups)
-        return any(one.last_epoch > 0 and how == UNKNOWN for one, how in zip(self._all, self.cadences, strict=True))
+        return None in self.cadences
 
-    def learn(self, present: Point, of_member: Sequence[Cadence] = ()) -> None:
-        """Read the cadences from the counters. A member shows those of schedulers that have had no chance to step."""
-        for place, scheduler in enumerate(self._all):
-            if (scheduler.last_epoch > 0 and present.steps) or present.epochs > 1:
-                self.cadences[place] = _cadence_of(scheduler.last_epoch, present)
-            elif len(of_member) == len(self._all):
-                self.cadences[place] = of_member[place]
-            elif present.epochs:  # the step after the first epoch comes later than the checkpoint
-                self.cadences[place] = EACH_EPOCH
+    def seen(self, present: Point, since: Mark) -> list[Cadence | None]:
+        """Return the cadences that the counters show. None: a scheduler has stepped at other times."""
+        way = Point(present.steps - since.steps, present.epochs - since.epochs, present.is_open)
+        return [_cadence_of(now - first, way) for now, first in zip(self.counters, self._at(since), strict=True)]
+
+    def learn(self, present: Point, of_member: Sequence[Cadence | None] = ()) -> None:
+        """Choose the cadences for a move. A member is the better witness, because it has taken the skipped steps."""
+        self.cadences = self.seen(present, self.start)
+        if len(of_member) == len(self._all):
+            pairs = zip(self.cadences, of_member, strict=True)
+            self.cadences = [own if own is None or theirs == IDLE else theirs for own, theirs in pairs]
+
+    def make_room(self) -> None:
+        """Reset only the counters, so that steps beyond a schedule's end raise no error."""
+        for scheduler in self._all:
+            scheduler.last_epoch = 0
 
     def advance(self, goal: Point) -> None:
         """Step the schedulers that are behind `goal`."""
-        self._step_to([goal.due(cadence) for cadence in self.cadences])
+        self._step_to(self._due(goal))
 
     def move(self, goal: Point) -> None:
         """Do the same as `advance`, but also take steps back. Other changes of the rate stay, as on a plateau."""
-        counters = [one.last_epoch for one in self._all]
-        due = [now if how == UNKNOWN else goal.due(how) for now, how in zip(counters, self.cadences, strict=True)]
+        counters, due = self.counters, self._due(goal)
         if all(now <= then for now, then in zip(counters, due, strict=True)):
             self._step_to(due)
             return
@@ -88,7 +104,18 @@ class Schedules:
     def restore_rates(self) -> None:
         """Call this after the saved states are loaded. The rate is part of an optimizer, which `keep` may lack."""
         if not self._optimizers:
-            self._replay([one.last_epoch for one in self._all])
+            self._replay(self.counters)
+
+    def _at(self, mark: Mark) -> tuple[int, ...]:
+        return mark.counters or (0,) * len(self._all)
+
+    def _due(self, goal: Point) -> list[int]:
+        """Return the counters at `goal`. A scheduler without a cadence keeps its counter."""
+        steps, epochs = goal.steps - self.start.steps, goal.epochs - self.start.epochs
+        return [
+            now if how is None or how == IDLE else first + steps * how.per_step + epochs * how.per_epoch
+            for now, first, how in zip(self.counters, self._at(self.start), self.cadences, strict=True)
+        ]
 
     @property
     def _groups(self) -> list[dict[str, Any]]:
@@ -114,12 +141,14 @@ class Schedules:
                         scheduler.step()
 
 
-def _cadence_of(counter: int, present: Point) -> Cadence:
-    """accelerate steps a scheduler once for each process."""
+def _cadence_of(calls: int, way: Point) -> Cadence | None:
+    """accelerate steps a scheduler once for each process. Some loops step it at an epoch's start."""
+    if not calls:
+        return IDLE
     for per_step in (1, int(os.environ.get("WORLD_SIZE", "1"))):
-        if counter and abs(counter / per_step - present.steps) <= max(1, SKIPPED * present.steps):
+        if abs(calls / per_step - way.steps) <= max(1, SKIPPED * way.steps):
             return Cadence(per_step)
-    return EACH_EPOCH if abs(counter - present.epochs) <= 1 else UNKNOWN
+    return EACH_EPOCH if way.epochs - way.is_open <= calls <= way.epochs + 1 else None
 
 
 def _scheduled_values(group: dict[str, Any]) -> dict[str, Any]:

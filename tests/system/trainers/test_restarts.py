@@ -1,0 +1,194 @@
+"""A lone script is stopped and killed at random steps, and trains as if it had been left alone."""
+
+import contextlib
+import math
+import random
+from contextlib import aclosing
+
+import pytest
+import trio
+
+from peer.core.timers import Backoff
+from peer.core.versions.position import Position
+from peer.errors import TrainerError
+from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.train.client.requests import Mix, Train
+from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture
+from tests.waiting import OTHERS_GUARD_S, until
+
+pytestmark = pytest.mark.processes
+STEPS, EPOCH = 36, 6
+
+EXACT = [
+    *(f"schedulers batches {when}" for when in ("step", "after_step", "epoch", "before_epoch", "milestones")),
+    *(f"unfreezing batches {when}" for when in ("before", "after")),
+    *(f"{name} {loop}" for name in ("phases", "accumulation") for loop in ("batches", "range")),
+    *(f"stateful {loop} 24" for loop in ("batches", "epochs")),
+    "stateful batches 40",
+    "averages",
+]
+REPEATING = [  # these loops repeat an unfinished epoch
+    *(f"schedulers epochs {when}" for when in ("step", "milestones")),
+    "unfreezing epochs before",
+    *(f"schedulers steps {when}" for when in ("step", "before_epoch")),
+    "unfreezing steps before",
+]
+AT_SWARM_STEPS = ["schedulers steps milestones", "schedulers steps after_step", "unfreezing steps after"]
+
+
+class Run:
+    """The starts of one device, and all that its script has printed."""
+
+    def __init__(self, folder, round_steps):
+        self.lines, self.notices = [], []
+        self._folder, self._round_steps = folder, round_steps
+
+    @contextlib.asynccontextmanager
+    async def device(self):
+        device = Device(self._folder, "restarts.py", local_steps=self._round_steps, edition=1)
+        try:
+            async with aclosing(device):
+                yield device
+        finally:
+            self.lines += device.lines
+            self.notices += device.notices
+
+    async def train(self, device, until_step=math.inf):
+        round = (await device.open()).round
+        while not device.has_loop_ended and round * self._round_steps < until_step:
+            await device.do(Train(round))
+            await device.do(Mix(round, round + 1, 0))
+            round += 1
+
+    async def stop_after_round(self, step, monkeypatch):
+        async with self.device() as device:
+            await self.train(device, step)
+
+    async def stop_in_step(self, step, monkeypatch):
+        monkeypatch.setenv("FAULT", f"wait step {step}")
+        async with self.device() as device, trio.open_nursery() as nursery:
+            nursery.start_soon(self.train, device)
+            await until(lambda: "fault" in device.lines or device.has_loop_ended, within_s=OTHERS_GUARD_S)
+            nursery.cancel_scope.cancel()
+
+    async def kill_in_step(self, step, monkeypatch, place="step"):
+        monkeypatch.setenv("FAULT", f"SIGKILL {place} {step}")
+        async with self.device() as device:
+            with contextlib.suppress(TrainerError):
+                await self.train(device)
+            assert "fault" in device.lines or device.has_loop_ended
+
+    async def kill_after_epoch(self, step, monkeypatch):
+        await self.kill_in_step(step, monkeypatch, "end")
+
+    async def finish(self):
+        async with self.device() as device:
+            await self.train(device)
+            await device.release()
+            return await device.last_line()
+
+    @property
+    def steps(self):
+        return {line for line in self.lines if line.startswith("step ")}
+
+
+async def undisturbed_and_disturbed(folder, monkeypatch, case, round_steps, seed):
+    """Return both runs, and both last lines."""
+    monkeypatch.setenv("CASE", case)
+    rng = random.Random(f"{case} {round_steps} {seed}")
+    whole, run = Run(folder / "whole", round_steps), Run(folder / "disturbed", round_steps)
+    faults = [run.stop_after_round, run.stop_after_round, run.stop_in_step, run.kill_in_step, run.kill_after_epoch]
+    rng.shuffle(faults)
+    steps = sorted(rng.sample(range(1, STEPS - EPOCH), len(faults)))
+    with trio.fail_after(OTHERS_GUARD_S):
+        expected = await whole.finish()
+        for fault, step in zip(faults, steps, strict=True):
+            with monkeypatch.context() as patch:
+                await fault(step, patch)
+        found = await run.finish()
+    assert len(whole.steps) == STEPS
+    assert run.steps == whole.steps
+    assert {topic for topic, _ in run.notices} <= {topic for topic, _ in whole.notices}
+    return expected, found
+
+
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("case", EXACT)
+async def test_a_restart_changes_no_step_and_no_weight(tmp_path, monkeypatch, case, seed):
+    expected, found = await undisturbed_and_disturbed(tmp_path, monkeypatch, case, EPOCH // 2, seed)
+    assert found == expected
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("case", REPEATING)
+async def test_a_repeated_epoch_has_the_same_rates_again(tmp_path, monkeypatch, case, seed):
+    expected, found = await undisturbed_and_disturbed(tmp_path, monkeypatch, case, EPOCH // 2, seed)
+    assert found.split()[1] == expected.split()[1]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("case", [*AT_SWARM_STEPS, "stateful steps 24"])
+async def test_a_loop_of_a_released_script_is_exact_if_its_rounds_are_epochs(tmp_path, monkeypatch, case, seed):
+    expected, found = await undisturbed_and_disturbed(tmp_path, monkeypatch, case, EPOCH, seed)
+    assert found == expected
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_lightning_keeps_the_layers_that_it_has_unfrozen(tmp_path, monkeypatch, seed):
+    import lightning  # noqa: F401  once, before anything is forked
+
+    expected, found = await undisturbed_and_disturbed(tmp_path, monkeypatch, "with_lightning", EPOCH, seed)
+    assert found == expected
+
+
+def last_lines_device(folder, swarm=None):
+    device = Device(folder, "last_lines.py", edition=1)
+    device.swarm_position = lambda: swarm
+    return aclosing(device)
+
+
+async def steps_of_this_start(device):
+    """Train to the end with a supervisor, and return the steps that have reached the model."""
+    supervisor = TrainerSupervisor(device, restart=Backoff(0.01, 0.01), rng=random.Random(0))
+    round = (await supervisor.open()).round
+    while not device.has_loop_ended:
+        await supervisor.retry_until_done(Train(round))
+        await supervisor.retry_until_done(Mix(round, round + 1, 0))
+        round += 1
+    await device.release()
+    return int((await device.last_line()).split()[1])
+
+
+@pytest.mark.parametrize("loop", ["range", "steps"])
+@pytest.mark.parametrize(
+    ("rounds", "swarm", "steps"),
+    [
+        (1, Position(steps=12.0, follows_rows=False, has_ended=True), 0),
+        (1, Position(steps=90.0, follows_rows=False), 0),
+        (2, None, 2),
+        (3, None, 0),
+    ],
+    ids=["the others have ended", "they have longer loops", "in the second phase", "after its own end"],
+)
+async def test_no_loop_of_a_returning_script_is_empty(tmp_path, monkeypatch, loop, rounds, swarm, steps):
+    monkeypatch.setenv("LOOP", loop)
+    with trio.fail_after(OTHERS_GUARD_S):
+        async with last_lines_device(tmp_path) as device:
+            await device.open()
+            await device.rounds(0, rounds)
+        async with last_lines_device(tmp_path, swarm) as device:
+            assert await steps_of_this_start(device) == steps
+
+
+@pytest.mark.parametrize("loop", ["range", "steps"])
+async def test_only_an_exhausted_range_has_finished_after_a_signal(tmp_path, monkeypatch, loop):
+    monkeypatch.setenv("LOOP", loop)
+    monkeypatch.setenv("SIGNAL", "11")
+    async with last_lines_device(tmp_path) as device:
+        await device.open()
+        with contextlib.nullcontext() if loop == "range" else pytest.raises(TrainerError, match="SIGUSR1"):
+            await device.rounds(0, 3)
+        assert device.has_loop_ended == (loop == "range")
