@@ -29,9 +29,9 @@ def accuracy(model):
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 
-with murmuration.join(model, samples=len(y), evaluate=accuracy, keep=[optimizer], by_epochs=False) as swarm:
+with murmuration.join(model, samples=len(y), evaluate=accuracy, keep=[optimizer]) as swarm:
     print(f"process {os.getpid()} starts at step {swarm.steps}", flush=True)
-    for _ in range(swarm.steps, 2000):
+    for _ in swarm.range(2000):
         batch = torch.randint(len(y), (32,))
         loss = nn.functional.cross_entropy(model(x[batch]), y[batch])
         optimizer.zero_grad()

@@ -114,7 +114,9 @@ def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
             "`limits.norm_cap_factor`. If it is broken, a founder can remove it with `murmuration swarm ban`."
         )
     if cause is WeightLossCause.ENDED:
-        return "Give all scripts the same number of epochs. If they count steps, pass `by_epochs=False` to `join`."
+        return (
+            "Give all scripts the same number of epochs. If they count steps, use `swarm.range` or `by_epochs=False`."
+        )
     if cause is WeightLossCause.TOO_FEW:
         needs = f"This mixer needs at least {min_members(swarm.method)} members in each mix."
         return f"{needs} Invite more devices, or let a founder choose the plain mean with {plain_mean}."
