@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
 from peer.train.script.copies import copied
+from peer.train.script.position.schedules import scheduler_of
 
 PLAIN = (int, float, str, tuple, list, Tensor, type(None))  # other values of a group may refuse to be saved
 
@@ -33,10 +33,9 @@ class Recorder:
     """Reads and writes the hyperparameters of `model`, and of the optimizers and schedulers among `kept`."""
 
     def __init__(self, model: nn.Module | None, kept: Sequence[object]) -> None:
-        inner = (getattr(one, "scheduler", one) for one in kept)  # as in accelerate's wrapper
-        self._schedulers = [one for one in inner if isinstance(one, LRScheduler)]
-        found: list[Any] = [*kept, *(getattr(one, "optimizer", None) for one in self._schedulers)]
-        self._optimizers: list[Optimizer] = list({id(one): one for one in found if _has_groups(one)}.values())
+        self._schedulers = [found for one in kept if (found := scheduler_of(one)) is not None]
+        parts: list[Any] = [*kept, *(getattr(one, "optimizer", None) for one in self._schedulers)]
+        self._optimizers: list[Optimizer] = list({id(one): one for one in parts if _has_groups(one)}.values())
         self._names: dict[Tensor, str] = {}
         for place, part in enumerate([model, *kept]):
             for name, parameter in part.named_parameters() if isinstance(part, nn.Module) else ():

@@ -143,7 +143,7 @@ class Cursor:
         if self._is_over:
             return
         steps = max(place.steps, self.goal_steps) // self.stride * self.stride
-        if not repeats_epoch or self.loaders:
+        if not repeats_epoch or self.loaders.give_epoch(self.stride):
             steps = max(steps, place.steps)
         if self.stride > 1 and self.point.is_open:
             self.loaders.end_passes(self.stride)
@@ -337,7 +337,8 @@ class Cursor:
                 self.loaders.end_passes(place.steps - place.epoch_start)
             self._begin_epoch(place.epoch + 1)
         is_inside = is_in_epochs and place.steps > place.epoch_start
-        repeats_epoch = is_inside and not (place.batches or self.loaders or self._epochs_behind)
+        resumes_batches = place.batches or self.loaders.give_epoch(self.epoch_steps)
+        repeats_epoch = is_inside and not (resumes_batches or self._epochs_behind)
         if repeats_epoch:
             self._go_to(place.epoch_start)
         if repeats_epoch and self.at_epoch_start is not None:

@@ -7,6 +7,7 @@ from itertools import chain, islice
 from typing import Any, Generic, TypeVar
 
 from torch import nn
+from torch.utils.data import DataLoader
 
 from peer.train.failures import Attempt
 
@@ -62,8 +63,9 @@ class KeptLoaders:
         self.unfinished: set[int] = set()  # the places of those whose pass has not reached its end
         self._used: set[int] = set()  # in this process
 
-    def __bool__(self) -> bool:
-        return bool(self._all)
+    def give_epoch(self, epoch_steps: int) -> bool:
+        """Return whether one of them resumes an unfinished epoch. A sampler or a meter may be iterable too."""
+        return any(isinstance(one, DataLoader) or length_of(one) == epoch_steps for one in self._all)
 
     def __contains__(self, loader: object) -> bool:
         return any(loader is one for one in self._all)

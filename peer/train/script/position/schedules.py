@@ -155,12 +155,18 @@ def _scheduled_values(group: dict[str, Any]) -> dict[str, Any]:
     return {key: copy.deepcopy(group[key]) for key in SCHEDULED if key in group}
 
 
+def scheduler_of(part: object) -> LRScheduler | None:
+    """Return `part` if it is a scheduler of torch, or else the one that it wraps, as accelerate does."""
+    found = part if isinstance(part, LRScheduler) else getattr(part, "scheduler", None)
+    return found if isinstance(found, LRScheduler) else None
+
+
 def _schedulers_in(part: object) -> Iterator[LRScheduler]:
-    part = part if isinstance(part, LRScheduler) else getattr(part, "scheduler", None)  # as in accelerate's wrapper
-    if isinstance(part, ChainedScheduler):  # it has no counter
-        yield from part._schedulers
-    elif isinstance(part, LRScheduler) and _only_counts(part):
-        yield part
+    scheduler = scheduler_of(part)
+    if isinstance(scheduler, ChainedScheduler):  # it has no counter
+        yield from scheduler._schedulers
+    elif scheduler is not None and _only_counts(scheduler):
+        yield scheduler
 
 
 def _only_counts(scheduler: LRScheduler) -> bool:
