@@ -75,7 +75,7 @@ async def test_rounds_are_epochs_and_validation_sees_the_shared_model(
         await device.aclose()
     assert [steps for steps, _ in rounds] == [3, 6, 9]
     validated = dict.fromkeys(float(line.split()[1]) for line in device.lines if line.startswith("validated"))
-    assert list(validated)[1:] == pytest.approx([weights for _, weights in rounds])
+    assert list(validated)[1:4] == pytest.approx([weights for _, weights in rounds])  # the stop may add a validation
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture
+from tests.train.samples import slot_of
 from tests.waiting import OTHERS_GUARD_S, until
 
 pytestmark = pytest.mark.processes
@@ -59,6 +60,11 @@ class Run:
             await device.do(Train(round))
             await device.do(Mix(round, round + 1, 0))
             round += 1
+        return round
+
+    async def stop_in_exchange(self, step, monkeypatch):
+        async with self.device() as device:
+            await device.do(Train(await self.train(device, step - self._round_steps)))
 
     async def stop_after_round(self, step, monkeypatch):
         async with self.device() as device:
@@ -97,7 +103,7 @@ async def undisturbed_and_disturbed(folder, monkeypatch, case, round_steps, seed
     monkeypatch.setenv("CASE", case)
     rng = random.Random(f"{case} {round_steps} {seed}")
     whole, run = Run(folder / "whole", round_steps), Run(folder / "disturbed", round_steps)
-    faults = [run.stop_after_round, run.stop_after_round, run.stop_in_step, run.kill_in_step, run.kill_after_epoch]
+    faults = [run.stop_after_round, run.stop_in_exchange, run.stop_in_step, run.kill_in_step, run.kill_after_epoch]
     rng.shuffle(faults)
     steps = sorted(rng.sample(range(1, STEPS - EPOCH), len(faults)))
     with trio.fail_after(OTHERS_GUARD_S):
@@ -192,3 +198,14 @@ async def test_only_an_exhausted_range_has_finished_after_a_signal(tmp_path, mon
         with contextlib.nullcontext() if loop == "range" else pytest.raises(TrainerError, match="SIGUSR1"):
             await device.rounds(0, 3)
         assert device.has_loop_ended == (loop == "range")
+
+
+async def test_a_stop_in_an_exchange_lets_the_script_validate_the_last_mix(tmp_path, monkeypatch):
+    monkeypatch.setenv("LOOP", "range")
+    async with last_lines_device(tmp_path / "a") as device, last_lines_device(tmp_path / "b") as other:
+        opened, _ = await device.open(), await other.open()
+        await device.do(Train(0))
+        await device.do(Mix(0, 1, 1, (slot_of(opened, await other.do(Train(0)), 0),)))
+        await device.do(Train(1))
+    shared = dict(line.split()[1:] for line in device.lines if line.startswith("shared"))
+    assert shared["10"] == shared["5"] != shared["4"]

@@ -19,6 +19,8 @@ def train(steps):
         if str(swarm.steps) == os.environ.get("SIGNAL"):
             signal.raise_signal(signal.SIGUSR1)
         swarm.step(loss)
+        with swarm.shared():
+            print("shared", swarm.steps, model.bias.item())
     return loss
 
 

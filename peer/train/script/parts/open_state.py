@@ -14,7 +14,7 @@ from aggregation.store import ITERATE
 from peer.train.hardware.defaults import own_defaults
 from peer.train.script.process import RankCommand, ScriptProcess
 from peer.train.script.steps import ScriptSteps
-from peer.train.trainer.part import Part
+from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.saving import is_large_script
 
@@ -27,7 +27,12 @@ class OpenState(Part):
         self._steps = cast(ScriptSteps, trainer.steps)
         self._process, self._has_later_lines = process, has_later_lines
         self._is_deferred = False
+        self._had_neighbours = False  # in the last mix
         self._local: dict[str, Tensor] = {}  # the tensors that are not exchanged, before the last step
+
+    def before_mix(self, mix: MixInput) -> MixInput:
+        self._had_neighbours = bool(mix.slots)
+        return mix
 
     def defers_checkpoint(self) -> bool:
         """With pieces, the script is ahead of the checkpoint. An asynchronous protocol must save its exchanges now."""
@@ -56,15 +61,23 @@ class OpenState(Part):
         """Prepare the step before a stop, and return whether it is needed."""
         if not self._is_open:
             return False
-        store = self._learner.state.store
         self._local = self._learner.local.copied()
         if not self._learner.turns.has_pieces:
-            self._steps.loop.load(store.get(ITERATE, store["x"])[0])
+            self._load_global_model()
         self._process.broadcast(RankCommand.BEGIN_STEPS)
         return True
 
     def drop_last_step(self) -> None:
         self._learner.local.load(self._local)
+
+    def _load_global_model(self) -> None:
+        """A stop may cut an exchange. The script must not validate its unmixed model then, which may score too high."""
+        state = self._learner.state
+        if state.trained and (self._had_neighbours or self._steps.following.swarm is not None):
+            self._steps.result = state.last_mix
+            self._steps.show()
+        else:
+            self._steps.loop.load(state.store.get(ITERATE, state.store["x"])[0])
 
     @property
     def _is_open(self) -> bool:
