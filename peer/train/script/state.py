@@ -149,9 +149,8 @@ class LoopState:
         if moment.hyperparameters is not None:
             recorder.restore_groups(moment.hyperparameters)
         if (states := moment.states) is not None:
-            num_saved = max(
-                len(states), len(self.parts) - len(self.averages)
-            )  # releases before 0.8.0 saved no averages
+            # Releases before 0.8.0 saved no averages.
+            num_saved = max(len(states), len(self.parts) - len(self.averages))
             for part, state in zip(self.parts[:num_saved], states, strict=True):
                 part.load_state_dict(state)
         if (record := moment.at_next_step or moment.hyperparameters) is not None:
