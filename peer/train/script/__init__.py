@@ -3,8 +3,7 @@
     lifecycle, leader  the phases of the process as a core without I/O, and its shell
     observer/          all hooks and searches: optimizers, batches, loaders, the loop's start, signals and the exit code
     plan               a pure function from the settings and these facts to the features of a round
-    position/, state   the place in the loop, the schedulers that move with it, and their saved state
-    hyperparameters    the frozen layers, groups and rates that a script's lines change
+    position/, state   the place in the loop, the schedulers, loaders and frozen layers there, and their saved state
     pooling/           `all_gather` and its helpers, which reach `peer/pooling/` in the daemon by a second socket
     stand_in           mixes from the checkpoint when the script's process has ended
 

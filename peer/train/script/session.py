@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from types import CodeType, TracebackType
@@ -18,7 +17,7 @@ from torch import Tensor
 
 from peer.errors import TrainerError
 from peer.train.script.moving_average import MovingAverage, following
-from peer.train.script.observer.source import loop_start
+from peer.train.script.observer.source import loop_start, reading_place
 from peer.train.script.position.loaders import Batches
 from peer.train.script.process import RankCommand
 from peer.train.script.ranks import FollowerRank
@@ -46,14 +45,12 @@ class ScriptSession:
     def steps(self) -> int:
         """The number of calls of `step` so far, also before a restart. A loop that begins here skips missed steps."""
         cursor = self._state.cursor
-        if cursor.may_start:
-            frame = sys._getframe(1)
-            if (reader := (frame.f_code, frame.f_lasti)) not in self._readers:
-                self._readers.add(reader)
-                if (loop := loop_start(depth=1)) is not None:
-                    self._begins_at_steps = True
-                    cursor.start(loop.epoch_steps, repeats_epoch=True)
-                cursor.prevent_empty_loop()
+        if cursor.may_start and (reader := reading_place(depth=1)) not in self._readers:
+            self._readers.add(reader)
+            if (loop := loop_start(depth=1)) is not None:
+                self._begins_at_steps = True
+                cursor.start(loop.epoch_steps, repeats_epoch=True)
+            cursor.prevent_empty_loop()
         return cursor.steps
 
     def epochs(self, number: int) -> Iterator[int]:

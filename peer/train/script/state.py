@@ -20,10 +20,10 @@ from torch import nn
 from peer.train.hardware.defaults import script_defaults
 from peer.train.oracles.base import ignore
 from peer.train.script.copies import copied
-from peer.train.script.hyperparameters import Hyperparameters
 from peer.train.script.moving_average import MovingAverage
 from peer.train.script.observer.optimizers import watch_steps
 from peer.train.script.position.cursor import Cursor
+from peer.train.script.position.hyperparameters import Hyperparameters
 from peer.train.script.position.place import Place
 from peer.train.script.position.schedules import Mark
 

@@ -10,6 +10,7 @@ import ast
 import linecache
 import sys
 from collections.abc import Iterator
+from types import CodeType
 from typing import NamedTuple
 
 from peer.train.failures import Attempt
@@ -23,6 +24,12 @@ class LoopStart(NamedTuple):
     """A loop that begins at `swarm.steps`."""
 
     epoch_steps: int | None  # it begins only at a whole epoch of this length; 0: of an unknown one
+
+
+def reading_place(depth: int) -> tuple[CodeType, int]:
+    """Return the instruction that reads `swarm.steps`, `depth` frames above the caller."""
+    frame = sys._getframe(depth + 1)
+    return frame.f_code, frame.f_lasti
 
 
 def loop_start(depth: int) -> LoopStart | None:

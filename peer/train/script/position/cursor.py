@@ -18,8 +18,8 @@ from torch.utils.data import DataLoader, RandomSampler
 from peer.core.versions.position import Position
 from peer.errors import TrainerError
 from peer.train.script.copies import SavedWeights
-from peer.train.script.hyperparameters import Hyperparameters, Recorder
 from peer.train.script.position.encore import Encore, Hold
+from peer.train.script.position.hyperparameters import Hyperparameters, Recorder
 from peer.train.script.position.loaders import KeptLoaders, length_of, new_pass
 from peer.train.script.position.place import Guidance, Moves, Place
 from peer.train.script.position.schedules import Mark, Point, Schedules
