@@ -128,10 +128,10 @@ async def test_all_ranks_get_squares_and_sam_and_one_validates_alone(
             await device.do(Mix(number, number + 1, 1, (slot_of(opened, trained, number),)))
         await device.aclose()
     shared = [line for line in device.lines if line.startswith("shared")]
-    assert shared == 5 * shared[:1] + 5 * shared[-1:]
-    assert shared[0] != shared[-1]
+    assert shared == 5 * shared[:1] + 5 * shared[5:6] + shared[-1:], "the stop lets the script take one more step"
+    assert shared[0] != shared[5]
     steps = [line for line in device.lines if line.startswith("step")]
-    assert (len(steps), len(set(steps))) == (20, 10 if sharding == "ddp" else 20), "replicas stay equal"
+    assert (len(steps), len(set(steps))) == (22, 11 if sharding == "ddp" else 22), "replicas stay equal"
 
 
 async def test_all_ranks_see_the_mean_of_two_rounds_and_not_the_next_start(

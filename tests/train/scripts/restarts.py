@@ -6,6 +6,7 @@ signal or "wait", a place in the loop, and a step.
 """
 
 import json
+import logging
 import os
 import signal
 import time
@@ -242,6 +243,8 @@ def averages():
 def with_lightning():
     """Lightning's own callback unfreezes a layer, and adds its group."""
     import lightning
+
+    logging.disable()  # its handler may have a closed stream of pytest, and the daemon drops a flood of errors
 
     class Finetuning(lightning.pytorch.callbacks.BaseFinetuning):
         def freeze_before_training(self, module):
