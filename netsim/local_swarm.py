@@ -230,6 +230,16 @@ class LocalDaemon:
         return ""
 
 
+def admit_all(swarm: SwarmFile, folders: Sequence[Path]) -> None:
+    """Write the devices' membership cards, so that none needs a ticket. The first one is the founder."""
+    founder, *others = (Identity.load(folder / "identity.key", None) for folder in folders)
+    plain = [Grant(founder.public_key, other.public_key, may_invite=False, at=0) for other in others]
+    signed = [replace(one, signature=founder.sign(one.signed_part(swarm_id(swarm)))) for one in plain]
+    door_key = os.urandom(32)
+    for folder, grants in zip(folders, [(), *((grant,) for grant in signed)], strict=True):
+        write_card(folder / SwarmSettings().card, MembershipCard(door_key=door_key, grants=grants))
+
+
 class LocalSwarm:
     """`num_peers` daemons in `folder`, each with its share of the data; a context manager that ends them all.
 
@@ -269,7 +279,7 @@ class LocalSwarm:
         for daemon in self.daemons:
             (daemon.folder / "swarm.toml").write_text(swarm_toml(swarm))
         if is_private:
-            self._admit_all()
+            admit_all(swarm, [daemon.folder for daemon in self.daemons])
 
     def __enter__(self) -> LocalSwarm:
         return self
@@ -348,15 +358,6 @@ class LocalSwarm:
         identity = Identity.create(folder / "identity.key")
         self._write_settings(folder, index, ())
         return LocalDaemon(index, folder, identity.peer_id)
-
-    def _admit_all(self) -> None:
-        """Write the membership cards, so that no daemon needs a ticket."""
-        founder, *others = (Identity.load(daemon.folder / "identity.key", None) for daemon in self.daemons)
-        plain = [Grant(founder.public_key, other.public_key, may_invite=False, at=0) for other in others]
-        signed = [replace(one, signature=founder.sign(one.signed_part(swarm_id(self.swarm)))) for one in plain]
-        door_key = os.urandom(32)
-        for daemon, grants in zip(self.daemons, [(), *((grant,) for grant in signed)], strict=True):
-            write_card(daemon.folder / self._device.swarm.card, MembershipCard(door_key=door_key, grants=grants))
 
     def _write_settings(
         self, folder: Path, index: int, bootstrap: tuple[str, ...], listen: tuple[str, ...] = ()

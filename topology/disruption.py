@@ -124,7 +124,7 @@ class Listed:
         """The peers that are hit."""
 
         peers: Annotated[tuple[int | str, ...], msgspec.Meta(max_length=1_000_000)]
-        """Names or numbers of peers, of nodes in the graph file, or of sites."""
+        """Names or numbers of peers, of nodes in the graph file, or of sites. -1 is the last peer."""
 
     def __init__(self, config: Config) -> None:
         self.config = config

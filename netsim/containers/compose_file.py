@@ -64,6 +64,7 @@ DEVICE, ROUTER = "device", "internet"
 FOLDER = "/device"
 """The mount point of the device's folder in its container."""
 PORT = 4001
+SHARED_MEMORY = "8gb"  # a limit; the workers of a `DataLoader` need more than Docker's 64 MB
 NO_HOST = {
     "com.docker.network.bridge.inhibit_ipv4": "true",
     "com.docker.network.bridge.enable_ip_masquerade": "false",
@@ -79,13 +80,23 @@ class Program(NamedTuple):
     environment: Mapping[str, str] = {}
 
 
+class SiteScript(NamedTuple):
+    """The command that trains at a device. It runs in `folder`, and also reads the paths `reads` outside it."""
+
+    command: tuple[str, ...]
+    folder: Path
+    reads: tuple[Path, ...] = ()
+    environment: Mapping[str, str] = {}
+
+
 class ComposeService(NamedTuple):
-    """A device: its service name, its folder, further read-only mounts as `source:target`, and its kind of NAT."""
+    """A device: its service name, its folder, further read-only mounts as `source:target`, its NAT and its script."""
 
     name: str
     folder: str
     reads: tuple[str, ...] = ()
     nat: str = PUBLIC
+    script: SiteScript | None = None
 
     @property
     def home_router(self) -> str:
@@ -127,12 +138,13 @@ def compose_file(
         **({"cgroup_parent": cgroup_parent} if cgroup_parent else {}),
     }
     mounts = [f"{folder}:{folder}:ro" for folder in program.folders]
+    environment = {"HOME": "/tmp", **program.environment}  # noqa: S108  the container's own
     device = {
         **common,
         "entrypoint": [program.python, "-P", "-m", "peer.cli.main"],
         "command": ["run", FOLDER],
         "user": user,
-        "environment": {"HOME": "/tmp", **program.environment},  # noqa: S108  the container's own
+        "environment": environment,
         "tmpfs": ["/tmp"],  # noqa: S108
         "stop_grace_period": "30s",
         "depends_on": [ROUTER],
@@ -171,10 +183,11 @@ def compose_file(
                 },
                 "depends_on": [ROUTER],
             }
+        volumes = [*mounts, f"{service.folder}:{FOLDER}", *(f"{read}:ro" for read in service.reads)]
         made[service.name] = {
             "<<": f"*{DEVICE}",
             **_named(project, service.name),
-            "volumes": [*mounts, f"{service.folder}:{FOLDER}", *(f"{read}:ro" for read in service.reads)],
+            **(_with_script(service.script, volumes, environment) if service.script else {"volumes": volumes}),
             "networks": {within: {"ipv4_address": address_in(subnets[within])}},
             **({"depends_on": [nat]} if nat else {}),
         }
@@ -184,6 +197,28 @@ def compose_file(
     }
     anchored = f"x-{DEVICE}: &{DEVICE}\n{_yaml(device, 1)}"
     return anchored + _yaml({"services": made, "networks": lines})
+
+
+def _with_script(script: SiteScript, volumes: Sequence[str], environment: Mapping[str, str]) -> dict[str, object]:
+    """Return the settings of a device with a script. Its folder is writable, even if Python's files are there."""
+    own = {**dict.fromkeys(script.reads, True), script.folder: False}  # whether a path is read-only
+    replaced = [f"{path}:{path}:ro" for path in own]
+    binds = [
+        {"type": "bind", "source": _literal(path), "target": _literal(path), "read_only": is_read_only}
+        for path, is_read_only in own.items()
+    ]
+    return {
+        "command": ["run", FOLDER, "--", *map(_literal, script.command)],
+        "working_dir": _literal(script.folder),
+        "environment": {**environment, **script.environment},
+        "shm_size": SHARED_MEMORY,
+        "volumes": [*(volume for volume in volumes if volume not in replaced), *binds],
+    }
+
+
+def _literal(text: object) -> str:
+    """Keep compose from reading `$` as a variable."""
+    return str(text).replace("$", "$$")
 
 
 def _named(project: str, service: str) -> dict[str, str]:
@@ -198,5 +233,5 @@ def _yaml(mapping: Mapping[str, object], depth: int = 0) -> str:
         if isinstance(value, Mapping):
             text += f"\n{_yaml(value, depth + 1)}"
         else:
-            text += f" {value if key == '<<' else json.dumps(value)}\n"
+            text += f" {value if key == '<<' else json.dumps(value, ensure_ascii=False)}\n"
     return text

@@ -40,11 +40,14 @@ def say(console: Console, line: str) -> None:
 
 
 class Display:
-    """A context manager that shows a live table on a terminal, and otherwise a line every `PLAIN_LINE_S`."""
+    """A context manager that shows a live table on a terminal, and otherwise a line every `PLAIN_LINE_S`.
 
-    def __init__(self, console: Console) -> None:
+    The last table stays on the screen if it `is_kept`.
+    """
+
+    def __init__(self, console: Console, *, is_kept: bool = True) -> None:
         self._console = console
-        self._live = Live(console=console, auto_refresh=False)
+        self._live = Live(console=console, auto_refresh=False, transient=not is_kept)
         self._began = time.monotonic()
         self._next_line_s = 0.0
 
@@ -68,7 +71,7 @@ class Display:
             self._live.update(table, refresh=True)
         elif self.elapsed_s >= self._next_line_s:
             self._next_line_s = self.elapsed_s + PLAIN_LINE_S
-            self._console.print(line, highlight=False)
+            say(self._console, line)
 
     def finish(self, table: Table) -> None:
         """Set the table that stays on a terminal."""

@@ -52,6 +52,7 @@ from peer.system.atomic import atomic_write
 from peer.system.imports import long_lived_objects
 
 SITE = "{site}"
+NO_SITE = f"The command has no {SITE}, so all sites run the same command, probably on the same data."
 NUM_SITES, MAX_SITES = 3, 64
 EXPORT = "model"
 PROGRESS_BYTES = 4 * 1024**2  # more than idle daemons receive in `VERSION_LIMIT_S`
@@ -67,14 +68,21 @@ class ScriptOptions(DemoOptions):
     upload_mbit_s: float = 0.0  # 0: no limit
 
     def command_of(self, site: str) -> tuple[str, ...]:
-        return tuple(word.replace(SITE, site) for word in self.script)
+        return command_of(self.script, site)
 
     def named_paths(self) -> list[Path]:
-        """Return the existing files and folders that the sites' commands name, also as in --save=FILE."""
-        words = {word for site in self.sites for word in self.command_of(site)}
-        return [
-            Path(word) for word in sorted(words | {word.partition("=")[2] for word in words}) if os.path.lexists(word)
-        ]
+        return named_paths(self.script, self.sites)
+
+
+def command_of(script: Sequence[str], site: str) -> tuple[str, ...]:
+    """Return the command of one site."""
+    return tuple(word.replace(SITE, site) for word in script)
+
+
+def named_paths(script: Sequence[str], sites: Sequence[str]) -> list[Path]:
+    """Return the existing files and folders that the sites' commands name, also as in --save=FILE."""
+    words = {word for site in sites for word in command_of(script, site)}
+    return [Path(word) for word in sorted(words | {word.partition("=")[2] for word in words}) if os.path.lexists(word)]
 
 
 class SiteResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,7 +169,7 @@ def run_script(plan: SwarmPlan, options: ScriptOptions, console: Console) -> Non
     """Run the demo in the empty folder `options.out`. Raises `SwarmError` or `MissedTargetError`."""
     show_notes(plan, console)
     if not any(SITE in word for word in options.script):
-        _warn(f"The command has no {SITE}, so all sites run the same command, probably on the same data.")
+        _warn(NO_SITE)
     say(console, f"Starting {options.num_devices} sites in {options.out} ...")
     run = DemoRun(local_swarm(plan.swarm, options), [f"site {site}" for site in options.sites], options, console)
     sites = list(map(ScriptSite, options.sites, run.swarm.daemons))
@@ -288,11 +296,16 @@ def _site_result(site: ScriptSite, status: Status) -> SiteResult:
     )
 
 
+def export_quietly(device: Path, output: Path) -> None:
+    """Run `murmuration export` without its output."""
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+        export.main([str(device.absolute()), "-o", str(output.absolute())], standalone_mode=False)
+
+
 def _conclude(results: ScriptResults, options: ScriptOptions, console: Console) -> None:
     """Write and name the export, the report and the results. Raises `MissedTargetError` if the version has a flaw."""
     out, version, founder = options.out, results.version, results.sites[0].folder
-    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-        export.main([founder, "-o", results.export], standalone_mode=False)
+    export_quietly(Path(founder), Path(results.export))
     if version is None:
         say(console, f"\nThis method has no common model, so the export is that of site {options.sites[0]}.")
     else:

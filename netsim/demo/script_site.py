@@ -39,18 +39,18 @@ class ScriptSite:
                     self.last_lines.append(plain_line(line))
                     lines.append(f"[{self.name}] {self.last_lines[-1]}")
                 case {"event": "notice", "topic": "other model", "says": says}:  # such sites never get a version
-                    self._fail(f"{says} All sites need the same model.")
+                    self.fail(f"{says} All sites need the same model.")
                 case {"event": "notice", "topic": topic, "says": says, "do": do} if topic not in self._topics:
                     self._topics.add(topic)
                     lines.append(plain_line(f"Notice at site {self.name}: {says} {do}"))
                 case {"event": "trainer_failed", "error": error}:
-                    self._fail(error.partition(": ")[2] if error.startswith("trainer ") else error)
+                    self.fail(error.partition(": ")[2] if error.startswith("trainer ") else error)
                 case {"event": "script_failed", "error": error}:
-                    self._fail(f"after its loop: {error}")
+                    self.fail(f"after its loop: {error}")
                 case _ if raw.startswith(b"murmuration: "):  # the daemon's last words
-                    self._fail(raw.decode(errors="replace").removeprefix("murmuration: "))
+                    self.fail(raw.decode(errors="replace").removeprefix("murmuration: "))
         if exit_code and not is_down:
-            self._fail(f"its daemon {'was ' * (exit_code < 0)}{describe_exit(exit_code)}")
+            self.fail(f"its daemon {'was ' * (exit_code < 0)}{describe_exit(exit_code)}")
         return lines
 
     @property
@@ -66,9 +66,10 @@ class ScriptSite:
         if self._busy is None or (now_s > since_s and usage.is_busy_since(before, now_s - since_s)):
             self._busy = now_s, usage
         elif now_s > since_s + IDLE_S:
-            self._fail(f"after its loop, it has been idle for {IDLE_S:.0f} s")
+            self.fail(f"after its loop, it has been idle for {IDLE_S:.0f} s")
 
-    def _fail(self, cause: str) -> None:
+    def fail(self, cause: str) -> None:
+        """Note a failure, unless there was an earlier one."""
         self.failure = self.failure or plain_line(cause.strip())
 
     def _new_log_lines(self) -> list[bytes]:

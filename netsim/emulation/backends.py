@@ -1,4 +1,4 @@
-"""The backends that run real daemons: processes on loopback, network namespaces (needs root), and containers.
+"""The backends that run real daemons: processes on loopback, network namespaces, and containers.
 
 To add a backend, implement `Backend` and add an entry to `LIVE_WORLDS`, whose keys are the values of `--in`.
 """
@@ -74,7 +74,7 @@ class BackendKind(NamedTuple):
     """Creates the backend for a population and a parent folder of devices, and removes it at the end."""
 
 
-ELSEWHERE = "not possible on loopback; use --in namespaces (root) or --in compose (Docker)"
+ELSEWHERE = "not possible on loopback; use --in namespaces, or --in compose (Docker)"
 NETWORK_EVENTS = ("partition", "heal", "link-loss", "throttle")
 
 
@@ -313,6 +313,7 @@ class ContainerBackend(EmulatedLinks):
                 str(daemon.folder),
                 tuple(f"{path}:{path}" for path in reads_of(self._population, daemon.index)),
                 self._population.roles.nats[daemon.index],
+                self._population.script_of(daemon.index),
             )
             for daemon in self._daemons
         ]

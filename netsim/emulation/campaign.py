@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -24,8 +24,8 @@ from netsim.emulation.backends import (
 )
 from netsim.emulation.differences import differences, refusals
 from netsim.emulation.graphs import LiveGraph
-from netsim.emulation.population import LivePopulation
-from netsim.emulation.run import Emulation, fill_folders, make_folders
+from netsim.emulation.population import LivePopulation, make_folders
+from netsim.emulation.run import Emulation, fill_folders
 from netsim.emulation.stage import NUM_BOOTSTRAP, LivePeer
 from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
 from netsim.experiments.running import final_figure, parse_setting, print_line
@@ -35,7 +35,7 @@ from netsim.results.remarks import missed_events
 from netsim.results.run_folder import PART, read_record
 from netsim.results.run_order import note_order
 from netsim.scenario.reading import warn_once
-from netsim.scenario.scenario_file import BASELINES
+from netsim.scenario.scenario_file import BASELINES, Scenario
 from netsim.virtual.event_queue import EventQueue
 from peer.config.template import peer_toml
 from peer.config.toml_text import toml_value
@@ -61,15 +61,23 @@ HEAD = """\
 
 
 def write_network(task: RunSpec, folder: Path) -> None:
-    """Write a compose project into a new folder. All its devices start at once. Raises `ConfigError`."""
+    """Write the compose project of a task that needs no script. Raises `ConfigError`."""
+    population = LivePopulation(task.scenario, task.seed)
+    write_project(population, folder, partial(fill_folders, population))
+
+
+def write_project(population: LivePopulation, folder: Path, fill: Callable[[Sequence[Path], int], object]) -> None:
+    """Write a compose project into a new folder. All its devices start at once. Raises `ConfigError`.
+
+    `fill(folders, num_first)` writes the devices' swarm files.
+    """
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise ConfigError(f"{folder} exists and is not empty; name another folder with --write")
     folder.mkdir(parents=True, exist_ok=True)
-    population = LivePopulation(task.scenario, task.seed)
     count = len(population.names)
     networks = NETWORKS[1 : count + 1]
     folders = make_folders(population, folder)
-    fill_folders(population, folders, count)
+    fill(folders, count)
     graph = LiveGraph(population, folders, EventQueue())
     for peer in range(count):
         graph.start(peer)
@@ -84,14 +92,19 @@ def write_network(task: RunSpec, folder: Path) -> None:
     write_router_setup(folder / ROUTER, networks, links_of(population))
     services = [
         ComposeService(
-            name, f"./{folders[peer].name}", tuple(_copied(reads_of(population, peer), folder / DATA)), nats[peer]
+            name,
+            f"./{folders[peer].name}",
+            tuple(_copied(reads_of(population, peer), folder / DATA)),
+            nats[peer],
+            population.script_of(peer),
         )
         for peer, name in enumerate(population.names)
     ]
     user = f"{os.getuid()}:{os.getgid()}"
     text = compose_file(PROGRAM, services, networks, router_folder=f"./{ROUTER}", user=user)
     sides = [int(peer >= count // 2) for peer in range(count)]
-    head = HEAD.format(title=f"{task.scenario.name!r}, seed {task.seed}", first=population.names[0], sides=sides)
+    title = f"{population.scenario.name!r}, seed {population.seed}"
+    head = HEAD.format(title=title, first=population.names[0], sides=sides)
     (folder / FILE).write_text(f"{head}\n{text}")
 
 
@@ -127,16 +140,26 @@ def tasks_for(
         changed.setdefault("variant", tuple(name for name in read.variants if name not in BASELINES))
     tasks = run_specs(read, changed, source)
     for task in tasks:
-        here = LIVE_WORLDS[world].refusals(task.scenario) if runs_here else ()
-        for path, reason in (*refusals(task.scenario), *here):
-            raise ConfigError(f"{source}: {path}: {reason}")
+        check_backend(task.scenario, source, world, runs_here=runs_here)
         for path, effect in differences(task.scenario, world):
             warn_once(f"{path} differs from the simulation: {effect}")
         population = LivePopulation(task.scenario, task.seed)
         check_components(population.swarm_file(task.scenario.peers.count), Path(source))
-        if PUBLIC not in population.roles.nats:
-            raise ConfigError(f"{source}: peers.classes: {NO_PUBLIC_PEER}")
+        check_relay(population, source)
     return tasks
+
+
+def check_backend(scenario: Scenario, source: str, world: str, *, runs_here: bool) -> None:
+    """Raise `ConfigError` for a setting that real daemons do not support, or with `runs_here` this backend."""
+    here = LIVE_WORLDS[world].refusals(scenario) if runs_here else ()
+    for path, reason in (*refusals(scenario), *here):
+        raise ConfigError(f"{source}: {path}: {reason}")
+
+
+def check_relay(population: LivePopulation, source: str) -> None:
+    """Raise `ConfigError` if no peer has a public address."""
+    if PUBLIC not in population.roles.nats:
+        raise ConfigError(f"{source}: peers.classes: {NO_PUBLIC_PEER}")
 
 
 def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Console, *, keeps: bool = False) -> None:
@@ -149,7 +172,7 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
     for task in tasks:
         options = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in task.settings.items())
         replay = f"murmuration emulate {shlex.quote(task.source)} --in {world} --seed {task.seed}{options}"
-        folder = _free(out, f"{task.folder}-{world}")
+        folder = free_folder(out, f"{task.folder}-{world}")
         print_line(console, f"{task.title}: {task.scenario.peers.count} daemons start")
         with Display(console) as display:
             watch = partial(_show, display)
@@ -174,7 +197,7 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
         raise SwarmError(f"{len(died)} daemons ended by themselves; the log of the first ends with:\n{died[0]}")
 
 
-def _free(out: Path, name: str) -> Path:
+def free_folder(out: Path, name: str) -> Path:
     """Return the first unused folder for this name. Live runs are never reused, because each one differs."""
     names = (name if number == 1 else f"{name}-{number}" for number in count(1))
     return next(out / one for one in names if not (out / one).exists() and not (out / f"{one}{PART}").exists())

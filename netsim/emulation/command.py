@@ -2,28 +2,43 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+import sys
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 import click
+from rich.console import Console
 
+from netsim.containers.temporary_engine import found_or_started
+from netsim.namespaces import rootless
+from peer.cli.scripts import ArgumentsWithScript
 from peer.errors import ConfigError, need
 
+WRITTEN = "wrote {}; its first lines explain how to start it"
 WORLDS = ("processes", "namespaces", "compose")
+ARGUMENTS = "emulate.arguments"
 
 
-@click.command()
+class _Emulate(ArgumentsWithScript):
+    """Keeps its arguments, because it may run again in a user namespace."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[ARGUMENTS] = tuple(args)
+        return super().parse_args(ctx, args)
+
+
+@click.command(cls=_Emulate)
 @click.argument("scenario")
 @click.option(
     "--in",
     "world",
-    default="processes",
-    show_default=True,
     type=click.Choice(WORLDS),
     help="processes: on loopback. namespaces: a network for each daemon, with the scenario's latencies, losses and "
-    "partitions; needs root. compose: the same in containers; needs Docker, and as root starts an engine if "
-    "none runs.",
+    "partitions; needs Linux, and root or user namespaces. compose: the same in containers; needs Docker, and as root "
+    "starts an engine if none runs. Default: processes, or namespaces if a script's scenario needs them.",
 )
+@click.option("--sites", default="", metavar="A,B,...", help="The values of {site} for a script; default: 0,1,2.")
 @click.option("--seed", "seeds", multiple=True, type=click.IntRange(0, 2**53), help="Only this seed; may be repeated.")
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Override a setting of the scenario.")
 @click.option(
@@ -42,30 +57,97 @@ WORLDS = ("processes", "namespaces", "compose")
 )
 def emulate(
     scenario: str,
-    world: str,
+    world: str | None,
+    sites: str,
     seeds: tuple[int, ...],
     settings: tuple[str, ...],
     out: Path,
     keep: bool,
     write: Path | None,
+    script: tuple[str, ...],
 ) -> None:
     """Run SCENARIO with real daemons. As for `sim`, it is a file or the name of a bundled scenario.
 
     The scenario runs in real time. Each seed is a run and leaves a folder like that of `sim`, so `murmuration report`
     can compare both. Ctrl-C ends a run early and keeps the results so far.
+
+    With a command after --, each site trains with that script, and {site} becomes its name. The scenario `disasters`
+    tries a kill, a stopped site, a cut-off site, two halves, a late site and a slow line:
+
+      murmuration emulate disasters --sites north,south -- python train.py {site}
+
+    A table and a report compare each export with that of the undisturbed run. --set variant=halves chooses one fault.
+    The exit code is 1 if a script fails.
     """
     if (keep or write) and world != "compose":
         raise ConfigError(f"--{'keep' if keep else 'write'} is for containers; add --in compose")
+    if sites and not script:
+        raise click.UsageError("--sites needs a script, such as: -- python train.py {site}")
+    if keep and script:
+        raise click.UsageError("a script's containers end with its run; leave out --keep, or use --write")
     need("torch", "pyarrow")
-    from rich.console import Console
+    if script:
+        _rehearse(scenario, script, world, sites, seeds, settings, out, write)
+    else:
+        _emulate(scenario, world or "processes", seeds, settings, out, write, keeps=keep)
 
-    from netsim.containers.temporary_engine import found_or_started
+
+def _emulate(
+    source: str,
+    world: str,
+    seeds: Sequence[int],
+    settings: Sequence[str],
+    out: Path,
+    write: Path | None,
+    *,
+    keeps: bool,
+) -> None:
+    _get_rights(world)
     from netsim.emulation.campaign import emulate_all, tasks_for, write_network
 
-    tasks = tasks_for(scenario, world, seeds, settings, runs_here=write is None)
+    tasks = tasks_for(source, world, seeds, settings, runs_here=write is None)
     if write is not None:
         write_network(tasks[0], write)
-        click.echo(f"wrote {write / 'compose.yaml'}; its first lines explain how to start it")
-    else:
-        with found_or_started(click.echo, keeps=keep) if world == "compose" else nullcontext():
-            emulate_all(tasks, world, out, Console(), keeps=keep)
+        click.echo(WRITTEN.format(write / "compose.yaml"))
+        return
+    with _engine(world, keeps=keeps):
+        emulate_all(tasks, world, out, Console(), keeps=keeps)
+
+
+def _rehearse(
+    source: str,
+    script: Sequence[str],
+    world: str | None,
+    sites: str,
+    seeds: Sequence[int],
+    settings: Sequence[str],
+    out: Path,
+    write: Path | None,
+) -> None:
+    from netsim.rehearsal.campaign import check_runs, rehearse_all, usual_world, write_sites
+    from netsim.rehearsal.plans import plan_runs
+
+    plans = plan_runs(source, script, sites, seeds, settings)
+    world = world or usual_world(plans)
+    _get_rights(world)
+    check_runs(plans, source, world, runs_here=write is None)
+    if write is not None:
+        write_sites(plans[-1], write)
+        click.echo(WRITTEN.format(write / "compose.yaml"))
+        return
+    with _engine(world):
+        rehearse_all(plans, world, out, Console())
+
+
+def _get_rights(world: str) -> None:
+    """Run this command again in a user namespace, if it needs one. Raises `ConfigError` if there can be none."""
+    if world != "namespaces" or not rootless.is_needed():
+        return
+    if reason := rootless.why_not():
+        raise ConfigError(f"--in namespaces: {reason}; --in compose has the same network in Docker")
+    arguments = click.get_current_context().meta[ARGUMENTS]
+    rootless.run_again([sys.executable, "-P", "-m", "peer.cli.main", "emulate", *arguments])
+
+
+def _engine(world: str, *, keeps: bool = False) -> AbstractContextManager[None]:
+    return found_or_started(click.echo, keeps=keeps) if world == "compose" else nullcontext()

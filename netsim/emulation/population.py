@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from netsim.containers.compose_file import SiteScript
 from netsim.scenario.mixing_matrix import filled_weights
 from netsim.scenario.network import is_physical
 from netsim.scenario.peers import names_of
@@ -31,7 +32,7 @@ from peer.config.peer_file import (
     TrainSettings,
 )
 from peer.config.swarm_file import SwarmFile
-from peer.identity import Identity
+from peer.identity import Identity, create_key_file, seal
 from peer.train.team.modules import hashes_of, modules_beside
 from peer.train.team.task_files import HASHES, MODULES, code_of_task, task_files
 from topology.registry import ComponentSpec
@@ -94,12 +95,16 @@ class LivePopulation:
         self._step_s = distribution(scenario.world.step_s).mean
         if usual := scenario.world.step_samples:
             self._step_s *= passes_of(scenario) * scenario.method.batch_size / usual
-        self._max_links = max(32, SPARE_LINKS + max(map(self.whole.degree, self.names)))
+        self.max_links = max(32, SPARE_LINKS + max(map(self.whole.degree, self.names)))
         self.roles: Population = population_of(scenario, seed, self.names, self.upkeep.network, self.upkeep.positions)
 
     def step_s_of(self, peer: int) -> float:
         """Return how long a local step of this device should take."""
         return self._step_s / self.roles.speed[peer]
+
+    def script_of(self, peer: int) -> SiteScript | None:  # noqa: ARG002  a script's population has one
+        """Return the script that trains at this device."""
+        return None
 
     def data_of(self, peer: int) -> DataSettings:
         """Return a device's data settings, which select its samples of the set."""
@@ -144,7 +149,7 @@ class LivePopulation:
             attack = AttackerSettings(attack=self.scenario.attack.attack, accomplices=accomplices)
         return PeerFile(
             swarm=SwarmSettings(bootstrap=bootstrap),
-            net=msgspec.structs.replace(net, max_links=self._max_links, wiring=Path(WIRING)),
+            net=msgspec.structs.replace(net, max_links=self.max_links, wiring=Path(WIRING)),
             train=TrainSettings(
                 step_s=self.step_s_of(peer),
                 hang_timeout_s=PATIENCE_S,
@@ -156,6 +161,15 @@ class LivePopulation:
             log=LogSettings(format="json", rounds_every_s=0.0),
             attack=attack,
         )
+
+
+def make_folders(population: LivePopulation, home: Path) -> list[Path]:
+    """Make a folder for each peer, with its key."""
+    folders = [home / name.removeprefix("peer-") for name in population.names]
+    for folder, identity in zip(folders, population.identities, strict=True):
+        folder.mkdir()
+        create_key_file(folder / "identity.key", seal(identity.seed, identity.public_key, None))
+    return folders
 
 
 def _secret(seed: int, number: int) -> bytes:

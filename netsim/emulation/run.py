@@ -28,8 +28,8 @@ from netsim.emulation.backends import (
     ContainerBackend,
 )
 from netsim.emulation.measures import LiveRecorder, StoredModels
-from netsim.emulation.population import SAMPLES, WIRING, LivePopulation, copy_task_files
-from netsim.emulation.stage import EmulatedWorld, LivePeer
+from netsim.emulation.population import SAMPLES, WIRING, LivePopulation, copy_task_files, make_folders
+from netsim.emulation.stage import EmulatedWorld, LivePeer, stop_all
 from netsim.local_swarm import SwarmError, ends_all_on_second_interrupt
 from netsim.results.run_folder import (
     AFTER_MIXING,
@@ -52,18 +52,8 @@ from netsim.virtual.schedule import EventSchedule
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import swarm_id
 from peer.config.template import swarm_toml
-from peer.identity import create_key_file, seal
 from peer.release import VERSION
 from peer.system.platforms import peak_memory_bytes
-
-
-def make_folders(population: LivePopulation, home: Path) -> list[Path]:
-    """Make a folder for each peer, with its key."""
-    folders = [home / name.removeprefix("peer-") for name in population.names]
-    for folder, identity in zip(folders, population.identities, strict=True):
-        folder.mkdir()
-        create_key_file(folder / "identity.key", seal(identity.seed, identity.public_key, None))
-    return folders
 
 
 def fill_folders(population: LivePopulation, folders: Sequence[Path], num_first: int) -> Cohort:
@@ -88,7 +78,6 @@ START_S = 300.0
 """Time for all initial daemons to find each other."""
 STALL_S = 180.0
 """The run ends if no peer begins a new round for this long."""
-STOP_S = 20.0
 LOGS = "daemons"
 
 Watcher = Callable[["Emulation"], None]
@@ -235,7 +224,7 @@ class Emulation:
                 interrupt, self.reason = error, "error"
         self.queue.now = time.monotonic() - began
         try:
-            self._stop()
+            stop_all(self.devices)
             measures.finish(self.queue.now)
         except Exception as error:  # the earlier measurements are still worth saving
             interrupt, self.reason = interrupt or error, "error"
@@ -317,17 +306,6 @@ class Emulation:
         if sum_of_rounds > self._progress[0] or len(self.queue):
             self._progress = sum_of_rounds, now_s
         return "no progress" if now_s > self._progress[1] + STALL_S else ""
-
-    def _stop(self) -> None:
-        """Ask all daemons to save and end, and kill those that miss the deadline."""
-        for device in self.devices:
-            if device.is_frozen:
-                device.thaw()
-            device.daemon.ask_to_stop()
-        deadline = time.monotonic() + STOP_S
-        while any(device.daemon.is_running for device in self.devices) and time.monotonic() < deadline:
-            time.sleep(0.05)
-        self.kill_all()
 
     def _record(self, stage: EmulatedWorld, measures: LiveRecorder, started: datetime) -> RunRecord:
         scenario, population = self._scenario, self.population

@@ -72,7 +72,7 @@ class CpuThrottle:
 
 
 GOODBYE_S = 20.0
-"""Time for a daemon to save and end, if its peer has returned already."""
+"""Time for a daemon to save and end, if the run is over or its peer has returned already."""
 
 
 class LivePeer:
@@ -180,6 +180,19 @@ class LivePeer:
             self.daemon.cut_power()
 
 
+def stop_all(devices: Sequence[LivePeer]) -> None:
+    """Ask all daemons to save and end, and kill those that miss the deadline."""
+    for device in devices:
+        if device.is_frozen:
+            device.thaw()
+        device.daemon.ask_to_stop()
+    deadline = time.monotonic() + GOODBYE_S
+    while any(device.daemon.is_running for device in devices) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    for device in devices:
+        device.kill()
+
+
 NUM_BOOTSTRAP = 3
 """Number of bootstrap addresses that a starting daemon gets."""
 FIRST_S = 120.0
@@ -265,11 +278,15 @@ class EmulatedWorld:
                 self.live_graph.start(peer)
 
     def partition(self, groups: Sequence[Iterable[int]]) -> None:
+        self._backend.partition(self.sides_of(groups))
+
+    def sides_of(self, groups: Sequence[Iterable[int]]) -> list[int]:
+        """Return the number of each peer's group, from 1. Peers in no group get 0."""
         sides = [0] * len(self._devices)
         for number, group in enumerate(groups, start=1):
             for peer in group:
                 sides[peer] = number
-        self._backend.partition(sides)
+        return sides
 
     def heal(self) -> None:
         self._backend.partition(None)

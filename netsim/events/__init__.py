@@ -22,6 +22,7 @@ registry: Registry[TimelineEvent] = Registry(
         "leave": "netsim.events.builtin:Leave",
         "link-loss": "netsim.events.builtin:LinkLoss",
         "partition": "netsim.events.builtin:Partition",
+        "return": "netsim.events.builtin:Return",
         "slow-down": "netsim.events.builtin:SlowDown",
         "throttle": "netsim.events.builtin:Throttle",
     },

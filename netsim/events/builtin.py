@@ -6,7 +6,7 @@ Their notes become part of `run.json`, and so of a run's digest.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -103,6 +103,33 @@ class Join:
     def apply(self, stage: EventContext, number: int) -> None:  # noqa: ARG002  the interface
         stage.note("join", f"{counted(self._newcomers)} join", self._newcomers)
         one_by_one(stage, stage.start, self._newcomers, self._config.over_s)
+
+
+class Return(Event):
+    """Peers that an earlier event has crashed, removed or frozen come back.
+
+        alive ← alive ∪ who
+
+    So an outage can end at a round or an epoch, instead of after `for_s`. Peers that wait for a `join` come too.
+    Source: see `crash`.
+    """
+
+    class Config(Parameters, frozen=True):
+        """The peers."""
+
+        who: dict[str, Any] | None = None
+        """A target, applied to all peers of the scenario. Not set: all peers."""
+
+    def __init__(self, config: Config) -> None:
+        self._who = None if config.who is None else target(config.who)
+
+    def apply(self, stage: EventContext, number: int) -> None:
+        everybody = stage.everybody()
+        peers = everybody if self._who is None else stage.choose(self._who, number, among=everybody)
+        offline = sorted(set(peers).difference(stage.online()))
+        stage.note("return", f"{counted(offline)} return" if offline else "frozen peers resume", offline)
+        stage.thaw(peers)
+        stage.start(peers)
 
 
 class Freeze(Event):
@@ -273,7 +300,7 @@ class Partition(Event):
          (i, j) can talk  iff  part(i) = part(j)
 
     Links between parts go silent, and members of other parts time out. After the partition heals, lost members are
-     dialed again. The parts are random, or vertical strips of the map.
+     dialed again. The parts are random, vertical strips of the map, or `who` and all others.
      Source: network partitions as in [Gilbert & Lynch 2002, Brewer's Conjecture and the Feasibility of Consistent,
      Available, Partition-Tolerant Web Services].
     """
@@ -286,8 +313,12 @@ class Partition(Event):
         how: Literal["random", "area"] = "random"
         """How peers are assigned to parts: at random, or by place on the map."""
         for_s: For = 0.0
+        who: dict[str, Any] | None = None
+        """A target. These peers are cut off from all others, instead of parts by `shares` and `how`."""
 
         def __post_init__(self) -> None:
+            if self.who is not None and (self.shares, self.how) != ((0.5, 0.5), "random"):
+                raise ValueError("give either who, or shares and how")
             if min(self.shares) <= 0 or abs(sum(self.shares) - 1.0) > 1e-6:
                 raise ValueError(f"shares must be positive and sum to 1, got {list(self.shares)}")
 
@@ -295,14 +326,21 @@ class Partition(Event):
         if min(config.shares) <= 0:
             raise BadParameterError("partition: shares must be positive")
         self._config = config
+        self._who = None if config.who is None else target(config.who)
 
     def apply(self, stage: EventContext, number: int) -> None:
-        groups = stage.split(self._config.how, self._config.shares, number)
+        groups = self._groups(stage, number)
         sizes = " + ".join(str(len(group)) for group in groups)
         stage.note("partition", f"partition {sizes}", groups[-1])
         stage.partition(groups)
         if self._config.for_s:
             stage.after(self._config.for_s, healed, stage)
+
+    def _groups(self, stage: EventContext, number: int) -> list[tuple[int, ...]]:
+        if self._who is None:
+            return stage.split(self._config.how, self._config.shares, number)
+        cut_off = stage.choose(self._who, number, among=stage.everybody())
+        return [tuple(sorted(set(stage.everybody()).difference(cut_off))), cut_off]
 
 
 def healed(stage: EventContext) -> None:

@@ -40,6 +40,8 @@ from peer.errors import ConfigError, MurmurationError, StoreError
 from peer.system.atomic import plain_reason
 
 FOLDER = Path(str(files("netsim"))) / "scenarios"
+DISASTERS = Path(str(files("netsim"))) / "rehearsal" / "disasters.toml"
+"""The bundled scenario for scripts. It is not among `scenario_names`, because `sim` cannot run it."""
 
 
 def scenario_names() -> tuple[str, ...]:
@@ -56,8 +58,10 @@ def find_scenario(source: str) -> Path:
     if found := _files().get(source):
         return found
     path = Path(source)
+    if source == DISASTERS.stem and not path.is_file():
+        return DISASTERS
     if not path.exists() and path.suffix != ".toml" and path.parent == Path():
-        known = ", ".join(scenario_names())
+        known = ", ".join([*scenario_names(), f"{DISASTERS.stem} (for a script)"])
         raise ConfigError(f"{source!r} is neither a file nor a bundled scenario; known: {known}")
     return path
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from netsim.experiments.workers import command_imports
+from peer.cli.scripts import ArgumentsWithScript
 from peer.errors import ConfigError, StoreError
 from peer.quoting import escape_unprintable
 from peer.system.atomic import plain_reason
@@ -15,9 +16,16 @@ from peer.system.atomic import plain_reason
 with command_imports():
     from netsim.experiments.campaign import file_name, load_scenario, run_specs, scenario_names, scenario_text
     from netsim.experiments.running import common_options, parse_setting, parse_shard, run_and_report
+    from netsim.scenario.checks import NO_SCRIPTS
 
 
-@click.command()
+class _WithoutScript(ArgumentsWithScript):
+    """Accepts a script only to say why it cannot run, so the help does not offer one."""
+
+    collect_usage_pieces = click.Command.collect_usage_pieces
+
+
+@click.command(cls=_WithoutScript)
 @click.argument("scenario", required=False)
 @click.option("--list", "wants_list", is_flag=True, help="List the bundled scenarios.")
 @click.option("--show", is_flag=True, help="Print the scenario file instead of running it.")
@@ -50,6 +58,7 @@ def sim(
     dask: str,
     shard: str,
     report: bool,
+    script: tuple[str, ...],
 ) -> None:
     """Run SCENARIO in virtual time: a file, the name of a bundled scenario (`--list`), or a device's folder.
 
@@ -57,6 +66,8 @@ def sim(
     `murmuration sim demo` shows a hundred peers that lose their hubs. `murmuration sim cleveland --fail zurich`
     simulates the swarm of the device cleveland, with and without its member zurich.
     """
+    if script:
+        raise ConfigError(NO_SCRIPTS)
     if wants_list:
         for name in scenario_names():
             click.echo(f"{name:<24} {' '.join(load_scenario(name).about.split())}")

@@ -6,7 +6,7 @@ show only in a drawn graph.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -44,8 +44,8 @@ from netsim.scenario.reading import (
     warn_about_graph_file,
     warn_once,
 )
-from netsim.scenario.scenario_file import Scenario
-from peer.config.components import check_codec, check_profiles
+from netsim.scenario.scenario_file import OF_SCRIPTS, Scenario
+from peer.config.components import SCRIPT_TASK, check_codec, check_profiles
 from peer.config.peer_file import check_attack
 from peer.config.protocols import (
     Rounds,
@@ -82,9 +82,31 @@ CONNECTED_BELOW = 20_001
 """The graph is drawn, to check connectivity and targets, only for fewer peers than this."""
 
 
+NO_SCRIPTS = (
+    "a training script computes in its own process and in real time, so only `emulate` can run it:"
+    " murmuration emulate SCENARIO -- python train.py {site}"
+)
+
+Checks = Iterable[tuple[str, Callable[[], object]]]
+"""Each check with the path of its key."""
+
+
 def check_scenario(scenario: Scenario, source: str) -> None:
     """Raise `ConfigError`, beginning with `source` and the path of the key, for a scenario that cannot be run."""
-    for path, check in _checks(scenario):
+    _run(_checks_of_task(scenario), source)
+    _run(_checks_of_peers(scenario), source)
+    _run(_checks_of_method(scenario), source)
+    _run(_checks_of_world(scenario), source)
+
+
+def check_world(scenario: Scenario, source: str) -> None:
+    """Like `check_scenario`, but only for the peers, their network and the events. A script's planner does the rest."""
+    _run(_checks_of_peers(scenario), source)
+    _run(_checks_of_world(scenario), source)
+
+
+def _run(checks: Checks, source: str) -> None:
+    for path, check in checks:
         try:
             check()
         except (TopologyError, AggregationError, MurmurationError, ValueError) as error:
@@ -101,44 +123,54 @@ def rejects_step(scenario: Scenario) -> bool:
     return False
 
 
-def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
-    def built(registry: Registry[Any], spec: ComponentSpec) -> Callable[[], object]:
-        return lambda: registry.build(spec.name, spec.params)
+def _built(registry: Registry[Any], spec: ComponentSpec) -> Callable[[], object]:
+    return lambda: registry.build(spec.name, spec.params)
 
-    def checked(registry: Registry[Any], spec: ComponentSpec) -> Callable[[], object]:
-        return lambda: registry.check(spec.name, spec.params)
 
-    first = _FirstSeed(scenario)
+def _checked(registry: Registry[Any], spec: ComponentSpec) -> Callable[[], object]:
+    return lambda: registry.check(spec.name, spec.params)
+
+
+def _checks_of_task(scenario: Scenario) -> Checks:
     yield "task", lambda: _check_task(scenario.task)
     yield "peers.sites", lambda: _check_sites(scenario)
     yield "data.path", lambda: _check_set(scenario)
-    yield "protocol", built(protocols, scenario.protocol)
+    yield "protocol", _built(protocols, scenario.protocol)
+    for number, entry in enumerate(scenario.timeline):
+        for key in OF_SCRIPTS:
+            yield f"timeline[{number}].{key}", partial(_check_unset, getattr(entry, key))
+
+
+def _checks_of_peers(scenario: Scenario) -> Checks:
     for number, one in enumerate(scenario.peers.classes):
         path = f"peers.classes[{number}]"
         if one.who is not None:
-            yield f"{path}.who", built(targets, one.who)
+            yield f"{path}.who", _built(targets, one.who)
         for key in ("up_bytes_s", "down_bytes_s"):
             if (spec := getattr(one, key)) is not None:
-                yield f"{path}.{key}", built(distributions, spec)
-    yield "topology.family", built(families, scenario.topology.family)
+                yield f"{path}.{key}", _built(distributions, spec)
+    yield "topology.family", _built(families, scenario.topology.family)
     yield "topology.family", lambda: warn_about_graph_file(scenario)
-    yield "topology.overlay", built(families, scenario.topology.method_graph)
+    yield "topology.overlay", _built(families, scenario.topology.method_graph)
+
+
+def _checks_of_method(scenario: Scenario) -> Checks:
     yield "", lambda: partition_of(scenario)
-    yield "topology.sampler", built(samplers, scenario.topology.sampler)
+    yield "topology.sampler", _built(samplers, scenario.topology.sampler)
     yield "topology.sampler", lambda: check_profiles(scenario.topology.sampler, scenario.protocol, scenario.privacy)
     method = scenario.method
-    yield "method.step", checked(steps, method.step)
+    yield "method.step", _checked(steps, method.step)
     yield "method.step", lambda: check_schedule(method.step, scenario.rounds.total)
-    yield "method.mixer", checked(mixers, method.mixer)
-    yield "method.weights", checked(weights, method.weights)
+    yield "method.mixer", _checked(mixers, method.mixer)
+    yield "method.weights", _checked(weights, method.weights)
     yield "method.weights", lambda: check_matrix(scenario, graph_file(scenario))
-    yield "method.algorithm", checked(algorithms, method.algorithm)
+    yield "method.algorithm", _checked(algorithms, method.algorithm)
     if method.outer is not None:
-        yield "method.outer", checked(outer, method.outer)
-    yield "method.selector", checked(selectors, method.selector)
+        yield "method.outer", _checked(outer, method.outer)
+    yield "method.selector", _checked(selectors, method.selector)
     yield "method.selector", lambda: check_selector(method.selector)
     if method.codec is not None:
-        yield "method.codec", checked(codecs, method.codec)
+        yield "method.codec", _checked(codecs, method.codec)
         yield "method.codec", lambda: _check_codec(scenario)
     yield "method.first_weights", lambda: check_first_weights(scenario.task, scenario.protocol, method)
     yield "method.contribution", lambda: check_contribution(method)
@@ -149,29 +181,33 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
     yield "privacy.epsilon", lambda: _check_no_epsilon(scenario)
     yield "privacy", lambda: check_privacy(scenario.privacy, scenario.task, scenario.protocol, method)
     yield "", lambda: _check_protocol(scenario)
+    yield "", lambda: _check_end(scenario)
+    yield "", lambda: _warn_about_unused(scenario)
+
+
+def _checks_of_world(scenario: Scenario) -> Checks:
+    first = _FirstSeed(scenario)
     for key in ("latency_s", "jitter_s", "up_bytes_s", "down_bytes_s"):
         if (spec := getattr(scenario.links, key)) is not None:
-            yield f"links.{key}", built(distributions, spec)
-    yield "world.step_s", built(distributions, scenario.world.step_s)
+            yield f"links.{key}", _built(distributions, spec)
+    yield "world.step_s", _built(distributions, scenario.world.step_s)
     if scenario.churn is not None:
         yield "churn", lambda: _check_churn(scenario)
     if scenario.battery.who is not None:
-        yield "battery.who", built(targets, scenario.battery.who)
-    yield "battery.capacity_j", built(distributions, scenario.battery.capacity_j)
+        yield "battery.who", _built(targets, scenario.battery.who)
+    yield "battery.capacity_j", _built(distributions, scenario.battery.capacity_j)
     if scenario.attack.attack is not None:
         yield "attack.attack", partial(check_attack, scenario.attack.attack)
         yield "attack.attack", lambda: _check_labels(scenario)
-    yield "attack.who", built(targets, scenario.attack.who)
+    yield "attack.who", _built(targets, scenario.attack.who)
     for number, entry in enumerate(scenario.timeline):
-        yield f"timeline[{number}].event", built(happenings, entry.event)
+        yield f"timeline[{number}].event", _built(happenings, entry.event)
         yield f"timeline[{number}].at_round", partial(_check_round, entry.at_round, scenario)
         yield f"timeline[{number}].at_s", partial(_check_time, entry.at_s, scenario)
     yield "topology.upkeep", lambda: _check_upkeep(scenario)
-    yield "", lambda: _check_end(scenario)
     yield "", lambda: check_network(scenario)
     yield "links", lambda: pair_latency(scenario.links, first.nodes)
     yield "peers.speeds", lambda: device_speeds(scenario.peers.speeds, first.nodes)
-    yield "", lambda: _warn_about_unused(scenario)
     for path, who in _targets(scenario):
         yield path, partial(first.nodes.resolved, who)
     for number, entry in enumerate(scenario.timeline):
@@ -189,12 +225,19 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
 
 def _check_task(task: ComponentSpec) -> None:
     """Reject a task that cannot be built. A team's code is not run here, so the worker reports its faults."""
+    if task.name == SCRIPT_TASK:
+        raise ValueError(NO_SCRIPTS)
     if issubclass(tasks.piece(task.name), LocalTask):
         tasks.check(task.name, task.params)
     else:
         tasks.build(task.name, task.params)
     for file in task_files(task):
         content_hash(Path(file.name))
+
+
+def _check_unset(value: object) -> None:
+    if value not in (None, ""):
+        raise ValueError(f"it follows a script's loop; use at_round or at_s, because {NO_SCRIPTS}")
 
 
 def _check_set(scenario: Scenario) -> None:

@@ -15,6 +15,9 @@ from topology.families.file import File
 from topology.graph import Graph
 from topology.registry import ComponentSpec
 
+LAST = -1
+"""Names the last peer, however many there are."""
+
 
 def names_of(count: int) -> tuple[PeerId, ...]:
     """Return the names of `count` peers. They sort in the order of their numbers."""
@@ -48,6 +51,8 @@ class NodeNames:
     def find(self, name: int | str) -> int | None:
         """Return the number of a peer or node. A number counts peers from 0, unless nodes have numbers as names."""
         key = name_key(name)
+        if name == LAST:
+            return self.by_name.get(key, len(self.names) - 1)
         is_number = key.isdecimal() and not self._has_numbers and int(key) < len(self.names)
         return self.by_name.get(key, int(key) if is_number else None)
 

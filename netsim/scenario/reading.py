@@ -19,7 +19,7 @@ from netsim.churn.trace import Trace, peer_key
 from netsim.scenario.from_swarm import swarm_tables
 from netsim.scenario.mixing_matrix import unused_matrix, usual_weights, with_usual_weights
 from netsim.scenario.peers import NodeNames, names_of
-from netsim.scenario.scenario_file import BASELINES, MAX_PEERS, Scenario, Site
+from netsim.scenario.scenario_file import BASELINES, MAX_PEERS, OF_SCRIPTS, Scenario, Site
 from netsim.scenario.user_code import code_digest, plug_ins_in
 from netsim.scenario.variants import as_baseline, merged, variant_tables
 from peer.config.declarations import Section, settings_by_path, value_at
@@ -381,12 +381,16 @@ def _is_python(path: Path) -> bool:
 
 
 def recorded(scenario: Scenario) -> dict[str, Any]:
-    """Return all settings as tables for a run's record. Unset `nat` and `labels` are left out, as in old records."""
+    """Return all settings as tables for a run's record. Some unset ones are left out, as in old records."""
     tables: dict[str, Any] = msgspec.to_builtins(scenario)
     for one in tables["peers"]["classes"]:
         for key in ("nat", "labels"):
             if not one[key]:
                 del one[key]
+    for entry in tables["timeline"]:
+        for key in OF_SCRIPTS:
+            if entry[key] in (None, ""):
+                del entry[key]
     return tables
 
 
@@ -474,6 +478,13 @@ def _renamed_table(params: Mapping[str, Any], change: Change) -> dict[str, Any]:
     return changed
 
 
+def absolute_value(path: str, value: Any) -> Any:
+    """Return a copy of the value of `--set`, whose files are relative to the current folder."""
+    table, _, key = path.rpartition(".")
+    key = FILE_PARAMETERS[0] if key in FILE_SETTINGS.get(table, ()) else key
+    return _renamed_table({key: copy.deepcopy(value)}, lambda file: file.expanduser().absolute())[key]
+
+
 def _mapped(section: Any, change: Callable[[ComponentSpec], ComponentSpec]) -> Any:
     """Return the settings with `change` applied to every component."""
     if isinstance(section, ComponentSpec):
@@ -521,7 +532,7 @@ def _overridden(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
     if "method.edition" in settings:
         settings = {**changes_for_edition(as_tables(scenario), settings["method.edition"]), **settings}
     for path, value in settings.items():
-        _set(table, path, copy.deepcopy(value))  # a later path may lead into it
+        set_value(table, path, copy.deepcopy(value))  # a later path may lead into it
     changed = _with_files(scenario_of(table, "--set"), lambda file: file.expanduser().absolute())
     graph = scenario.topology.method_graph
     is_own = scenario.fitted or (scenario.swarm and graph.name == HOPS.name and "recipe" not in settings)
@@ -572,7 +583,8 @@ def _steps(path: str) -> list[int | str]:
     return [int(step) if step.isdecimal() else step for step in re.findall(r"[^.\[\]]+", path)]
 
 
-def _set(table: dict[str, Any], path: str, value: Any) -> None:
+def set_value(table: dict[str, Any], path: str, value: Any) -> None:
+    """Write a value into the tables of a scenario, as `--set` does. Raises `ConfigError`."""
     steps = _steps(path)
     if not steps:
         raise ConfigError(f"--set: {path!r} is no key")

@@ -430,21 +430,54 @@ _Round = Annotated[int, setting("", ge=0, le=2**31)]
 
 
 class ScheduledEvent(Section, frozen=True, kw_only=True):
-    """An event and its time. Write one such table for each event."""
+    """An event and its time. Write one such table for each event, with one of the four times."""
 
-    at_s: Annotated[
-        _Seconds | None, setting("The virtual time of the event. Either this or `at_round`.", unit="s", example=60.0)
-    ] = None
+    at_s: Annotated[_Seconds | None, setting("The virtual time of the event.", unit="s", example=60.0)] = None
     at_round: Annotated[
         _Round | None,
-        setting("The event happens when the median online peer begins this round.", unit="rounds", example=10),
+        setting(
+            "The event happens when the median online peer, or the first site of a script, begins this round.",
+            unit="rounds",
+            example=10,
+        ),
     ] = None
+    at_epoch: Annotated[
+        Annotated[float, setting("", ge=0.0, le=1e9)] | None,
+        setting(
+            "For a script: the event happens when the first site has done this many epochs.",
+            example=2.5,
+            since="0.10.0",
+        ),
+    ] = None
+    at_share: Annotated[
+        _Share | None,
+        setting(
+            "For a script: the event happens when the first site has done this share of its undisturbed run.",
+            example=0.5,
+            since="0.10.0",
+        ),
+    ] = None
+    site: Annotated[
+        str,
+        setting(
+            "For a script: the site whose round, epoch or share counts. Empty: the first one that gets there.",
+            example="north",
+            max_length=256,
+            since="0.10.0",
+        ),
+    ] = ""
     event: Annotated[ComponentSpec, setting("The event, with its parameters.", example={"name": "crash"})]
 
     def __post_init__(self) -> None:
-        if (self.at_s is None) == (self.at_round is None):
-            raise ValueError("at_s: give either at_s or at_round")
+        times = (self.at_s, self.at_round, self.at_epoch, self.at_share)
+        if sum(time is not None for time in times) != 1:
+            raise ValueError("at_s: give either at_s or at_round, or for a script at_epoch or at_share")
+        if self.site and self.at_s is not None:
+            raise ValueError("site: it has no effect on at_s; the event's `who` names the sites that it hits")
 
+
+OF_SCRIPTS = ("at_epoch", "at_share", "site")
+"""The settings of a `ScheduledEvent` that follow a script's loop."""
 
 Seed = Annotated[int, setting("A seed.", ge=0, le=2**53)]
 

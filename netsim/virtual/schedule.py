@@ -13,7 +13,7 @@ from netsim.distributions import uniform_of
 from netsim.events import registry as happenings
 from netsim.events.base import EventContext, WorldActions
 from netsim.scenario.reading import names_in_trace
-from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.scenario_file import Scenario, ScheduledEvent
 from netsim.virtual.event_queue import EventQueue
 from topology.registry import ComponentSpec
 
@@ -216,14 +216,19 @@ class EventSchedule:
                 self._queue.at(0.0, self._stage.start, [peer])
         return sum(map(self._availability.is_due, range(len(self._names))))
 
-    def plan_events(self, when_round: Callable[[int, Callable[[], None]], None]) -> None:
-        """Schedule the timeline. `when_round(round, action)` makes the world call `action` when that round begins."""
+    def actions(self) -> Iterator[tuple[ScheduledEvent, Callable[[], None]]]:
+        """Yield each entry of the timeline, with the function that applies its event."""
         for number, (entry, one) in enumerate(zip(self._scenario.timeline, self._timeline, strict=True)):
             apply = getattr(one, "happen", None) or one.apply  # `happen` is its name in version 0.3.0
+            yield entry, partial(apply, self._stages[number], number)
+
+    def plan_events(self, when_round: Callable[[int, Callable[[], None]], None]) -> None:
+        """Schedule the timeline. `when_round(round, action)` makes the world call `action` when that round begins."""
+        for entry, action in self.actions():
             if entry.at_round:
-                when_round(entry.at_round, partial(apply, self._stages[number], number))
+                when_round(entry.at_round, action)
             else:
-                self._queue.at(entry.at_s or 0.0, apply, self._stages[number], number)
+                self._queue.at(entry.at_s or 0.0, action)
 
     def _is_graceful(self, peer: int) -> bool:
         """Draw whether the session that ends now ends with an announced departure."""

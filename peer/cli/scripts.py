@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -30,13 +31,24 @@ class WithScript(click.Command):
         return [*super().collect_usage_pieces(ctx), "[-- COMMAND ...]"]
 
 
-class SetupWithScript(WithScript):
-    """A command that creates a device. `--` may also just end its options, as in `swarm new -- -folder`."""
+class ArgumentsWithScript(WithScript):
+    """A command with arguments. `--` may also just end its options, as in `emulate -- -file.toml`."""
 
     def is_script(self, args: list[str]) -> bool:
         lenient = click.Context(self, allow_extra_args=True, resilient_parsing=True)
         extra = click.Command.parse_args(self, lenient, list(args))
-        return bool(extra) or Path(lenient.params["folder"] or ".").is_file()
+        return bool(extra) or self.has_taken_program(lenient.params)
+
+    def has_taken_program(self, params: Mapping[str, Any]) -> bool:  # noqa: ARG002  subclasses look at them
+        """Return whether an argument has got the only word of a script's command line."""
+        return False
+
+
+class SetupWithScript(ArgumentsWithScript):
+    """A command that creates a device."""
+
+    def has_taken_program(self, params: Mapping[str, Any]) -> bool:
+        return Path(params["folder"] or ".").is_file()
 
 
 def with_program_found(script: Sequence[str]) -> Sequence[str]:

@@ -39,6 +39,7 @@ from peer.train.script.process import (
     ScriptProcess,
     is_distributed,
 )
+from peer.train.script.rehearsal import RehearsedLoop, StepRecord, rehearsed_loop
 from peer.train.script.resuming import SavedLoop
 from peer.train.script.script import Script
 from peer.train.script.session import RoundsOver, ScriptSession
@@ -79,6 +80,7 @@ class LeaderSession(ScriptSession):
         self._config: TrainConfig | None = None
         self._saved: SavedLoop | None = None
         self._buffers: ConstantBuffers | None = None  # from the moment when the checkpoint is loaded
+        self._rehearsal: RehearsedLoop | None = None
         self._channel.progress("joining")
         self._answer()
         if self._life.phase is Phase.STOPPED:
@@ -131,6 +133,8 @@ class LeaderSession(ScriptSession):
         if self._life.phase is not Phase.LOOP:
             self._leave_loop()
             raise RoundsOver
+        if self._rehearsal:
+            self._rehearsal.begin_step()
 
     def _drop_step(self) -> None:
         super()._drop_step()
@@ -179,6 +183,8 @@ class LeaderSession(ScriptSession):
             if self._watch:
                 self._watch.note_step()
             is_needed = trainer.count(loss)
+            if self._rehearsal:
+                self._rehearsal.end_step(self._step_record())
         except InterruptedCommand:
             trainer.drop()
         except ConfigError as error:
@@ -196,6 +202,10 @@ class LeaderSession(ScriptSession):
             elif self._begin(command):
                 return
         self._answer()
+
+    def _step_record(self, *, is_end: bool = False) -> StepRecord:
+        cursor = self._state.cursor
+        return StepRecord(cursor.place.steps, cursor.done_epochs, self._state.round, is_end)
 
     def _collect(self) -> None:
         """Give the trainer the model after the script's steps."""
@@ -424,6 +434,7 @@ class LeaderSession(ScriptSession):
             self._service.close()
             self._service.trainer = None
         self._config = command.config
+        self._rehearsal = rehearsed_loop(command.config.folder, partial(self._channel.progress, "training"))
         self._service.answer(command)
 
     def _resume(self, opened: TrainerOpened) -> None:
@@ -471,6 +482,8 @@ class LeaderSession(ScriptSession):
         return trainer
 
     def _post(self, position: Position) -> None:
+        if self._rehearsal and position.has_ended:
+            self._rehearsal.record(self._step_record(is_end=True))
         if self._saved and not self._script.is_client:  # a client's loop counts the swarm's rounds
             self._channel.send(protocol.PositionReport(replace(position, attempt=self._saved.files.attempt)))
 

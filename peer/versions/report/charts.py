@@ -62,6 +62,12 @@ class SvgChart:
             self.line([(x, interval[0]), (x, interval[1])], ALL, width=1)
         self._parts.append(f'<circle cx="{self._x(x):.1f}" cy="{self._y(y):.1f}" r="3.5" fill="{ALL}"/>')
 
+    def shade(self, low: float, high: float) -> None:
+        """Shade a span of the horizontal axis."""
+        width = max(2.0, self._x(high) - self._x(low))
+        place = f'x="{self._x(low):.1f}" y="{TOP}" width="{width:.1f}" height="{HEIGHT - BOTTOM - TOP}"'
+        self._parts.append(f'<rect {place} fill="{LOCAL}" opacity="0.18"/>')
+
     def mark(self, x: float, text: str) -> None:
         """Draw a labelled vertical line."""
         self.line([(x, self._y_range[0]), (x, self._y_range[1])], "var(--ink)", width=1, is_dashed=True)

@@ -3,8 +3,7 @@
 import pytest
 
 from netsim.emulation.graphs import LiveGraph
-from netsim.emulation.population import WIRING, LivePopulation
-from netsim.emulation.run import make_folders
+from netsim.emulation.population import WIRING, LivePopulation, make_folders
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.run import learning_of, live_graph

@@ -86,6 +86,14 @@ class Cursor:
         return self.place.epoch_steps or self._shown_epoch or pass_steps or self.place.pass_steps or 1
 
     @property
+    def done_epochs(self) -> float:
+        """The epochs so far, with a part of the present one. A loop without epochs counts its passes."""
+        place = self.place
+        if self.moves is not Moves.IN_EPOCHS:
+            return place.steps / self.epoch_steps
+        return place.epoch + min(1.0, (place.steps - place.epoch_start) / self.epoch_steps)
+
+    @property
     def goal_steps(self) -> int:
         """The swarm's position in this site's steps, or 0."""
         guidance = self.guidance or Guidance()

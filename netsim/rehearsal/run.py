@@ -1,0 +1,228 @@
+"""One run of a rehearsal.
+
+    start the sites ─▶ the first step starts the clock ─▶ events ─▶ all scripts and daemons rest ─▶ stop and export
+
+A restart or a reconnection takes longer than many epochs of a small script. So if an event that is timed by the
+scripts' progress ends an outage, all scripts wait until the sites are back. The outage then covers the planned epochs.
+"""
+
+from __future__ import annotations
+
+import math
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from netsim.demo.outcome import VERSION_LIMIT_S
+from netsim.demo.script import EXPORT, PROGRESS_BYTES, export_quietly
+from netsim.emulation.backends import Backend
+from netsim.emulation.population import make_folders
+from netsim.emulation.stage import LivePeer, stop_all
+from netsim.local_swarm import SwarmError
+from netsim.rehearsal.plans import RunPlan
+from netsim.rehearsal.population import ScriptPopulation
+from netsim.rehearsal.progress import EVERY_STEP, ProgressTimeline
+from netsim.rehearsal.results import RunResult
+from netsim.rehearsal.site import RehearsedSite
+from netsim.rehearsal.stage import ScriptWorld
+from netsim.scenario.scenario_file import ScheduledEvent
+from netsim.virtual.event_queue import EventQueue
+from netsim.virtual.schedule import EventSchedule
+from peer.cli.swarm.versions import write_version_report
+from peer.status.waiting import Wait
+
+POLL_S = 0.25
+NEWS_S = 2.0  # for the links of a site that is back, and for the members' posts
+RECONNECTING_S = 120.0
+LOGS, VERSION_REPORT = "daemons", "version.html"
+KEPT = ("daemon.log", "peer.toml", "swarm.toml")
+
+
+class Rehearsal:
+    """Runs `plan` on `backend`, with the devices' folders in `home`. `lengths` are the sites' undisturbed epochs."""
+
+    def __init__(
+        self, plan: RunPlan, population: ScriptPopulation, backend: Backend, home: Path, lengths: Sequence[float]
+    ) -> None:
+        folders = make_folders(population, home)
+        self.sites = [_site(population, backend, peer, folder) for peer, folder in enumerate(folders)]
+        self.queue = EventQueue()
+        self.stage = ScriptWorld(population, [site.device for site in self.sites], backend, self.queue)
+        self._plan = plan
+        self._schedule = EventSchedule(
+            plan.scenario, plan.seed, self.stage, self.queue, names=population.names, churns=population.roles.churns
+        )
+        population.fill(folders, self._schedule.plan_arrivals())
+        self._timeline = ProgressTimeline(plan.sites, [site.progress for site in self.sites], lengths)
+        self._warnings: list[str] = []
+        self._began_s: float | None = None
+        self._held_since_s: float | None = None  # all scripts wait for sites that are coming back
+        self._connected_since_s = math.inf
+        self._last_change: tuple[object, float] = None, time.monotonic()
+
+    @property
+    def failed_site(self) -> RehearsedSite | None:
+        return next((site for site in self.sites if site.script.failure), None)
+
+    def play(self, watch: Callable[[Rehearsal], None]) -> None:
+        """Run until the end, and call `watch` after each poll. Raises `SwarmError` if the run cannot go on."""
+        self.queue.run(0.0)
+        self.stage.live_graph.settle()
+        with ThreadPoolExecutor(len(self.sites)) as pool:
+            while True:
+                for site in self.sites:
+                    site.device.start_if_free()  # in this thread, because a daemon dies with the one that started it
+                list(pool.map(RehearsedSite.look, self.sites))
+                self._check_sites()
+                self._advance()
+                watch(self)
+                if self._is_over():
+                    return
+                self._check_progress()
+                time.sleep(POLL_S)
+
+    def kill_all(self) -> None:
+        for site in self.sites:
+            site.device.kill()
+
+    def conclude(self, folder: Path, failure: str = "") -> RunResult:
+        """Stop the sites, and write their logs to the new `folder`. Export the model, unless there is a `failure`."""
+        exporter = None if failure else next(site for site in self.sites if site.is_online)
+        result = self._result(folder, exporter, failure)
+        stop_all([site.device for site in self.sites])
+        for site in self.sites:
+            kept = folder / LOGS / site.name
+            kept.mkdir(parents=True)
+            for path in filter(Path.exists, map(site.device.daemon.folder.joinpath, KEPT)):
+                shutil.copy(path, kept)
+        if exporter is not None:
+            export_quietly(exporter.device.daemon.folder, folder / EXPORT)
+            if exporter.version is not None:
+                write_version_report(exporter.device.daemon.folder, None, folder / VERSION_REPORT)
+        return result
+
+    def _advance(self) -> None:
+        """Apply the events that are due, and give each script its next cue."""
+        if self._began_s is None:
+            if not any(site.progress.last for site in self.sites):
+                return
+            self._begin()
+        assert self._began_s is not None
+        now_s = time.monotonic() - self._began_s
+        self.queue.at(now_s, self._fire, now_s)
+        self.queue.run(now_s)
+        self._release_if_connected(now_s)
+        for peer, site in enumerate(self.sites):
+            site.sample(now_s)
+            if site.device.is_wanted:  # a site that is leaving stays at its event
+                cue = self._timeline.cue_of(peer) if self._held_since_s is None else EVERY_STEP
+                site.progress.give(replace(cue, slowdown=self.stage.slowdown_of(peer)))
+
+    def _begin(self) -> None:
+        self._began_s = time.monotonic()
+        self.stage.live_graph.cut_paths()
+        for entry, action in self._schedule.actions():
+            if entry.at_s is None:
+                self._timeline.add(entry, action)
+            else:
+                self.queue.at(entry.at_s, action)
+
+    def _fire(self, now_s: float) -> None:
+        self.stage.note_outages()
+        while self._timeline.fire_next():
+            if self.stage.note_outages():
+                self._held_since_s, self._connected_since_s = now_s, math.inf
+
+    def _release_if_connected(self, now_s: float) -> None:
+        if self._held_since_s is None:
+            return
+        online = [site for site in self.sites if site.is_online]
+        if not all(site.is_ready for site in online):  # loading may take any time
+            self._held_since_s = now_s
+        elif all(map(self._is_connected, online)):
+            self._connected_since_s = min(self._connected_since_s, now_s)
+        elif now_s > self._held_since_s + RECONNECTING_S:
+            self._warnings.append(f"The sites had not reconnected after {RECONNECTING_S:.0f} s, so they trained on.")
+            self._held_since_s = None
+        if now_s > self._connected_since_s + NEWS_S:
+            self._held_since_s = None
+
+    def _is_connected(self, site: RehearsedSite) -> bool:
+        status = site.device.status
+        if status is None or status.num_members < len(self.stage.reached_from(site.device.index)):
+            return False
+        return status.num_neighbours_linked == status.num_neighbours
+
+    def _is_over(self) -> bool:
+        online = [site for site in self.sites if site.is_online]
+        if not online or self._held_since_s is not None or not all(site.rests for site in online):
+            return False
+        planned_s = [self.stage.last_planned_s, *(entry.at_s or 0.0 for entry in self._plan.scenario.timeline)]
+        if self.stage.is_disturbed and self.queue.now < max(planned_s):  # the end of the outage may change the version
+            return False
+        return all(self._agrees_with_its_side(site) for site in online)
+
+    def _agrees_with_its_side(self, site: RehearsedSite) -> bool:
+        side = [self.sites[device.index] for device in self.stage.reached_from(site.device.index)]
+        return len({other.version and other.version.hash for other in side}) == 1
+
+    def _check_sites(self) -> None:
+        if (site := self.failed_site) is not None:
+            raise SwarmError(f"site {site.name} has failed: {site.script.failure.removesuffix('.')}")
+        for site in self.sites:
+            if (status := site.device.status) is not None and status.wait_reason == Wait.CORRECTION:
+                raise SwarmError(f"site {site.name} needs {status.waiting_for}")
+
+    def _check_progress(self) -> None:
+        """The daemons notice a script that hangs, and give its last lines any time."""
+        now_s, statuses = time.monotonic(), [site.device.status for site in self.sites if site.is_online]
+        if not statuses and not len(self.queue) and self._began_s is not None:
+            raise SwarmError("no site is online, and no event brings one back")
+        known = [status for status in statuses if status is not None]
+        state = [(status.round, status.bytes_in // PROGRESS_BYTES) for status in known]
+        is_working = any(status.trainer.state in ("starting", "busy") for status in known)
+        runs_last_lines = any(site.progress.has_ended and site.version and not site.rests for site in self.sites)
+        if state != self._last_change[0] or is_working or runs_last_lines or self.queue.now < self.stage.last_planned_s:
+            self._last_change = state, now_s
+        elif now_s > self._last_change[1] + VERSION_LIMIT_S:
+            waits = sorted(
+                {f"; {status.name} waits for {status.waiting_for}" for status in known if status.waiting_for}
+            )
+            raise SwarmError(f"no progress for {VERSION_LIMIT_S:.0f} s{''.join(waits)}")
+
+    def _result(self, folder: Path, exporter: RehearsedSite | None, failure: str) -> RunResult:
+        version, failed = exporter and exporter.version, self.failed_site
+        furthest = max(site.progress.epochs for site in self.sites)
+        timed = [entry for entry in self._plan.scenario.timeline if (entry.at_s or 0.0) > self.queue.now]
+        missed = [] if failure else [_too_late(entry) for entry in (*self._timeline.waiting, *timed)]
+        return RunResult(
+            variant=self._plan.variant,
+            seed=self._plan.seed,
+            folder=folder.name,
+            seconds=round(self.queue.now, 1),
+            metric=max(site.metric for site in self.sites),
+            sites=tuple(site.result(version, furthest) for site in self.sites),
+            outages=tuple(self.stage.outages),
+            version=version,
+            exported_by=exporter.name if exporter else "",
+            warnings=(*self._warnings, *missed),
+            failure=failure,
+            last_lines=tuple(failed.script.last_lines) if failed else (),
+        )
+
+
+def _site(population: ScriptPopulation, backend: Backend, peer: int, folder: Path) -> RehearsedSite:
+    daemon = backend.daemon(peer, folder, population.identities[peer].peer_id)
+    script = population.script_of(peer)
+    daemon.script, daemon.default_environment = script.command, dict(script.environment)
+    return RehearsedSite(population.sites[peer], LivePeer(daemon))
+
+
+def _too_late(entry: ScheduledEvent) -> str:
+    times = {"at_s": entry.at_s, "at_round": entry.at_round, "at_epoch": entry.at_epoch, "at_share": entry.at_share}
+    when = next(f"{key} = {time:g}" for key, time in times.items() if time is not None)
+    return f"The event {entry.event.name} did not happen, because the run ended before {when}."
