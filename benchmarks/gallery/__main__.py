@@ -6,7 +6,7 @@
 `category`. All three ways have the same first weights. The swarm and FedAvg also have the same batches.
 
 It prints a line for each run, and then a table with the means of the seeds. The exit code is 1 if the swarm misses a
-limit, unless the manual documents that miss. Choose settings with other seeds than the default ones.
+limit, unless the manual documents a miss of that size. Choose settings with other seeds than the default ones.
 Delete the cache after a change of a script.
 """
 
@@ -25,7 +25,7 @@ import torch
 
 from benchmarks.gallery.cases import CASES
 from benchmarks.gallery.data import Sources
-from benchmarks.gallery.misses import report_misses
+from benchmarks.gallery.misses import report_misses, shortfall
 from benchmarks.gallery.runs import HIGHER_IS_BETTER, Figures, Run
 
 SEEDS = (101, 102, 103)
@@ -72,13 +72,15 @@ def is_within_limit(score: str, swarm: float, fedavg: float) -> bool:
     return swarm <= fedavg * (DISTANCE_FACTOR if score == "distance" else LOSS_FACTOR)
 
 
-def misses(name: str, swarm: Figures, fedavg: Figures, one_place: Figures) -> list[str]:
-    """Return the models of a case that miss their limit."""
-    case = CASES[name]
-    pairs = zip(Figures._fields, swarm, fedavg, strict=True)
-    missed = [model for model, own, other in pairs if own and other and not is_within_limit(case.score, own, other)]
-    is_far = case.split == "cameras" and swarm.last < one_place.last - POINTS_TO_ONE_PLACE
-    return missed + ["last, beside one place"] * is_far
+def misses(name: str, swarm: Figures, fedavg: Figures, one_place: Figures) -> dict[str, float]:
+    """Return the models of a case that miss their limit, each with its shortfall."""
+    case, missed = CASES[name], {}
+    for model, own, other in zip(Figures._fields, swarm, fedavg, strict=True):
+        if own and other and not is_within_limit(case.score, own, other):
+            missed[f"{name}: {model}"] = shortfall(case.score, own, other)
+    if case.split == "cameras" and swarm.last < one_place.last - POINTS_TO_ONE_PLACE:
+        missed[f"{name}: last, beside one place"] = one_place.last - swarm.last
+    return missed
 
 
 def table_row(name: str, swarm: Figures, fedavg: Figures, one_place: Figures) -> str:
@@ -105,12 +107,12 @@ def main() -> None:
     parser.add_argument("--cache", type=Path, default=Path("runs/gallery"), help="for FedAvg and one place")
     given = parser.parse_args()
     torch.set_num_threads(1)
-    rows, missed = [], []
+    rows, missed = [], {}
     for name in given.cases:
         runs = [measured(name, seed, given) for seed in given.seeds]
         means = [mean_of(way) for way in zip(*runs, strict=True)]
         rows.append(table_row(name, *means))
-        missed += [f"{name}: {model}" for model in misses(name, *means)]
+        missed |= misses(name, *means)
     print("", HEAD, *rows, sep="\n")
     sys.exit(report_misses(missed))
 

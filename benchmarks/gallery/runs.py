@@ -23,6 +23,7 @@ from benchmarks.launcher import MURMURATION
 
 HIGHER_IS_BETTER = ("accuracy", "dice")
 ROOT = Path(__file__).parents[2]
+LOG = "swarm.log"
 
 
 class Figures(NamedTuple):
@@ -55,21 +56,28 @@ class Run:
     def as_swarm(self, settings: Sequence[str]) -> Figures:
         """Run real daemons. Raises `SystemExit` if they give no export."""
         case, folder = self._case, self._sites[0].folder
-        for site in self._sites:
-            torch.save(site, site.path_of("site"))
-        demo = [*MURMURATION, "demo", "--peers", str(case.sites)]
-        demo += [word for setting in ("rounds.interval_s=0", *settings) for word in ("--set", setting)]
+        demo = ["demo", "--peers", str(case.sites)]
         demo += ["--upload-mbit", str(case.upload_mbit_s)] if case.upload_mbit_s else []
-        script = [sys.executable, "-m", case.module.__name__, "site-{site}.pt"]
-        environment = os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-        began_s = processor_time_s()
-        with (folder / "demo.log").open("w") as log:
-            subprocess.run([*demo, "--", *script], cwd=folder, env=environment, stdout=log, stderr=log, check=False)
-        self.processor_s = processor_time_s() - began_s
+        self.command(demo, settings)
         export = folder / "demo-output" / "model" / "model.safetensors"
         if not export.exists():
-            raise SystemExit(f"the demo has failed:\n{(folder / 'demo.log').read_text()[-2000:]}")
+            raise SystemExit(f"the demo has failed:\n{(folder / LOG).read_text()[-2000:]}")
         return self.figures(self._sites, safetensors.torch.load_file(export))
+
+    def command(self, words: Sequence[str], settings: Sequence[str]) -> int:
+        """Run a command of murmuration with the case's script, in the sites' folder. Return its exit code."""
+        folder = self._sites[0].folder
+        for site in self._sites:
+            torch.save(site, site.path_of("site"))
+        options = [word for setting in ("rounds.interval_s=0", *settings) for word in ("--set", setting)]
+        script = [sys.executable, "-m", self._case.module.__name__, "site-{site}.pt"]
+        command = [*MURMURATION, *words, *options, "--", *script]
+        environment = os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+        began_s = processor_time_s()
+        with (folder / LOG).open("w") as log:
+            done = subprocess.run(command, cwd=folder, env=environment, stdout=log, stderr=log, check=False)
+        self.processor_s = processor_time_s() - began_s
+        return done.returncode
 
     def figures(self, sites: Sequence[Site], export: dict[str, Tensor]) -> Figures:
         last = self._score([torch.load(site.path_of("last")) for site in sites])

@@ -93,7 +93,7 @@ class RunPlan:
 def plan_runs(
     source: str, script: Sequence[str], sites: str, seeds: Sequence[int], settings: Sequence[str]
 ) -> list[RunPlan]:
-    """Return the runs of a scenario, the undisturbed ones first. `sites` is the option --sites. Raises `ConfigError`."""
+    """Return the runs of a scenario, the undisturbed ones first, for the option `sites`. Raises `ConfigError`."""
     file = find_scenario(source)
     changes = dict(map(parse_setting, settings))
     variants = _variants(read_toml(file, advice=ADVICE), source, changes)

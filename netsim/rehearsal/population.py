@@ -26,7 +26,7 @@ _LOCAL = PROFILES["local"]
 QUICK_TO_NOTICE = NetSettings(
     keepalive_s=_LOCAL.keepalive_s, dial_backoff_s=_LOCAL.dial_backoff_s, dial_backoff_max_s=_LOCAL.dial_backoff_max_s
 )
-"""Real devices take minutes to notice a cut and its end. Their other time limits stay, because large models need them."""
+"""Real devices take minutes to notice a cut and its end. Their other time limits stay, for large models."""
 
 
 class ScriptPopulation(LivePopulation):

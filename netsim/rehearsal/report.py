@@ -25,7 +25,11 @@ from peer.versions.report.html import document, facts_table, table
 
 COLOURS = ("#2f8fd6", "#e0701a", "#12a37a", "#cc79a7", "#c9a400", "#8a7ce0")  # visible on light and dark screens
 WIDEST, THINNEST = 5.0, 1.5  # sites often have the same curve, so each line is thinner than those below it
-STYLE = "a { color: var(--all); } .sites span { margin-right: .4em; } .sites .key { margin-left: .8em; }"
+STYLE = """
+a { color: var(--all); }
+.n + :not(.n) { padding-left: 24px; }
+.sites span:not(.key) { margin-right: 1.2em; }
+"""
 
 Figure = Callable[[Sample], float | None]
 

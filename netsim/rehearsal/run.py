@@ -132,9 +132,12 @@ class Rehearsal:
                 self.queue.at(entry.at_s, action)
 
     def _fire(self, now_s: float) -> None:
-        self.stage.note_outages()
-        while self._timeline.fire_next():
-            if self.stage.note_outages():
+        while True:
+            self.stage.note_outages([site.name for site in self.sites if not site.is_ready])
+            before = self.stage.faults()
+            if not self._timeline.fire_next():
+                return
+            if before - self.stage.faults():
                 self._held_since_s, self._connected_since_s = now_s, math.inf
 
     def _release_if_connected(self, now_s: float) -> None:
@@ -142,7 +145,7 @@ class Rehearsal:
             return
         online = [site for site in self.sites if site.is_online]
         if not all(site.is_ready for site in online):  # loading may take any time
-            self._held_since_s = now_s
+            self._held_since_s, self._connected_since_s = now_s, math.inf
         elif all(map(self._is_connected, online)):
             self._connected_since_s = min(self._connected_since_s, now_s)
         elif now_s > self._held_since_s + RECONNECTING_S:

@@ -47,7 +47,8 @@ class RehearsedSite:
     @property
     def is_ready(self) -> bool:
         """Whether the script has reached its loop since its last start."""
-        return self.device.status is not None and self.device.status.trainer.state in ("ready", "busy", "stopped")
+        status = self.device.status
+        return status is not None and (status.trainer.state in ("ready", "busy") or self.script.has_finished)
 
     def look(self) -> None:
         """Read the news of the daemon and the script."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -11,6 +11,9 @@ from netsim.emulation.stage import EmulatedWorld, LivePeer
 from netsim.rehearsal.population import ScriptPopulation
 from netsim.rehearsal.results import CUT_OFF, FROZEN, OFFLINE, Outage
 from netsim.virtual.event_queue import EventQueue
+
+Fault = tuple[str, tuple[str, ...]]
+"""The kind of an outage, and its sites."""
 
 
 class ScriptWorld(EmulatedWorld):
@@ -22,10 +25,10 @@ class ScriptWorld(EmulatedWorld):
         super().__init__(population, devices, backend, queue)
         self.outages: list[Outage] = []
         self.last_planned_s = 0.0  # the end of the latest event with a duration
-        self._of_sites = population
+        self._script_population = population
         self._sides = [0] * len(devices)
         self._factors = [1.0] * len(devices)
-        self._open: dict[tuple[str, tuple[str, ...]], int] = {}  # the place of each present outage in `outages`
+        self._open: dict[Fault, int] = {}  # the place of each present outage in `outages`
 
     def partition(self, groups: Sequence[Iterable[int]]) -> None:
         self._sides = self.sides_of(groups)
@@ -44,7 +47,7 @@ class ScriptWorld(EmulatedWorld):
         super().after(delay_s, verb, *args)
 
     def slowdown_of(self, peer: int) -> float:
-        return self._of_sites.slowdown_of(peer) * self._factors[peer]
+        return self._script_population.slowdown_of(peer) * self._factors[peer]
 
     @property
     def is_disturbed(self) -> bool:
@@ -57,20 +60,21 @@ class ScriptWorld(EmulatedWorld):
         near = (one for one in self._devices if self._sides[one.index] == self._sides[peer] and one.index not in beyond)
         return [device for device in near if device.is_wanted and not device.is_frozen]
 
-    def note_outages(self) -> bool:
-        """Update `outages` up to now. Return whether one has ended."""
-        now_s, present = round(self._queue.now, 2), self._present_outages()
+    def note_outages(self, starting: Collection[str]) -> None:
+        """Update `outages` up to now. A site that has come back stays offline while it is `starting`."""
+        now_s = round(self._queue.now, 2)
+        present = self.faults() | ({(OFFLINE, (name,)) for name in starting} & self._open.keys())
         for key, place in self._open.items():
             self.outages[place] = replace(self.outages[place], until_s=now_s, has_ended=key not in present)
         for kind, sites in sorted(present - self._open.keys()):
             self._open[kind, sites] = len(self.outages)
             self.outages.append(Outage(kind=kind, sites=sites, from_s=now_s, until_s=now_s))
-        before, self._open = len(self._open), {key: place for key, place in self._open.items() if key in present}
-        return len(self._open) < before
+        self._open = {key: place for key, place in self._open.items() if key in present}
 
-    def _present_outages(self) -> set[tuple[str, tuple[str, ...]]]:
-        names = self._of_sites.sites
-        present: set[tuple[str, tuple[str, ...]]] = set()
+    def faults(self) -> set[Fault]:
+        """Return what the events keep away or apart now."""
+        names = self._script_population.sites
+        present: set[Fault] = set()
         for device in self._devices:
             if device.is_frozen or not device.is_wanted:
                 present.add((FROZEN if device.is_frozen else OFFLINE, (names[device.index],)))

@@ -2,15 +2,17 @@
 
     python -m benchmarks.gallery.disturbed --fashion FOLDER --book FILE [adam/outage/101 'sgd/*' ...]
 
-A run's name is CASE/DISTURBANCE/SEED, and the arguments are patterns for it. The program prints a line for each run,
-and then a table with the means of the seeds. The exit code is 1 if a run fails, if `adam` or `sgd` misses the gallery's
-limit, or if an outage costs a variant more than five points. Misses that the manual documents are only printed.
+Each swarm runs by `murmuration emulate`. A run's name is CASE/DISTURBANCE/SEED, and the arguments are patterns for it.
+The program prints a line for each run, and then a table with the means of the seeds. The exit code is 1 if a run fails,
+if `adam` or `sgd` misses the gallery's limit, or if an outage costs a variant more than five points.
+A miss that the manual documents has its own limit.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import shutil
 import sys
 from collections import defaultdict
@@ -19,18 +21,20 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+import safetensors.torch
 import torch
 
 from benchmarks.gallery.__main__ import SEEDS, is_within_limit, mean_of
 from benchmarks.gallery.data import Sources
 from benchmarks.gallery.disturbed.cases import MAIN, VARIANTS
-from benchmarks.gallery.disturbed.daemons import export_of_swarm
-from benchmarks.gallery.disturbed.events import DISTURBANCES
-from benchmarks.gallery.disturbed.pacing import Pacing
+from benchmarks.gallery.disturbed.events import DISTURBANCES, Disturbance
 from benchmarks.gallery.disturbed.server import FedAvgWithAbsence
-from benchmarks.gallery.misses import report_misses
-from benchmarks.gallery.runs import HIGHER_IS_BETTER, Figures, Run, processor_time_s
+from benchmarks.gallery.misses import report_misses, shortfall
+from benchmarks.gallery.runs import HIGHER_IS_BETTER, LOG, Figures, Run
 from netsim.local_swarm import SwarmError
+from netsim.rehearsal.results import Results, RunResult
+from peer.config.toml_text import toml_value
 
 CASES = MAIN | VARIANTS
 NOTABLE = 0.05  # of a variant: points of accuracy, or a share of the loss
@@ -53,6 +57,17 @@ def all_runs() -> Iterator[tuple[str, str, int]]:
     yield from ((name, event, SEEDS[0]) for name in VARIANTS for event in ("none", "outage"))
 
 
+def emulated(run: Run, folder: Path, disturbance: Disturbance, settings: Sequence[str]) -> RunResult:
+    """Run the swarm in `folder`. Raises `SwarmError` unless all events happen and all sites end with one version."""
+    (folder / "scenario.toml").write_text(f'name = "swarm"\ntimeline = {toml_value(list(disturbance.timeline))}\n')
+    if run.command(["emulate", "scenario.toml", "--out", "."], settings):
+        raise SwarmError((folder / LOG).read_text()[-2000:])
+    (result,) = msgspec.json.decode((folder / "swarm" / "results.json").read_bytes(), type=Results).runs
+    if result.warnings or len({site.version for site in result.sites}) > 1:
+        raise SwarmError(" ".join(result.warnings) or "the sites export different models")
+    return result
+
+
 def measured(name: str, event: str, seed: int, given: argparse.Namespace) -> Result:
     """Run the swarm and FedAvg, and print their line. Raises `SwarmError`."""
     variant, disturbance, case = CASES[name], DISTURBANCES[event], CASES[name].case
@@ -63,15 +78,17 @@ def measured(name: str, event: str, seed: int, given: argparse.Namespace) -> Res
     sites = case.sites_in(folder, data, seed)
     if disturbance.stops:
         sites[-1] = sites[-1]._replace(stops_at=disturbance.missed.start)
-    run, began_s = Run(case, sites, data.test), processor_time_s()
-    result = Result(run.figures(sites, export_of_swarm(variant, disturbance, sites)), None)
+    run = Run(case, sites, data.test)
+    swarm = emulated(run, folder, disturbance, variant.settings)
+    export = safetensors.torch.load_file(folder / "swarm" / swarm.folder / "model" / "model.safetensors")
+    result = Result(run.figures(sites, export), None)
     if variant.has_fedavg:
         clients = [site._replace(folder=folder / "fedavg") for site in sites]
         last_mean = FedAvgWithAbsence(clients, disturbance.missed).run(case.module.train)
         result = result._replace(fedavg=run.figures(clients, last_mean))
-    epochs = [round(Pacing(site).steps_by_epoch().total() / site.epoch_steps, 1) for site in sites]
+    epochs = [round(site.epochs - site.missed_epochs + site.repeated_epochs, 1) for site in swarm.sites]
     line = {"run": f"{name}/{event}/{seed}", **result._asdict(), "trained_epochs": epochs}
-    print(json.dumps(line | {"processor_s": round(processor_time_s() - began_s)}), flush=True)
+    print(json.dumps(line | {"processor_s": round(run.processor_s)}), flush=True)
     return result
 
 
@@ -80,13 +97,15 @@ def mean_if_known(runs: Sequence[Figures | None]) -> Figures | None:
     return mean_of([one for one in runs if one]) if all(runs) else None
 
 
-def is_fine(name: str, swarm: Figures, fedavg: Figures | None, undisturbed: Figures | None) -> bool:
-    """Return whether the last model and the export meet their limit."""
+def miss_of(name: str, swarm: Figures, fedavg: Figures | None, undisturbed: Figures | None) -> float | None:
+    """Return the larger shortfall of the last model and the export, or None if both meet their limit."""
     score, other = CASES[name].case.score, fedavg if name in MAIN else undisturbed
-    pairs = [(swarm.last, other.last), (swarm.export, other.export)] if other else []
-    if name in MAIN:
-        return all(is_within_limit(score, *pair) for pair in pairs)
-    return all((goal - own if score in HIGHER_IS_BETTER else own / goal - 1) <= NOTABLE for own, goal in pairs)
+    if other is None:
+        return None
+    pairs = [(swarm.last, other.last), (swarm.export, other.export)]
+    worst = max(shortfall(score, *pair) for pair in pairs)
+    is_fine = all(is_within_limit(score, *pair) for pair in pairs) if name in MAIN else worst <= NOTABLE
+    return None if is_fine else worst
 
 
 def cell(name: str, *values: float) -> str:
@@ -95,10 +114,10 @@ def cell(name: str, *values: float) -> str:
     return ", ".join(f"{100 * value:.1f}" if is_share else f"{value:.3f}" for value in values)
 
 
-def print_table(results: dict[tuple[str, str], dict[int, Result]]) -> list[str]:
-    """Print the means, and return the rows that miss their limit."""
+def print_table(results: dict[tuple[str, str], dict[int, Result]]) -> dict[str, float]:
+    """Print the means, and return the rows that miss their limit, each with its shortfall."""
     print("", HEAD, sep="\n")
-    missed = []
+    missed = {}
     for (name, event), by_seed in results.items():
         calm = results.get((name, "none"), {})
         swarm = mean_of([one.swarm for one in by_seed.values()])
@@ -108,8 +127,8 @@ def print_table(results: dict[tuple[str, str], dict[int, Result]]) -> list[str]:
         cells += [cell(name, fedavg.last) if fedavg else ""]
         cells += [cell(name, undisturbed.last, undisturbed.export) if undisturbed else ""]
         print(f"| {' | '.join(cells)} |")
-        if not is_fine(name, swarm, fedavg, undisturbed):
-            missed.append(f"{name}/{event}")
+        if (size := miss_of(name, swarm, fedavg, undisturbed)) is not None:
+            missed[f"{name}/{event}"] = size
     return missed
 
 
@@ -119,7 +138,7 @@ def main() -> None:
     parser.add_argument("runs", nargs="*", default=["*"], help=f"of {', '.join(CASES)}, and {', '.join(DISTURBANCES)}")
     parser.add_argument("--fashion", type=Path, required=True, help="folder with the files of Fashion-MNIST")
     parser.add_argument("--book", type=Path, required=True, help="a long text")
-    parser.add_argument("--logs", type=Path, default=Path("runs/disturbed"), help="gets the devices of each run")
+    parser.add_argument("--logs", type=Path, default=Path("runs/disturbed"), help="gets the report of each run")
     given = parser.parse_args()
     named = {"/".join(map(str, run)): run for run in all_runs()}
     chosen = {title: run for pattern in given.runs for title, run in named.items() if fnmatch(title, pattern)}
@@ -127,14 +146,14 @@ def main() -> None:
         parser.error("no run has such a name; try adam/outage/101")
     torch.set_num_threads(1)
     results: dict[tuple[str, str], dict[int, Result]] = defaultdict(dict)
-    failed = []
+    failed = {}
     for title, (name, event, seed) in chosen.items():
         try:
             results[name, event][seed] = measured(name, event, seed, given)
         except SwarmError as error:
             print(json.dumps({"run": title, "failure": str(error)}), flush=True)
-            failed.append(title)
-    sys.exit(report_misses(failed + print_table(results)))
+            failed[title] = math.inf
+    sys.exit(report_misses(failed | print_table(results)))
 
 
 if __name__ == "__main__":

@@ -13,20 +13,17 @@ SGD = ADAM._replace(script="cosine")
 
 
 class Variant(NamedTuple):
-    """A case, with the options of `swarm new`."""
+    """A case, with the settings of its scenario."""
 
     case: Case
-    method: str | None = None
-    settings: tuple[tuple[str, object], ...] = ()
+    settings: tuple[str, ...] = ()
     has_fedavg: bool = True  # its stand-in has no callbacks
 
 
 MAIN = {"adam": Variant(ADAM), "sgd": Variant(SGD)}
 VARIANTS = {
-    **{name: Variant(SGD, name) for name in ("dfedsam-mgs", "modest", "vc-average", "monna", "dadao")},
-    "pieces": Variant(
-        ADAM._replace(script="averaged"), settings=(("method.pieces", True), ("method.codec", {"name": "half"}))
-    ),
+    **{name: Variant(SGD, (f"recipe={name}",)) for name in ("dfedsam-mgs", "modest", "vc-average", "monna", "dadao")},
+    "pieces": Variant(ADAM._replace(script="averaged"), ("method.pieces=true", "method.codec=half")),
     "lightning": Variant(ADAM._replace(script="with_lightning"), has_fedavg=False),
     "transformers": Variant(ADAM._replace(script="with_transformers"), has_fedavg=False),
     "unequal": Variant(ADAM._replace(split="unequal classes")),

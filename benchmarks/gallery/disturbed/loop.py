@@ -13,7 +13,6 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import murmuration
-from benchmarks.gallery.disturbed.pacing import Pacing
 from benchmarks.gallery.site import Rows, Site
 
 
@@ -32,7 +31,7 @@ def fit(
 ) -> None:
     """Train, and save the last model. `OneCycleLR` follows steps, and other schedulers follow epochs."""
     optimizer: Any = schedule.optimizer
-    loader, pacing, by_steps = loader_of(site), Pacing(site), isinstance(schedule, OneCycleLR)
+    loader, by_steps = loader_of(site), isinstance(schedule, OneCycleLR)
     evaluate = partial(score, rows=site.validation)  # type: ignore[call-arg]  # the scores have this name
 
     def closure(inputs: Tensor, targets: Tensor) -> Tensor:
@@ -46,8 +45,7 @@ def fit(
             if epoch >= site.stops_at:
                 break
             loader.sampler.set_epoch(epoch)
-            for number, batch in enumerate(swarm.batches(loader)):
-                pacing.before_step(epoch + number / len(loader))
+            for batch in swarm.batches(loader):
                 loss = optimizer.step(partial(closure, *batch))
                 if by_steps:
                     schedule.step()

@@ -13,7 +13,6 @@ from torch.optim.lr_scheduler import OneCycleLR
 
 import murmuration
 from benchmarks.gallery.disturbed.loop import loader_of
-from benchmarks.gallery.disturbed.pacing import Pacing
 from benchmarks.gallery.scores import accuracy
 from benchmarks.gallery.scripts import perceptron
 from benchmarks.gallery.site import Rows, Site
@@ -29,8 +28,7 @@ class Classifier(lightning.LightningModule):
     def forward(self, images: Tensor) -> Any:
         return self.layers(images)
 
-    def training_step(self, batch: Rows, number: int) -> Tensor:
-        Pacing(self.site).before_step(self.current_epoch + number / self.site.epoch_steps)
+    def training_step(self, batch: Rows, number: int) -> Tensor:  # noqa: ARG002  the interface
         return cross_entropy(self(batch[0]), batch[1])
 
     def configure_optimizers(self) -> Any:

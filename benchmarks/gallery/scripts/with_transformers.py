@@ -10,7 +10,6 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import murmuration
-from benchmarks.gallery.disturbed.pacing import Pacing
 from benchmarks.gallery.scores import accuracy
 from benchmarks.gallery.scripts import perceptron
 from benchmarks.gallery.site import Site
@@ -24,14 +23,6 @@ class Classifier(nn.Module):
     def forward(self, images: Tensor, labels: Tensor | None = None) -> Any:
         logits = self.layers(images)
         return logits if labels is None else {"loss": cross_entropy(logits, labels)}
-
-
-class Paced(transformers.TrainerCallback):
-    def __init__(self, site: Site) -> None:
-        self._site = site
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002  the interface
-        Pacing(self._site).before_step(state.global_step / self._site.epoch_steps)
 
 
 def network(width: int) -> nn.Module:
@@ -51,7 +42,7 @@ def train(site: Site) -> None:
         use_cpu=True,
     )
     rows = [{"images": image, "labels": label} for image, label in zip(*site.rows, strict=True)]
-    callbacks = [murmuration.callback(evaluate=partial(accuracy, rows=site.validation)), Paced(site)]
+    callbacks = [murmuration.callback(evaluate=partial(accuracy, rows=site.validation))]
     transformers.Trainer(model, args, train_dataset=rows, callbacks=callbacks).train()
     site.save(model, "last")
 

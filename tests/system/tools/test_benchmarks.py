@@ -75,11 +75,12 @@ def test_the_list_has_each_program(capsys):
     assert {name.rpartition("_")[0] for name in programs - listed} <= listed, "the others are parts of a benchmark"
 
 
-def test_the_gallery_prints_all_misses_and_fails_only_for_new_ones(capsys):
-    assert report_misses([]) == report_misses(["language-large: last"]) == 0
-    assert "language-large: last" in capsys.readouterr().err
-    assert report_misses(["language-large: last", "language-large: export"]) == 1
-    assert report_misses(["dadao/outage/101"]) == 1, "a failed run of a documented case"
+def test_the_gallery_prints_all_misses_and_fails_only_for_new_or_worse_ones(capsys):
+    assert report_misses({}) == report_misses({"language-large: last": 0.025}) == 0
+    assert "language-large: last by 2.5%" in capsys.readouterr().err
+    assert report_misses({"language-large: last": 0.04}) == 1
+    assert report_misses({"language-large: last": 0.025, "language-large: export": 0.025}) == 1
+    assert report_misses({"dadao/outage/101": 0.0}) == 1, "a failed run of a documented case"
 
 
 def test_swarm_state(tmp_path):
