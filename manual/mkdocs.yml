@@ -56,6 +56,7 @@ nav:
       - changelog.md
   - Guides:
       - guides/script.md
+      - guides/rehearsal.md
       - guides/table.md
       - guides/study.md
   - Concepts:

@@ -42,6 +42,7 @@ def scenario_page() -> str:
         "",
         "This page lists the settings of a scenario. [Simulation](../research/simulation.md) shows how to run one.",
         "`murmuration sim --list` describes the bundled scenarios, and `murmuration sim NAME --show` prints one.",
+        "A [rehearsal](../guides/rehearsal.md#your-own-scenario) runs a training script under a scenario.",
         "",
         CONVENTIONS,
         "",

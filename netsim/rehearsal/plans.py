@@ -37,7 +37,7 @@ UNDISTURBED = "undisturbed"
 OF_THE_SWARM = ("method", "protocol", "rounds", "membership", "limits", "privacy")
 OF_A_DISASTER = ("timeline", "churn", "peers.classes[", "peers.classes.")
 """With these paths, --set changes only the chosen variant."""
-NAME = "name"
+NAME, SWARM = "name", "rehearsal"
 DEFAULTS = {"world": {"spread": 0.0, "step_s": {"name": "constant", "value": 0.0}}}
 
 _OWN_DATA = "a script reads its own data; put {site} into its command"
@@ -96,15 +96,15 @@ def plan_runs(
     """Return the runs of a scenario, the undisturbed ones first, for the option `sites`. Raises `ConfigError`."""
     file = find_scenario(source)
     changes = dict(map(parse_setting, settings))
-    variants = _variants(read_toml(file, advice=ADVICE), source, changes)
+    given = read_toml(file, advice=ADVICE)
     plans = []
-    for name, tables in variants.items():
-        title = source if len(variants) == 1 else f"{source}, variant {name!r}"
+    for name, tables in _variants(given, source, changes).items():
+        title = f"{source}, variant {name!r}" if "variants" in given else source
         try:
             _check_meaning(tables)
             request, scenario = _planned(tables, file.absolute().parent, sites)
         except (ConfigError, ComponentError) as error:
-            raise ConfigError(f"{title}: {str(error).removeprefix(f'{tables.get(NAME)}: ')}") from error
+            raise ConfigError(f"{title}: {str(error).removeprefix(f'{SWARM}: ')}") from error
         check_world(scenario, title)
         plans += [
             RunPlan(name, scenario, seed, request, tuple(script)) for seed in dict.fromkeys(seeds or scenario.seeds)
@@ -170,7 +170,7 @@ def _planned(tables: Tables, folder: Path, sites: str) -> tuple[SwarmRequest, Sc
         raise ConfigError('name is missing; write a line such as name = "outage"')
     settings = dict(_settings({key: tables[key] for key in OF_THE_SWARM if key in tables}))
     method = recipe_name(str(tables["recipe"])) if tables.get("recipe") else None
-    request = SwarmRequest(name="rehearsal", task=SCRIPT_TASK, method=method, settings=settings)
+    request = SwarmRequest(name=SWARM, task=SCRIPT_TASK, method=method, settings=settings)
     world = merged(DEFAULTS, {key: tables[key] for key in tables.keys() - {*OF_THE_SWARM, "recipe"}})
     usual = plan_swarm(request).swarm
     topology = scenario_from_swarm(usual, folder, world).topology

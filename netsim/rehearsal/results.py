@@ -164,7 +164,7 @@ def distance_text(metric: str, distance: float | None) -> str:
 
 
 def _by_site(epochs: Sequence[tuple[str, float]]) -> str:
-    return ", ".join(f"{name} {round(number, 1):g}" for name, number in epochs if round(number, 1)) or "-"
+    return ", ".join(f"{round(number, 1):g} at {name}" for name, number in epochs if round(number, 1)) or "-"
 
 
 def remarks_on(run: RunResult, results: Results) -> Iterator[str]:

@@ -33,6 +33,7 @@ from netsim.scenario.scenario_file import ScheduledEvent
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.schedule import EventSchedule
 from peer.cli.swarm.versions import write_version_report
+from peer.errors import ConfigError
 from peer.status.waiting import Wait
 
 POLL_S = 0.25
@@ -56,7 +57,11 @@ class Rehearsal:
         self._schedule = EventSchedule(
             plan.scenario, plan.seed, self.stage, self.queue, names=population.names, churns=population.roles.churns
         )
-        population.fill(folders, self._schedule.plan_arrivals())
+        if not (num_first := self._schedule.plan_arrivals()):
+            raise ConfigError(
+                "no site is online at the start, so no script can start the clock; keep one out of `churn`"
+            )
+        population.fill(folders, num_first)
         self._timeline = ProgressTimeline(plan.sites, [site.progress for site in self.sites], lengths)
         self._warnings: list[str] = []
         self._began_s: float | None = None
@@ -164,10 +169,15 @@ class Rehearsal:
         online = [site for site in self.sites if site.is_online]
         if not online or self._held_since_s is not None or not all(site.rests for site in online):
             return False
-        planned_s = [self.stage.last_planned_s, *(entry.at_s or 0.0 for entry in self._plan.scenario.timeline)]
-        if self.stage.is_disturbed and self.queue.now < max(planned_s):  # the end of the outage may change the version
+        if self._awaits_planned_return:  # it may change the version
             return False
         return all(self._agrees_with_its_side(site) for site in online)
+
+    @property
+    def _awaits_planned_return(self) -> bool:
+        """Whether an outage lasts, and an event at a later second may end it."""
+        planned_s = [self.stage.last_planned_s, *(entry.at_s or 0.0 for entry in self._plan.scenario.timeline)]
+        return self.stage.is_disturbed and self.queue.now < max(planned_s)
 
     def _agrees_with_its_side(self, site: RehearsedSite) -> bool:
         side = [self.sites[device.index] for device in self.stage.reached_from(site.device.index)]
@@ -183,13 +193,15 @@ class Rehearsal:
     def _check_progress(self) -> None:
         """The daemons notice a script that hangs, and give its last lines any time."""
         now_s, statuses = time.monotonic(), [site.device.status for site in self.sites if site.is_online]
-        if not statuses and not len(self.queue) and self._began_s is not None:
+        awaits_churn = not statuses and self._plan.scenario.churn is not None and len(self.queue) > 0
+        is_waiting = self._awaits_planned_return or awaits_churn
+        if not statuses and not is_waiting:
             raise SwarmError("no site is online, and no event brings one back")
         known = [status for status in statuses if status is not None]
         state = [(status.round, status.bytes_in // PROGRESS_BYTES) for status in known]
         is_working = any(status.trainer.state in ("starting", "busy") for status in known)
         runs_last_lines = any(site.progress.has_ended and site.version and not site.rests for site in self.sites)
-        if state != self._last_change[0] or is_working or runs_last_lines or self.queue.now < self.stage.last_planned_s:
+        if state != self._last_change[0] or is_working or runs_last_lines or is_waiting:
             self._last_change = state, now_s
         elif now_s > self._last_change[1] + VERSION_LIMIT_S:
             waits = sorted(

@@ -45,7 +45,10 @@ STORIES = [
     ("link-loss", {"for_s": 9}, [(0, "lose", 0.1), (9, "lose", -1.0)]),
     ("partition", {}, [(0, "partition", [[0, 1], [2, 3, 4, 5]])]),
     ("partition", {"for_s": 5}, [(0, "partition", [[0, 1], [2, 3, 4, 5]]), (5, "heal", None)]),
+    ("partition", {"who": THREE}, [(0, "partition", [list(range(7)), [7, 8, 9]])]),
     ("heal", {}, [(0, "heal", None)]),
+    ("return", {"who": THREE}, [(0, "thaw", [7, 8, 9]), (0, "come", [7, 8, 9])]),
+    ("return", {}, [(0, "thaw", list(range(10))), (0, "come", list(range(10)))]),
 ]  # fmt: skip
 
 ASKED = {
@@ -76,6 +79,8 @@ BAD = [
     ("partition", {"shares": [1.5, -0.5]}, "shares must be positive"),
     ("partition", {"shares": [1.0]}, "shares"),
     ("partition", {"how": "north"}, "how"),
+    ("partition", {"who": THREE, "how": "area"}, "give either who"),
+    ("return", {"who": {"count": 3}}, "who: each target needs a name"),
     ("heal", {"for_s": 3}, "it takes no parameters"),
 ]
 

@@ -1,0 +1,71 @@
+"""The table, the remarks and the report of a rehearsal."""
+
+from msgspec.structs import replace
+
+from netsim.rehearsal.report import report_page
+from netsim.rehearsal.results import Outage, Results, RunResult, Sample, SiteResult, legend_of, remarks_on, table_of
+from peer.status.versions import VersionRow
+from tests.wording import mentions
+
+VERSION = VersionRow(number=1, hash="ab", cid="", round=9, made_s=0, reason="last round", members=2)
+SAMPLES = (Sample(0, 0, 0.1, 2.0), Sample(1, 4, 0.5, 1.0), Sample(2), Sample(3, 8, 0.8, 0.5), Sample(4, 10, 0.9, 0.3))
+
+
+def site(name, score, **changes):
+    usual = {"is_online": True, "loss": 0.25, "epochs": 10, "missed_epochs": 0, "repeated_epochs": 0, "version": "ab"}
+    return SiteResult(name=name, score=score, notices=(), samples=SAMPLES, **usual | changes)
+
+
+def run(variant, *sites, **changes):
+    usual = {"seconds": 12.4, "metric": "accuracy", "outages": (), "version": VERSION, "exported_by": "a"}
+    return RunResult(variant=variant, seed=1, folder=variant, sites=sites, warnings=(), **usual | changes)
+
+
+def results(*runs):
+    return Results(scenario="own", about="", command=("python", "<train>.py"), world="processes", runs=runs)
+
+
+CALM = run("undisturbed", site("a", 0.9), site("b", 0.8))
+
+
+def test_a_row_compares_the_export_with_the_undisturbed_one():
+    cut = run("cut", site("a", 0.91, repeated_epochs=0.52), site("b", 0.5, missed_epochs=4.0))
+    head, rows, _ = table_of(results(CALM, cut))
+    assert head == ["variant", "a", "b", "distance", "time", "missed epochs", "repeated epochs"]
+    assert rows[0] == ["undisturbed", "90.0 %", "80.0 %", "-", "12 s", "-", "-"]
+    assert rows[1] == ["cut", "91.0 %", "50.0 %", "-14.5 points", "12 s", "4 at b", "0.5 at a"]
+    assert not list(remarks_on(cut, results(CALM, cut)))
+
+
+def test_a_site_without_a_score_gives_no_distance_because_the_others_would_hide_its_loss():
+    lost = run("lost", site("a", 0.95), site("b", None, is_online=False))
+    both = results(CALM, lost)
+    assert both.distance_of(lost) is None
+    assert mentions(" ".join(remarks_on(lost, both)), "no score from b")
+
+
+def test_other_versions_and_a_loop_that_began_again_are_remarked():
+    odd = run("odd", site("a", 0.9), site("b", 0.8, version="cd", epochs=15))
+    assert mentions(" ".join(remarks_on(odd, results(CALM, odd))), "different versions … b … 15.0 epochs … 10.0")
+
+
+def test_a_script_without_evaluate_gets_its_training_loss_and_a_note():
+    plain = results(run("undisturbed", site("a", None), site("b", None, loss=1.5), metric=""))
+    assert table_of(plain).rows[0][1:3] == ["0.25", "1.5"]
+    assert mentions(legend_of(plain), "no `evaluate` … training loss")
+    assert "training loss by seconds" in report_page(plain)
+
+
+def test_the_report_shades_outages_and_breaks_the_curves_of_an_offline_site():
+    page = report_page(results(replace(CALM, outages=(Outage(kind="offline", sites=("b",), from_s=1, until_s=3),))))
+    assert page.count("<rect") == 2, "in the chart of the scores, and in that of the epochs"
+    assert page.count('stroke="#') == 2 * 2 * 2, "two stretches of two sites in two charts"
+
+
+def test_the_report_of_a_failure_has_its_last_lines_as_text():
+    failed = run("<i>", site("a", 0.9), site("b", 0.8), failure="site b: <b>", last_lines=("<script>",), version=None)
+    both = results(CALM, failed)
+    assert table_of(both).rows[1][:4] == ["<i>", "-", "-", "failed"]
+    page = report_page(both)
+    assert "&lt;script&gt;" in page
+    assert not any(tag in page for tag in ("<i>", "<b>", "<script>", "<train>"))
