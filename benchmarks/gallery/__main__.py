@@ -107,7 +107,8 @@ def main() -> None:
     parser.add_argument("--cache", type=Path, default=Path("runs/gallery"), help="for FedAvg and one place")
     given = parser.parse_args()
     torch.set_num_threads(1)
-    rows, missed = [], {}
+    rows = []
+    missed: dict[str, float] = {}
     for name in given.cases:
         runs = [measured(name, seed, given) for seed in given.seeds]
         means = [mean_of(way) for way in zip(*runs, strict=True)]

@@ -9,6 +9,7 @@
     backends     loopback, namespaces and containers
     stage        the events of the timeline, applied to processes
     measures     rows of results, from the daemons' status and checkpoints
+    rehearsal/   a user's script under a scenario
     methods      the comparison of simulated and real runs
 
 The scenario's clock starts when all initial peers know each other. `at_round` has the same meaning as in virtual time.

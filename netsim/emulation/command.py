@@ -124,8 +124,8 @@ def _rehearse(
     out: Path,
     write: Path | None,
 ) -> None:
-    from netsim.rehearsal.campaign import check_runs, rehearse_all, usual_world, write_sites
-    from netsim.rehearsal.plans import plan_runs
+    from netsim.emulation.rehearsal.campaign import check_runs, rehearse_all, usual_world, write_sites
+    from netsim.emulation.rehearsal.plans import plan_runs
 
     plans = plan_runs(source, script, sites, seeds, settings)
     world = world or usual_world(plans)

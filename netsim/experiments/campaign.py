@@ -40,7 +40,7 @@ from peer.errors import ConfigError, MurmurationError, StoreError
 from peer.system.atomic import plain_reason
 
 FOLDER = Path(str(files("netsim"))) / "scenarios"
-DISASTERS = Path(str(files("netsim"))) / "rehearsal" / "disasters.toml"
+DISASTERS = Path(str(files("netsim"))) / "emulation" / "rehearsal" / "disasters.toml"
 """The bundled scenario for scripts. It is not among `scenario_names`, because `sim` cannot run it."""
 
 

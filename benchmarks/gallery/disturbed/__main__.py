@@ -32,8 +32,8 @@ from benchmarks.gallery.disturbed.events import DISTURBANCES, Disturbance
 from benchmarks.gallery.disturbed.server import FedAvgWithAbsence
 from benchmarks.gallery.misses import report_misses, shortfall
 from benchmarks.gallery.runs import HIGHER_IS_BETTER, LOG, Figures, Run
+from netsim.emulation.rehearsal.results import Results, RunResult
 from netsim.local_swarm import SwarmError
-from netsim.rehearsal.results import Results, RunResult
 from peer.config.toml_text import toml_value
 
 CASES = MAIN | VARIANTS

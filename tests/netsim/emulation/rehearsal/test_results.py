@@ -2,8 +2,17 @@
 
 from msgspec.structs import replace
 
-from netsim.rehearsal.report import report_page
-from netsim.rehearsal.results import Outage, Results, RunResult, Sample, SiteResult, legend_of, remarks_on, table_of
+from netsim.emulation.rehearsal.report import report_page
+from netsim.emulation.rehearsal.results import (
+    Outage,
+    Results,
+    RunResult,
+    Sample,
+    SiteResult,
+    legend_of,
+    remarks_on,
+    table_of,
+)
 from peer.status.versions import VersionRow
 from tests.wording import mentions
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from netsim.rehearsal.progress import ProgressTimeline, SiteProgress
+from netsim.emulation.rehearsal.progress import ProgressTimeline, SiteProgress
 from netsim.scenario.scenario_file import ScheduledEvent
 from peer.train.script import rehearsal
 from peer.train.script.rehearsal import Cue, StepRecord, rehearsed_loop

@@ -8,7 +8,7 @@ from html import escape
 from itertools import cycle, groupby
 
 from netsim.demo.script import EXPORT
-from netsim.rehearsal.results import (
+from netsim.emulation.rehearsal.results import (
     LOSS,
     Results,
     RunResult,
@@ -18,7 +18,7 @@ from netsim.rehearsal.results import (
     remarks_on,
     table_of,
 )
-from netsim.rehearsal.run import LOGS, VERSION_REPORT
+from netsim.emulation.rehearsal.run import LOGS, VERSION_REPORT
 from peer.evaluation.metrics import ACCURACY
 from peer.versions.report.charts import XY, SvgChart, span
 from peer.versions.report.html import document, facts_table, table

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from msgspec.structs import replace
 
 from netsim.emulation.backends import Backend
+from netsim.emulation.rehearsal.population import ScriptPopulation
+from netsim.emulation.rehearsal.results import CUT_OFF, FROZEN, OFFLINE, Outage
 from netsim.emulation.stage import EmulatedWorld, LivePeer
-from netsim.rehearsal.population import ScriptPopulation
-from netsim.rehearsal.results import CUT_OFF, FROZEN, OFFLINE, Outage
 from netsim.virtual.event_queue import EventQueue
 
 Fault = tuple[str, tuple[str, ...]]

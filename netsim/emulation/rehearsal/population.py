@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from netsim.containers.compose_file import SiteScript
 from netsim.demo.script import command_of, named_paths
 from netsim.emulation.population import WIRING, LivePopulation
+from netsim.emulation.rehearsal.plans import RunPlan
 from netsim.experiments.cores import usable_cores
 from netsim.local_swarm import admit_all
-from netsim.rehearsal.plans import RunPlan
 from netsim.scenario.mixing_matrix import filled_weights
 from netsim.scenario.reading import graph_file
 from netsim.virtual.population import distribution

@@ -22,13 +22,13 @@ from netsim.demo.results import STATE_STYLES, Display, say
 from netsim.demo.script import EXPORT, NO_SITE, SITE, command_of
 from netsim.emulation.backends import LIVE_WORLDS
 from netsim.emulation.campaign import check_backend, check_relay, free_folder, write_project
+from netsim.emulation.rehearsal.plans import RunPlan
+from netsim.emulation.rehearsal.population import ScriptPopulation
+from netsim.emulation.rehearsal.report import report_page
+from netsim.emulation.rehearsal.results import Results, RunResult, legend_of, remarks_on, table_of
+from netsim.emulation.rehearsal.run import LOGS, Rehearsal
 from netsim.experiments.campaign import file_name
 from netsim.local_swarm import SwarmError, ends_all_on_second_interrupt
-from netsim.rehearsal.plans import RunPlan
-from netsim.rehearsal.population import ScriptPopulation
-from netsim.rehearsal.report import report_page
-from netsim.rehearsal.results import Results, RunResult, legend_of, remarks_on, table_of
-from netsim.rehearsal.run import LOGS, Rehearsal
 from peer.cli.scripts import with_program_found
 from peer.errors import ConfigError, MurmurationError
 from peer.evaluation.metrics import format_metric

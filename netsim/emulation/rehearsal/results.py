@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from netsim.rehearsal.plans import UNDISTURBED
+from netsim.emulation.rehearsal.plans import UNDISTURBED
 from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import listed
 from peer.status.device import Notice

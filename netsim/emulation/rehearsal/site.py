@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 
 from netsim.demo.script_site import ScriptSite
+from netsim.emulation.rehearsal.progress import SiteProgress
+from netsim.emulation.rehearsal.results import Sample, SiteResult
 from netsim.emulation.stage import LivePeer
-from netsim.rehearsal.progress import SiteProgress
-from netsim.rehearsal.results import Sample, SiteResult
 from peer.status.versions import VersionRow
 
 MAX_SAMPLES = 1000

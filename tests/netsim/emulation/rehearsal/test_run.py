@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from netsim.emulation.backends import LoopbackBackend
+from netsim.emulation.rehearsal import run as module
+from netsim.emulation.rehearsal.plans import plan_runs
+from netsim.emulation.rehearsal.population import ScriptPopulation
+from netsim.emulation.rehearsal.run import Rehearsal
 from netsim.local_swarm import SwarmError
-from netsim.rehearsal import run as module
-from netsim.rehearsal.plans import plan_runs
-from netsim.rehearsal.population import ScriptPopulation
-from netsim.rehearsal.run import Rehearsal
 from peer.status.device import TrainerStatus
 from peer.train.script.rehearsal import CUE, Cue, StepRecord, rehearsed_loop
 from tests.control.a_status import a_status

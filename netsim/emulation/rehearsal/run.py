@@ -21,14 +21,14 @@ from netsim.demo.outcome import VERSION_LIMIT_S
 from netsim.demo.script import EXPORT, PROGRESS_BYTES, export_quietly
 from netsim.emulation.backends import Backend
 from netsim.emulation.population import make_folders
+from netsim.emulation.rehearsal.plans import RunPlan
+from netsim.emulation.rehearsal.population import ScriptPopulation
+from netsim.emulation.rehearsal.progress import EVERY_STEP, ProgressTimeline
+from netsim.emulation.rehearsal.results import RunResult
+from netsim.emulation.rehearsal.site import RehearsedSite
+from netsim.emulation.rehearsal.stage import ScriptWorld
 from netsim.emulation.stage import LivePeer, stop_all
 from netsim.local_swarm import SwarmError
-from netsim.rehearsal.plans import RunPlan
-from netsim.rehearsal.population import ScriptPopulation
-from netsim.rehearsal.progress import EVERY_STEP, ProgressTimeline
-from netsim.rehearsal.results import RunResult
-from netsim.rehearsal.site import RehearsedSite
-from netsim.rehearsal.stage import ScriptWorld
 from netsim.scenario.scenario_file import ScheduledEvent
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.schedule import EventSchedule
@@ -210,7 +210,7 @@ class Rehearsal:
             raise SwarmError(f"no progress for {VERSION_LIMIT_S:.0f} s{''.join(waits)}")
 
     def _result(self, folder: Path, exporter: RehearsedSite | None, failure: str) -> RunResult:
-        version, failed = exporter and exporter.version, self.failed_site
+        version, failed = exporter.version if exporter else None, self.failed_site
         furthest = max(site.progress.epochs for site in self.sites)
         timed = [entry for entry in self._plan.scenario.timeline if (entry.at_s or 0.0) > self.queue.now]
         missed = [] if failure else [_too_late(entry) for entry in (*self._timeline.waiting, *timed)]

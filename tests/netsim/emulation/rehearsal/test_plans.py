@@ -6,9 +6,9 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from netsim.rehearsal.campaign import check_runs, usual_world
-from netsim.rehearsal.plans import plan_runs
-from netsim.rehearsal.population import ScriptPopulation
+from netsim.emulation.rehearsal.campaign import check_runs, usual_world
+from netsim.emulation.rehearsal.plans import plan_runs
+from netsim.emulation.rehearsal.population import ScriptPopulation
 from peer.cli.main import exit_code_of
 from peer.config.reading import read_swarm_file
 from peer.errors import ConfigError
