@@ -238,6 +238,8 @@ class Daemon:
         membership = self._make_membership(trains=executor is not None)
         self._links = self._make_links(membership)
         self.node = self._make_node(membership, offload)
+        if executor is not None:
+            self.node.announce_starting()
         self.state = self.node.state = self._make_state(wall_clock)
         self.admission = self._access_control.guard(
             self.node, transport, self.state, self._ip_of or _no_ip, peer.discovery

@@ -246,6 +246,7 @@ class Records(Message, frozen=True):
     records: Annotated[tuple[PeerRecord, ...], msgspec.Meta(max_length=MAX_RECORDS)]
     asks: Instance = b""  # another instance that uses the receiver's key, so the receiver must prove that it runs
     answer: Signature = b""  # that proof, in reply to `asks` (see `peer.core.membership.view`)
+    is_starting: bool | None = None  # in a ping: news of the sender's trainer, which versions before 0.10.0 ignore
 
 
 class Goodbye(Message, frozen=True):

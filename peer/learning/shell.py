@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
@@ -136,6 +136,9 @@ class CoreShell(ABC, Generic[C]):
 
     def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:
         """Do nothing, because not every core has neighbours."""
+
+    def set_starting(self, peers: Set[PeerId], now: float) -> None:
+        """Do nothing, because not every core waits for members."""
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         self.core.receive_message(message, sender, now)

@@ -178,6 +178,7 @@ class TrainerSupervisor:
         self.script_awaits_version = False  # only the next version gives a script the model of all members
         self.script_released = trio.Event()  # by `end_script`
         self.on_open: Callable[[], None] = lambda: None  # before a new trainer gets its first request
+        self.on_loss: Callable[[], None] = lambda: None  # after a crash or for a pause, so a new trainer must load
         self.hands_over = False  # the next learning loop takes over the running trainer
 
     async def open(self) -> TrainerOpened:
@@ -208,6 +209,7 @@ class TrainerSupervisor:
                         return await (self.executor.do(work) if isinstance(work, TrainerRequest) else work())
                     except TrainerError as error:
                         self._is_open = False
+                        self.on_loss()
                         self._note_crash(error)
                         raise
                     finally:
@@ -345,6 +347,7 @@ class TrainerSupervisor:
             async with self._turn:
                 self.progress.num_breaks += self._is_open
                 self._is_open = False
+                self.on_loss()
                 with trio.CancelScope(shield=True):  # as in `aclose`
                     await self.executor.aclose()  # also one that was just starting
                 await until()

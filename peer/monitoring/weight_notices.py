@@ -30,6 +30,7 @@ MIN_WAIT_S = 600.0  # the `rounds.max_wait_s` that is advised
 TOPICS = {
     WeightLossCause.LATE: "left out",
     WeightLossCause.UNLINKED: "not linked",
+    WeightLossCause.STARTING: "starting members",
     WeightLossCause.TOO_FEW: "too few models",
     WeightLossCause.REJECTED: "rejected",
     WeightLossCause.INVALID: "invalid models",
@@ -97,6 +98,7 @@ def _problem(cause: WeightLossCause, names: str, swarm: SwarmFile) -> str:
     reasons = {
         WeightLossCause.LATE: "they arrive too late or not at all",
         WeightLossCause.UNLINKED: "there is no link",
+        WeightLossCause.STARTING: "the trainer there was starting",
         WeightLossCause.INVALID: "they are far too large, not finite or damaged",
         WeightLossCause.TOO_FEW: f"too few models arrive for the mixer {swarm.method.mixer.name!r}",
         WeightLossCause.REJECTED: f"the mixer {swarm.method.mixer.name!r} rejects them as unlike the others",
@@ -108,6 +110,8 @@ def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
     plain_mean = "`murmuration swarm set method.mixer linear`"
     if cause is WeightLossCause.UNLINKED:
         return "Run `murmuration doctor` on both devices. The other one may have rejected the models of this one."
+    if cause is WeightLossCause.STARTING:
+        return "This ends soon after that trainer has loaded its data. If it lasts, check `status` on that device."
     if cause is WeightLossCause.INVALID:
         return (
             "Ask the owner to check that device and its data. If its large weights are right, a founder can raise "

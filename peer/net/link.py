@@ -351,7 +351,7 @@ class Link:
                     self.end(f"goodbye:{message.reason}")
                 elif isinstance(message, Hello):
                     self.end("second_hello", fault="bad_message")
-                elif isinstance(message, Records) and not message.records:
+                elif isinstance(message, Records) and not message.records and message.is_starting is None:
                     self._receive_ping(message)
                 else:
                     await on_message(message)

@@ -8,6 +8,9 @@ The state machines make the decisions. The node feeds them, sends their messages
 that the swarm's graph assigns. It also serves the content store: members may fetch any file unless the shell objects,
 and other peers only public files.
 
+A member is *starting* from the start or the loss of its trainer until that takes part in the rounds. It reports both
+changes on its links, so that members which train already do not wait for it. It stays in the graph meanwhile.
+
 Call `Node.flush` after every change to a state machine. Everything runs in one trio thread, so no locks are needed.
 """
 
@@ -15,7 +18,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from itertools import islice
 from typing import Protocol
 
@@ -30,7 +33,7 @@ from peer.core.membership.view import (
     MembershipCore,
     ViewChanged,
 )
-from peer.core.messages import FileRequest, Grants, Message, PeerId, PeerRecord
+from peer.core.messages import FileRequest, Grants, Message, PeerId, PeerRecord, Records
 from peer.identity import Identity, is_authentic, peer_id_of, verify
 from peer.net.content.download import Fetcher
 from peer.net.content.protocol import ContentServer, TransferDeadlines, Uplink
@@ -72,6 +75,9 @@ class ProtocolShell(Protocol):
 
     def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:
         """The swarm's graph now assigns these neighbours. The node keeps links to them open."""
+
+    def set_starting(self, peers: Set[PeerId], now: float) -> None:
+        """These linked members are starting now."""
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Handle a message that belongs neither to membership nor to the shared state."""
@@ -136,6 +142,9 @@ class Node:
         self.layouts: LayoutChecker | None = None  # the same
         self.excused = excused  # faults of members that cost only the model, and not the link
         self.graph: Graph[PeerId] = Graph({})  # of all members that train; not updated while this device does not
+        self.starting: frozenset[PeerId] = frozenset()  # the linked members that are starting
+        self._is_starting = False
+        self._informed: set[PeerId] = set()  # the linked members that take this device for starting
         self._invalid_at: dict[PeerId, float] = {}  # when a member's model has last failed the check
         self._shell: ProtocolShell | None = None
         self._neighbours: tuple[PeerId, ...] = ()
@@ -175,6 +184,7 @@ class Node:
         for peer in self.links.peers():
             if not self._is_mismatched(peer):
                 shell.link_up(peer, now)
+        shell.set_starting(self.starting, now)
         self._recompute_neighbours()
         self.flush()
 
@@ -187,6 +197,23 @@ class Node:
         """Switch to another graph family."""
         self._family = family
         self._graph_outdated.set()
+
+    def announce_starting(self) -> None:
+        """Report on all links, also on later ones, that the local trainer cannot take part yet."""
+        self._is_starting = True
+        for peer in self.links.peers():
+            self._report_start(peer)
+
+    def announce_ready(self) -> None:
+        """Report that the local trainer takes part. A further call repeats the reports that a full link has dropped."""
+        self._is_starting = False
+        for peer in sorted(self._informed):
+            if self.links.send(peer, Records((), is_starting=False)):
+                self._informed.remove(peer)
+
+    def _report_start(self, peer: PeerId) -> None:
+        self._informed.add(peer)
+        self.links.send(peer, Records((), is_starting=True))
 
     def leave(self) -> None:
         """Announce to all members that this device leaves."""
@@ -206,6 +233,9 @@ class Node:
                         self.state.link_up(peer, now)
                     if self._shell is not None:
                         self._shell.link_up(peer, now)
+                    self._note_trainer(peer, is_starting=False)
+                    if self._is_starting:
+                        self._report_start(peer)
                 case LinkDown(peer=peer):
                     self.membership.link_down(peer, now, has_broken=event.has_broken)
                     self._forget_layout(peer)
@@ -213,6 +243,10 @@ class Node:
                         self.state.link_down(peer, now)
                     if self._shell is not None:
                         self._shell.link_down(peer, now)
+                    self._note_trainer(peer, is_starting=False)
+                    self._informed.discard(peer)
+                case MessageReceived(peer=peer, message=Records(records=(), is_starting=bool(is_starting))):
+                    self._note_trainer(peer, is_starting=is_starting and self.links.is_linked(peer))
                 case MessageReceived(peer=peer, message=message) if self.membership.handles(message):
                     self.membership.receive_message(message, peer, now)
                 case MessageReceived(peer=peer, message=message) if self.state is not None and self.state.handles(
@@ -226,6 +260,12 @@ class Node:
                     if self._shell is not None:
                         self._shell.receive_message(message, peer, now)
             self.flush()
+
+    def _note_trainer(self, peer: PeerId, *, is_starting: bool) -> None:
+        if is_starting != (peer in self.starting):
+            self.starting ^= {peer}
+            if self._shell is not None:
+                self._shell.set_starting(self.starting, trio.current_time())
 
     def _receive_probe(self, peer: PeerId, message: Message) -> None:
         now = trio.current_time()
@@ -304,6 +344,14 @@ class Node:
         own_id = self.membership.own_id
         near = graph.neighbours(own_id) if own_id in graph else ()
         return [peer for peer in near if self.links.is_linked(peer)]
+
+    def ready_neighbours(self) -> list[PeerId]:
+        """Return the linked neighbours that are not starting, in the graph's order."""
+        return [peer for peer in self.linked_neighbours() if self.is_ready(peer)]
+
+    def is_ready(self, peer: PeerId) -> bool:
+        """Return whether a member has an open link, and is not starting."""
+        return self.links.is_linked(peer) and peer not in self.starting
 
     def expect(self, partners: Iterable[PeerId], *, needs_all: bool = False) -> None:
         """Also keep links to these members, because exchanges with them are due soon.

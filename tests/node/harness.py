@@ -64,6 +64,7 @@ class ScriptedExecutor:
     folder: Path
     value: float = 0.0
     first_round: int = 0
+    open_s: float = 0.0
     train_s: float = 1.0
     fail: dict[str, list[Exception | None]] = field(default_factory=dict)
     refuse: dict[bytes, str] = field(default_factory=dict)  # author -> reason
@@ -74,6 +75,8 @@ class ScriptedExecutor:
 
     async def open(self) -> TrainerOpened:
         self._enter("open")
+        if self.open_s:
+            await trio.sleep(self.open_s)
         return TrainerOpened(SPACE, 1, 4, 10, self.first_round, 0, "none", self.first_round > 0, 0.0)
 
     async def do(self, request: TrainerRequest[A]) -> A:
@@ -229,6 +232,7 @@ class MemorySwarm:
         )
         store = ContentStore(folder / "content", max_bytes=1 << 30)
         node = new_node(transport, links, membership, store, *self.family)
+        node.announce_starting()
         learning = self._learning(node, executor, identity, incarnation, start_members, interval_s)
         peer = InProcessPeer(name, identity, transport, links, node, learning, executor, store)
         self.peers[name] = peer

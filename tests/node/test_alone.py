@@ -10,7 +10,6 @@ from trio.testing import MockClock
 
 from peer.core.rounds import early_stopping
 from peer.core.rounds.early_stopping import PATIENCE_ALONE
-from peer.train.client.requests import TrainerOpened
 from tests.node.harness import InProcessPeer, MemorySwarm, memory_swarm
 
 ABSENCE_S = 70.0
@@ -88,18 +87,12 @@ async def test_a_founder_does_not_hurry_to_spend_its_privacy(tmp_path: Path, aut
 
 
 async def test_a_newcomer_with_a_slow_start_gets_the_offer_that_it_missed(
-    tmp_path: Path, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     async with memory_swarm(tmp_path, deadline_s=200.0) as swarm:
         founder = await swarm.start(swarm.make("a"))
         await swarm.until_round(1 + PATIENCE_ALONE)
         newcomer = swarm.make("b")
-        open_at_once = newcomer.executor.open
-
-        async def open_slowly() -> TrainerOpened:
-            await trio.sleep(32)  # the founder's offers are now at least 15 s apart
-            return await open_at_once()
-
-        monkeypatch.setattr(newcomer.executor, "open", open_slowly)
+        newcomer.executor.open_s = 32  # the founder's offers are then at least 15 s apart
         await swarm.start(newcomer)
         await swarm.until(lambda: founder.learning.progress.mixed.num_mixed == 1, within_s=35)

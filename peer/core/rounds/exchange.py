@@ -18,14 +18,14 @@ Snapshots up to `max_age_rounds` old are mixed. The weight of a missing one goes
 - In a round without an exchange, the caller calls `rest` instead of `publish`. The core still accepts offers.
 
 The simulator has a C version of this core, `netsim/virtual/native/exchange.c`. Both must make the same decisions.
-The C version knows neither `max_wait_s` nor `counts_rows`.
+The C version knows neither `max_wait_s` nor `counts_rows`, and no simulated peer is ever starting.
 """
 
 from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 
 from peer.core.interface import Misbehaved
 from peer.core.messages import (
@@ -77,7 +77,7 @@ class ExchangeCore:
         self.config = config
         self.schedule = ExchangeSchedule(config)
         self.delivery = SnapshotDelivery(config, is_authentic, rng)
-        self.stragglers = Stragglers(config, self.delivery)
+        self.stragglers = Stragglers(config, self.delivery, first_gossip_step)
         self.events = self.delivery.events  # public, so that a fast caller can test it without `next_event`
         self.gossip_step = first_gossip_step
         self.hop = 0  # only `hops.HopCore` has more than one in a gossip step
@@ -172,6 +172,16 @@ class ExchangeCore:
         self.delivery.link_down(peer, now)
         self.stragglers.link_down(peer)
         self.close_if_ready(now)
+
+    def set_starting(self, peers: Set[PeerId], now: float) -> None:
+        """Replace the peers whose trainers cannot take part yet."""
+        self.stragglers.starting = peers
+        self.close_if_ready(now)
+
+    def note_restart(self) -> None:
+        """Record that the local trainer starts again. The next gossip step that it publishes is its first one."""
+        has_published = self.phase is not _TRAINING or self.hop > 0
+        self.stragglers.first_gossip_step = self.gossip_step + has_published
 
     def report_work(self) -> None:
         """Ask the linked peers to wait for this device. Call it when a round begins, then every `report_every_s`."""

@@ -28,6 +28,7 @@ class WeightLossCause(enum.Enum):
 
     UNLINKED = "unlinked"  # there is no link to its author
     LATE = "late"  # it arrived too late, or not at all
+    STARTING = "starting"  # its author's trainer could not take part yet
     TOO_FEW = "too_few"  # too few models arrived for the mixing rule
     REJECTED = "rejected"  # the mixing rule gave it less weight
     INVALID = "invalid"  # it failed the check on receipt, so the link to its author was closed
@@ -35,7 +36,7 @@ class WeightLossCause(enum.Enum):
     ENDED = "ended"  # it is the local model, and has no local steps, because the training script has ended
 
 
-ABSENT = (WeightLossCause.UNLINKED, WeightLossCause.LATE)
+ABSENT = (WeightLossCause.UNLINKED, WeightLossCause.LATE, WeightLossCause.STARTING)
 
 
 class ModelWeight(NamedTuple):

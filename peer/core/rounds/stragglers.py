@@ -16,13 +16,17 @@ running downloads, because a large model on a slow line would otherwise always b
 for it until it works again. Nothing waits either for a neighbour whose snapshot of this gossip step was rejected,
 or for one that is over `max_age_rounds` behind. If all neighbours are idle, all count again.
 
+*Start.* A neighbour that reports that it is *starting* counts as idle at once, so it costs no deadline. The exception
+is the first gossip step of the local trainer, unless another member has gone on without it. So members that start
+together wait for each other.
+
 A check of the quorum costs O(neighbours).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 
 import msgspec
 
@@ -47,9 +51,11 @@ class Report(msgspec.Struct, frozen=True):
 class Stragglers:
     """The reports of work, the idle peers and the quorum of one core. Others may read its public attributes."""
 
-    def __init__(self, config: ExchangeConfig, delivery: SnapshotDelivery) -> None:
+    def __init__(self, config: ExchangeConfig, delivery: SnapshotDelivery, first_gossip_step: int) -> None:
         self.reports: dict[PeerId, Report] = {}  # the newest of each linked peer
         self.rejected: dict[PeerId, Manifest] = {}  # the last such snapshot of each peer that has kept its link
+        self.starting: Set[PeerId] = frozenset()  # linked peers whose trainers cannot take part yet
+        self.first_gossip_step = first_gossip_step  # of the local trainer
         self.latest = 0  # the highest gossip step that was ever reported
         self.deadline = math.inf  # of the current gathering
         self.are_hops_exact = math.ceil(config.quorum * MAX_MATES) == MAX_MATES  # each group needs all its models
@@ -92,12 +98,24 @@ class Stragglers:
         self._idle.pop(peer, None)
 
     def works(self, peer: PeerId) -> bool:
-        """Return whether a peer is linked, has reported work, and is not idle."""
-        return peer in self.reports and peer not in self._idle
+        """Return whether a peer is linked, has reported work, and is neither idle nor starting."""
+        return peer in self.reports and peer not in self._idle and peer not in self.starting
 
     def reported_steps(self, now: float) -> list[int]:
         """Return the gossip steps of all valid reports."""
         return [report.gossip_step for report in self.reports.values() if report.valid_until > now]
+
+    def skips(self, peer: PeerId, gossip_step: int) -> bool:
+        """Return whether a gossip step does not wait for a peer, because that is starting."""
+        return peer in self.starting and self._is_under_way(gossip_step)
+
+    def _is_under_way(self, gossip_step: int) -> bool:
+        """Return whether the swarm trains already. A peer can be one step ahead by mixing the first local snapshot."""
+        if gossip_step > self.first_gossip_step:
+            return True
+        steps = [(peer, report.gossip_step) for peer, report in self.reports.items()]
+        steps += [(peer, feed.newest.round) for peer, feed in self._delivery.feeds.of.items() if feed.newest]
+        return any(step > gossip_step + 1 and peer not in self.starting for peer, step in steps)
 
     # The quorum ------------------------------------------------------------------------------------------------------
 
@@ -111,8 +129,9 @@ class Stragglers:
         late = [peer for peer in linked if not inbox.is_fresh(peer, gossip_step)]
         if self.rejected:
             late = self._late(gossip_step)
-        if self._idle:
+        if self._idle or self.starting:
             expected = [peer for peer in late if peer not in self._idle or self._coming_until(peer, gossip_step) > now]
+            expected = [peer for peer in expected if not self.skips(peer, gossip_step)]
             late = expected if fresh or expected else late
         return self.is_quorum(self._own_rows, fresh, late, self._offered_rows)
 
@@ -170,7 +189,7 @@ class Stragglers:
     def sum_offered_by(self, peer: PeerId, gossip_step: int) -> float:
         """Return how long to wait until a source offers its sum. It is -inf if the source is not worth a request."""
         config = self._config
-        if peer not in self._delivery.linked or peer in self._idle:
+        if peer not in self._delivery.linked or peer in self._idle or self.skips(peer, gossip_step):
             return -math.inf
         report = self.reports.get(peer)
         if report is not None and report.gossip_step < gossip_step - max(1, config.max_age_rounds):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import trio
 
 from peer.core.messages import Manifest, PeerId
-from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_partners import RoundPartners
 from peer.learning.protocols.snapshot_files import WholeFiles
@@ -62,7 +62,17 @@ class PartnerExchange(RoundExchange):
     def act(self, now: float) -> None:
         if self._partners.read_profiles():
             self._change_partners(now)
+        if self._has_only_starting_senders():
+            self.core.set_neighbours((), now, self.core.receivers)
         super().act(now)
+
+    def _has_only_starting_senders(self) -> bool:
+        """Return whether this gossip step would wait in vain, although later ones have partners that train."""
+        core, node = self.core, self.node
+        if not (node.starting and core.neighbours) or core.phase is not Phase.GATHERING or core.is_merging:
+            return False
+        are_skipped = all(core.stragglers.skips(peer, core.gossip_step) for peer in core.neighbours)
+        return are_skipped and any(map(node.is_ready, node.membership.learners()))
 
     def _change_partners(self, now: float) -> None:
         """Update the partners in the middle of a gossip step or after the last round."""

@@ -37,6 +37,9 @@ class WeightRecord(Observer):
         influence = exchange.sites.influence
         now = trio.current_time()
         shares = dict(result.shares)
+        for peer in exchange.node.starting.intersection(shares):
+            if shares[peer].cause is WeightLossCause.LATE:
+                shares[peer] = shares[peer]._replace(cause=WeightLossCause.STARTING)
         if shares and self._has_ended_early():
             own_id = exchange.node.membership.own_id
             due = exchange.sites.due_weights(shares, self._progress.samples)

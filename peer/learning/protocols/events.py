@@ -35,6 +35,7 @@ from peer.core.rounds.influence import MixShare, WeightLossCause
 from peer.core.timers import Backoff, UniformSource, UnitTime
 from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.transfers import ModelTransfers
+from peer.learning.readiness import Readiness
 from peer.learning.shell import wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -264,6 +265,7 @@ class EventLearning(ABC, Generic[E]):
         self.exchange: E | None = None  # None until the trainer is open
         self._node = node
         self._executor = executor
+        self._readiness = Readiness(node, self.supervisor)
         self._terms = terms
         self._time = time
         self._make_transfers = make_transfers
@@ -296,6 +298,7 @@ class EventLearning(ABC, Generic[E]):
                 await nursery.start(self.exchange.run)
                 self._run_background(nursery, changes)
                 await self._learn(changes, resumed=opened.resumed)
+                self._readiness.note_end()
                 self.progress.enter("gathering")
                 await self._agree(changes, self.exchange)
         finally:
@@ -340,7 +343,7 @@ class EventLearning(ABC, Generic[E]):
             await trio.sleep(LOOK_S)
 
     def _reason_to_wait(self, lockstep: Lockstep) -> Wait:
-        linked, now = self._node.linked_neighbours(), trio.current_time()
+        linked, now = self._node.ready_neighbours(), trio.current_time()
         if lockstep.is_ahead(linked, now):
             return Wait.SLOWER_SCRIPTS
         return Wait.EXCHANGES if lockstep.lacks_exchanges(linked, now) else Wait.NOTHING
@@ -374,6 +377,7 @@ class EventLearning(ABC, Generic[E]):
             peer: WeightLossCause.LATE if node.links.is_linked(peer) else WeightLossCause.UNLINKED
             for peer in neighbours
         }
+        causes |= dict.fromkeys(node.starting.intersection(neighbours), WeightLossCause.STARTING)
         for sender in senders if self._terms.meets_evenly else ():
             turns = {peer: MixShare(1 / len(causes), float(peer == sender), cause) for peer, cause in causes.items()}
             influence.note_mix(turns, now)
@@ -383,8 +387,10 @@ class EventLearning(ABC, Generic[E]):
     async def _steps(self, changes: TrainerChanges[Any]) -> StepsFinished | None:
         """Run the local steps of the round. Return None if the trainer was replaced meanwhile."""
         await changes.ask(BeginSteps(self.round, self._at(), self.sites.weighting(self.progress.samples)))
+        self._readiness.note_work(has_steps=False)
         await self.work(changes)
         answer = await changes.ask(FinishSteps(self._at()))
+        self._readiness.note_work(has_steps=isinstance(answer, StepsFinished))
         return answer if isinstance(answer, StepsFinished) else None
 
     def _at(self) -> float:

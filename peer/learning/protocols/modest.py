@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
 from pathlib import Path
 
@@ -35,6 +35,7 @@ from peer.core.modest.messages import (
     ModelKind,
     ModelRef,
     ModestEvent,
+    ModestPing,
     RoundProgress,
     SendModel,
     TrainModel,
@@ -94,6 +95,7 @@ class ModestExchange(CoreShell[ModestCore]):
         self._linked: set[PeerId] = set()
         self._fetching: Counter[PeerId] = Counter()
         self._known: set[bytes] = set()  # digests that the core may still need
+        self._skipped: set[PeerId] = set()  # members that count as lost, because they are starting
         node.attach(self)
 
     def begin(self, enter: Callable[[Iterable[PeerId], ModelRef, float], None], model: ModelRef) -> None:
@@ -150,6 +152,12 @@ class ModestExchange(CoreShell[ModestCore]):
             if before != self._members:
                 self.core.check_progress(now)
 
+    def set_starting(self, peers: Set[PeerId], now: float) -> None:  # noqa: ARG002  the interface
+        """Ping the members that have become ready, because their answer ends the suspicion."""
+        for peer in sorted(self._skipped - peers):
+            self.core.check_member(peer)
+        self._skipped &= peers
+
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         match message:
             case ModelHeader(ref=model, view=view):
@@ -177,6 +185,19 @@ class ModestExchange(CoreShell[ModestCore]):
         super().act(now)
         if len(self._known) > 1:
             self._release_unused()
+
+    def send(self, messages: Sequence[tuple[PeerId, Message]]) -> None:
+        """A starting member answers no ping. Once this device has trained, it does not wait for that answer."""
+        super().send(messages)
+        for peer, message in messages:
+            if isinstance(message, ModestPing) and peer in self.node.starting and self.core.has_contributed:
+                self._skipped.add(peer)
+                self.node.nursery.start_soon(self._lose, peer)
+
+    async def _lose(self, peer: PeerId) -> None:
+        if peer in self._skipped:
+            self.core.lose_member(peer, trio.current_time())
+            self.node.flush()
 
     def do(self, event: ModestEvent, now: float) -> None:
         if isinstance(event, SendModel):
@@ -297,6 +318,7 @@ class ModestLearning:
                 if old is not None:
                     core.check_progress(trio.current_time())
                 self.exchange.begin(enter, first)
+                self._node.announce_ready()
                 if not core.config.total_rounds:
                     self._nursery.start_soon(self._leave_after_script, self.exchange)
                 await self._keep_newest(core, transfers)

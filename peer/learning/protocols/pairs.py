@@ -216,7 +216,7 @@ class PairExchange(CoreShell[PairCore]):
     def handle_timer(self, now: float) -> None:
         super().handle_timer(now)
         for peer in self.meetings.due(now):
-            if self.node.links.is_linked(peer):
+            if self.node.is_ready(peer):
                 self.core.meet(peer, now)
 
     def do(self, event: PairEvent, now: float) -> None:
@@ -242,7 +242,7 @@ class PairExchange(CoreShell[PairCore]):
 
     def begin_extra(self) -> None:
         """Start extra exchanges to catch up, in addition to those of the clocks."""
-        for peer in self._pace.extra_partners(self.node.linked_neighbours()):
+        for peer in self._pace.extra_partners(self.node.ready_neighbours()):
             self.core.meet(peer, trio.current_time())
         self.node.flush()
 

@@ -146,8 +146,8 @@ class PushExchange(CoreShell[PushSumCore]):
     def drawn(self, turn: int) -> Sequence[PeerId]:
         """Return the receivers after round `turn`, and open links to the receivers of the next rounds."""
         if self._partners is None:
-            return self._budget.drawn(self.node.linked_neighbours(), turn)
-        return [peer for peer in self._partners.of(turn).receivers if self.node.links.is_linked(peer)]
+            return self._budget.drawn(self.node.ready_neighbours(), turn)
+        return [peer for peer in self._partners.of(turn).receivers if self.node.is_ready(peer)]
 
     async def give(self, turn: int) -> None:
         """Give shares of the current model, if the budget allows it. Raises as `TrainerChanges.ask` does."""

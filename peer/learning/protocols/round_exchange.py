@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Protocol
 
 import structlog
@@ -179,6 +179,9 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:
         self.core.set_neighbours(neighbours, now)
+
+    def set_starting(self, peers: Set[PeerId], now: float) -> None:
+        self.core.set_starting(peers, now)
 
     def link_down(self, peer: PeerId, now: float) -> None:
         self._started.pop(peer, None)

@@ -37,6 +37,7 @@ from peer.core.rounds.snapshots import RoundReady
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import RoundParts, RoundResult
 from peer.learning.protocols.snapshot_files import SnapshotWriter
+from peer.learning.readiness import Readiness
 from peer.learning.shell import wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -86,6 +87,7 @@ class RoundLearning:
         self._make_exchange = make_exchange
         self._parts = parts
         self._options = options
+        self._readiness = Readiness(node, supervisor, self._note_restart)
         self._time = RoundTime()  # of the current gossip step
         self._is_saved = False  # the current gossip step has written a checkpoint
 
@@ -118,6 +120,7 @@ class RoundLearning:
                 exchange = await self._join_exchange(opened, nursery)
                 while exchange.core.phase is not Phase.DONE:
                     await self._gossip_step(exchange, isolation)
+                self._readiness.note_end()
                 await self._parts.ending.run(exchange, opened, started_at)
         finally:
             await self.supervisor.aclose()
@@ -131,6 +134,10 @@ class RoundLearning:
             self.exchange.note_new_data()
         for observer in self._parts.observers:
             observer.note_new_data()
+
+    def _note_restart(self) -> None:
+        if self.exchange is not None:
+            self.exchange.core.note_restart()
 
     async def _join_exchange(self, opened: TrainerOpened, nursery: trio.Nursery) -> RoundExchange:
         """Start to answer the neighbours, and return when the first round may begin."""
@@ -188,6 +195,7 @@ class RoundLearning:
         self._time = RoundTime(max(0.0, steps_s - progress.ahead_s * has_pieces), saving_s=written.saving_s)
         progress.ahead_s = 0.0
         exchange.note_steps(0 if before is None else written.steps - before.steps, steps_s if has_pieces else took_s)
+        self._readiness.note_work(has_steps=progress.opened is not None and written.steps > progress.opened.steps)
         if written.samples is not None:
             self.sites.in_round(written.samples, {})
         progress.note_trained(written)
@@ -244,6 +252,7 @@ class RoundLearning:
         site = self.sites.weighting(self.progress.samples, core.offered_rows())
         mix = requests.Mix(core.gossip_step, core.gossip_step + 1, len(core.neighbours), site=site)
         mixed = await self.supervisor.retry_until_done(mix)
+        self._readiness.note_work(has_steps=True)
         exchange.rest()
         self._report(exchange, await exchange.gathered(), mixed, None)
 

@@ -45,6 +45,7 @@ class ScriptExecutor(ProcessExecutor):
     def __init__(self, config: TrainConfig, script: Sequence[str], *, may_end: bool = False, **options: Any) -> None:
         super().__init__(config, **options)
         self.position: Position | None = None
+        self.on_position: Callable[[], None] = lambda: None  # the loop has made a step at the swarm's position
         self.swarm_position: Callable[[], Position | None] = lambda: None
         self.constant_buffers: tuple[BufferChecksum, ...] | None = None
         self.is_restarting = False  # the script has ended in order to skip epochs, which is no failure
@@ -200,6 +201,7 @@ class ScriptExecutor(ProcessExecutor):
     def _take_news(self, news: protocol.ScriptNews) -> None:
         if isinstance(news, protocol.PositionReport):
             self.position = news.position
+            self.on_position()
         elif isinstance(news, protocol.BufferReport):
             self.constant_buffers = news.constant
         elif isinstance(news, protocol.ScriptRestart):
