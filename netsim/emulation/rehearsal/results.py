@@ -133,7 +133,7 @@ def table_of(results: Results) -> Table:
         [
             results.title_of(run),
             *(format_metric(results.metric, run.figure_of(site)) for site in run.sites),
-            "failed" if run.failure else distance_text(results.metric, results.distance_of(run)),
+            "no result" if run.failure else distance_text(results.metric, results.distance_of(run)),
             f"{run.seconds:.0f} s",
             _by_site([(site.name, site.missed_epochs) for site in run.sites]),
             _by_site([(site.name, site.repeated_epochs) for site in run.sites]),
@@ -146,8 +146,10 @@ def table_of(results: Results) -> Table:
 
 def legend_of(results: Results) -> str:
     """Return the sentences that explain the table."""
+    if all(run.failure for run in results.runs):
+        return "No run has ended with a model."
     if results.metric == LOSS:
-        return NO_EVALUATE if any(not run.failure for run in results.runs) else "No run has ended with a model."
+        return NO_EVALUATE
     figures = f"Each site has measured the export with its own `evaluate` ({results.metric})."
     if not any(results.undisturbed(run.seed) for run in results.runs):
         return figures

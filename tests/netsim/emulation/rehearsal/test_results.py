@@ -74,7 +74,7 @@ def test_the_report_shades_outages_and_breaks_the_curves_of_an_offline_site():
 def test_the_report_of_a_failure_has_its_last_lines_as_text():
     failed = run("<i>", site("a", 0.9), site("b", 0.8), failure="site b: <b>", last_lines=("<script>",), version=None)
     both = results(CALM, failed)
-    assert table_of(both).rows[1][:4] == ["<i>", "-", "-", "failed"]
+    assert table_of(both).rows[1][:4] == ["<i>", "-", "-", "no result"]
     page = report_page(both)
     assert "&lt;script&gt;" in page
     assert not any(tag in page for tag in ("<i>", "<b>", "<script>", "<train>"))
