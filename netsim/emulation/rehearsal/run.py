@@ -65,6 +65,7 @@ class Rehearsal:
         self._timeline = ProgressTimeline(plan.sites, [site.progress for site in self.sites], lengths)
         self._warnings: list[str] = []
         self._began_s: float | None = None
+        self._has_held = False
         self._held_since_s: float | None = None  # all scripts wait for sites that are coming back
         self._connected_since_s = math.inf
         self._last_change: tuple[object, float] = None, time.monotonic()
@@ -120,6 +121,8 @@ class Rehearsal:
         now_s = time.monotonic() - self._began_s
         self.queue.at(now_s, self._fire, now_s)
         self.queue.run(now_s)
+        if self._has_held and any(map(self._restarts_script, self.sites)):
+            self._hold(now_s)
         self._release_if_connected(now_s)
         for peer, site in enumerate(self.sites):
             site.sample(now_s)
@@ -143,14 +146,21 @@ class Rehearsal:
             if not self._timeline.fire_next():
                 return
             if before - self.stage.faults():
-                self._held_since_s, self._connected_since_s = now_s, math.inf
+                self._hold(now_s)
+
+    def _hold(self, now_s: float) -> None:
+        self._has_held, self._held_since_s, self._connected_since_s = True, now_s, math.inf
+
+    def _restarts_script(self, site: RehearsedSite) -> bool:
+        """Return whether a daemon restarts its script, because that loop can skip missed epochs only at its start."""
+        return site.is_online and not site.is_ready and not self.stage.is_offline(site.name)
 
     def _release_if_connected(self, now_s: float) -> None:
         if self._held_since_s is None:
             return
         online = [site for site in self.sites if site.is_online]
         if not all(site.is_ready for site in online):  # loading may take any time
-            self._held_since_s, self._connected_since_s = now_s, math.inf
+            self._hold(now_s)
         elif all(map(self._is_connected, online)):
             self._connected_since_s = min(self._connected_since_s, now_s)
         elif now_s > self._held_since_s + RECONNECTING_S:

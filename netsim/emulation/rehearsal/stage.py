@@ -71,6 +71,10 @@ class ScriptWorld(EmulatedWorld):
             self.outages.append(Outage(kind=kind, sites=sites, from_s=now_s, until_s=now_s))
         self._open = {key: place for key, place in self._open.items() if key in present}
 
+    def is_offline(self, site: str) -> bool:
+        """Return whether a site is away, or has not been ready since its return."""
+        return (OFFLINE, (site,)) in self._open
+
     def faults(self) -> set[Fault]:
         """Return what the events keep away or apart now."""
         names = self._script_population.sites

@@ -72,6 +72,9 @@ def test_the_others_wait_at_the_end_of_an_outage_until_its_site_is_ready(rehears
         yield
         assert a.cue == b.cue == Cue()
         assert [one.has_ended for one in run.stage.outages] == [True]
+        b.trainer = "starting"
+        yield
+        assert a.cue != Cue(), "a script that restarts to skip its missed epochs is not back yet"
 
     steps = story()
     with pytest.raises(StopIteration):
