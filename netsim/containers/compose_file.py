@@ -64,6 +64,7 @@ DEVICE, ROUTER = "device", "internet"
 FOLDER = "/device"
 """The mount point of the device's folder in its container."""
 PORT = 4001
+HOME = "/tmp"  # noqa: S108  the container's own
 SHARED_MEMORY = "8gb"  # a limit; the workers of a `DataLoader` need more than Docker's 64 MB
 NO_HOST = {
     "com.docker.network.bridge.inhibit_ipv4": "true",
@@ -138,14 +139,14 @@ def compose_file(
         **({"cgroup_parent": cgroup_parent} if cgroup_parent else {}),
     }
     mounts = [f"{folder}:{folder}:ro" for folder in program.folders]
-    environment = {"HOME": "/tmp", **program.environment}  # noqa: S108  the container's own
+    environment = {"HOME": HOME, **program.environment}
     device = {
         **common,
         "entrypoint": [program.python, "-P", "-m", "peer.cli.main"],
         "command": ["run", FOLDER],
         "user": user,
         "environment": environment,
-        "tmpfs": ["/tmp"],  # noqa: S108
+        "tmpfs": [HOME],
         "stop_grace_period": "30s",
         "depends_on": [ROUTER],
     }
@@ -211,6 +212,7 @@ def _with_script(script: SiteScript, volumes: Sequence[str], environment: Mappin
         "command": ["run", FOLDER, "--", *map(_literal, script.command)],
         "working_dir": _literal(script.folder),
         "environment": {**environment, **script.environment},
+        "tmpfs": [] if Path(HOME) in own else [HOME],
         "shm_size": SHARED_MEMORY,
         "volumes": [*(volume for volume in volumes if volume not in replaced), *binds],
     }

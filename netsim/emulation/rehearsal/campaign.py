@@ -71,21 +71,20 @@ def rehearse_all(plans: Sequence[RunPlan], world: str, out: Path, console: Conso
     for note in dict.fromkeys(note for plan in plans for note in plan.swarm_plan(len(plan.sites)).notes):
         say(console, f"Note: {note}")
     results = Results(scenario=first.scenario.name, about=first.scenario.about, command=first.script, world=world)
-    error: BaseException | None = None
     for number, plan in enumerate(plans, start=1):
         say(console, f"Run {number} of {len(plans)}: {plan.variant}")
         name = file_name(plan.variant) + f"-s{plan.seed}" * (len({one.seed for one in plans}) > 1)
-        run, error = _rehearse(plan, world, free_folder(folder, name), results.undisturbed(plan.seed), console)
+        run = _rehearse(plan, world, free_folder(folder, name), results.undisturbed(plan.seed), console)
         results = replace(results, runs=(*results.runs, run))
         atomic_write(folder / RESULTS_FILE, msgspec.json.encode(results) + b"\n")
         atomic_write(folder / REPORT_FILE, report_page(results).encode())
-        if error is not None:
+        if run.failure:
             break
     _show_results(results, folder, console)
-    if isinstance(error, SwarmError):
-        raise _explained(error, results, folder)
-    if error is not None:
-        raise error
+    if run.failure == INTERRUPTED:
+        raise KeyboardInterrupt
+    if run.failure:
+        raise _failure_of(run, results, folder)
 
 
 def _new_folder(out: Path, name: str) -> Path:
@@ -97,10 +96,7 @@ def _new_folder(out: Path, name: str) -> Path:
     return folder
 
 
-def _rehearse(
-    plan: RunPlan, world: str, folder: Path, undisturbed: RunResult | None, console: Console
-) -> tuple[RunResult, BaseException | None]:
-    """Return the result of one run, and the error or interrupt that has ended it."""
+def _rehearse(plan: RunPlan, world: str, folder: Path, undisturbed: RunResult | None, console: Console) -> RunResult:
     population = ScriptPopulation(plan)
     lengths = [site.epochs for site in undisturbed.sites] if undisturbed else []
     with contextlib.ExitStack() as stack:
@@ -115,11 +111,11 @@ def _rehearse(
         try:
             with Display(console, is_kept=False) as display:
                 run.play(partial(_show_progress, display))
-        except KeyboardInterrupt as interrupt:
-            return run.conclude(folder, INTERRUPTED), interrupt
+        except KeyboardInterrupt:
+            return run.conclude(folder, INTERRUPTED)
         except MurmurationError as error:
-            return run.conclude(folder, str(error)), error
-        return run.conclude(folder), None
+            return run.conclude(folder, str(error))
+        return run.conclude(folder)
 
 
 def _show_progress(display: Display, run: Rehearsal) -> None:
@@ -165,11 +161,10 @@ def _show_results(results: Results, folder: Path, console: Console) -> None:
         say(console, f"Exports: {folder / '*' / EXPORT}")
 
 
-def _explained(error: SwarmError, results: Results, folder: Path) -> SwarmError:
+def _failure_of(run: RunResult, results: Results, folder: Path) -> SwarmError:
     """Print the last lines of the script that has failed, and return the error with the place of the logs."""
-    run = results.runs[-1]
     if run.last_lines:
         click.echo("\n  ".join(["\nThe last lines of the script:", *run.last_lines]), err=True)
     if run.last_lines and results.world != "processes" and not any(site.epochs for site in run.sites):
         click.echo(NO_INTERNET, err=True)
-    return SwarmError(f"{results.title_of(run)}: {error}; the logs are in {folder / run.folder / LOGS}")
+    return SwarmError(f"{results.title_of(run)}: {run.failure}; the logs are in {folder / run.folder / LOGS}")

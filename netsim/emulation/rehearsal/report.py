@@ -56,7 +56,7 @@ def report_page(results: Results) -> str:
 def _conclusion(results: Results) -> str:
     last = results.runs[-1]
     if last.failure:
-        return f"The run {results.title_of(last)} has no result: {last.failure}."
+        return f"The run {results.title_of(last)} has ended without a result."
     distances = [(distance, run) for run in results.runs if (distance := results.distance_of(run)) is not None]
     if not distances or results.metric == LOSS:
         return f"The script has run to its end in {len(results.runs)} run{'s' * (len(results.runs) > 1)}."
@@ -70,7 +70,7 @@ def _conclusion(results: Results) -> str:
 def _section(number: int, run: RunResult, results: Results) -> str:
     parts = [f'<h2 id="run-{number}">{escape(results.title_of(run))}</h2>']
     if run.failure:
-        parts.append(_paragraph(f"This run has no result: {run.failure}."))
+        parts.append(_paragraph(f"Cause: {run.failure}."))
     if run.last_lines:
         parts.append("<pre>{}</pre>".format(escape("\n".join(run.last_lines))))
     notices = [f"Notice at {site.name}: {one.says} {one.do}" for site in run.sites for one in site.notices]

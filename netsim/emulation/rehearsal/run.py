@@ -1,14 +1,10 @@
 """One run of a rehearsal.
 
-    start the sites ─▶ the first step starts the clock ─▶ events ─▶ all scripts and daemons rest ─▶ stop and export
-
-A restart or a reconnection takes longer than many epochs of a small script. So if an event that is timed by the
-scripts' progress ends an outage, all scripts wait until the sites are back. The outage then covers the planned epochs.
+start the sites ─▶ the first step starts the clock ─▶ events ─▶ all scripts and daemons rest ─▶ stop and export
 """
 
 from __future__ import annotations
 
-import math
 import shutil
 import time
 from collections.abc import Callable, Sequence
@@ -21,6 +17,7 @@ from netsim.demo.outcome import VERSION_LIMIT_S
 from netsim.demo.script import EXPORT, PROGRESS_BYTES, export_quietly
 from netsim.emulation.backends import Backend
 from netsim.emulation.population import make_folders
+from netsim.emulation.rehearsal.hold import Hold
 from netsim.emulation.rehearsal.plans import RunPlan
 from netsim.emulation.rehearsal.population import ScriptPopulation
 from netsim.emulation.rehearsal.progress import EVERY_STEP, ProgressTimeline
@@ -33,12 +30,10 @@ from netsim.scenario.scenario_file import ScheduledEvent
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.schedule import EventSchedule
 from peer.cli.swarm.versions import write_version_report
-from peer.errors import ConfigError
+from peer.errors import ConfigError, MurmurationError
 from peer.status.waiting import Wait
 
 POLL_S = 0.25
-NEWS_S = 2.0  # for the links of a site that is back, and for the members' posts
-RECONNECTING_S = 120.0
 LOGS, VERSION_REPORT = "daemons", "version.html"
 KEPT = ("daemon.log", "peer.toml", "swarm.toml")
 
@@ -58,16 +53,11 @@ class Rehearsal:
             plan.scenario, plan.seed, self.stage, self.queue, names=population.names, churns=population.roles.churns
         )
         if not (num_first := self._schedule.plan_arrivals()):
-            raise ConfigError(
-                "no site is online at the start, so no script can start the clock; keep one out of `churn`"
-            )
+            raise ConfigError("no site is online at the start; keep one out of `join` and `churn`")
         population.fill(folders, num_first)
         self._timeline = ProgressTimeline(plan.sites, [site.progress for site in self.sites], lengths)
-        self._warnings: list[str] = []
+        self._hold = Hold(self.sites, self.stage)
         self._began_s: float | None = None
-        self._has_held = False
-        self._held_since_s: float | None = None  # all scripts wait for sites that are coming back
-        self._connected_since_s = math.inf
         self._last_change: tuple[object, float] = None, time.monotonic()
 
     @property
@@ -105,33 +95,34 @@ class Rehearsal:
             kept.mkdir(parents=True)
             for path in filter(Path.exists, map(site.device.daemon.folder.joinpath, KEPT)):
                 shutil.copy(path, kept)
-        if exporter is not None:
+        if exporter is None:
+            return result
+        try:
             export_quietly(exporter.device.daemon.folder, folder / EXPORT)
             if exporter.version is not None:
                 write_version_report(exporter.device.daemon.folder, None, folder / VERSION_REPORT)
+        except MurmurationError as error:
+            return replace(result, exported_by="", version=None, failure=f"the export has failed: {error}")
         return result
 
     def _advance(self) -> None:
         """Apply the events that are due, and give each script its next cue."""
+        if not any(site.progress.last for site in self.sites):
+            return
         if self._began_s is None:
-            if not any(site.progress.last for site in self.sites):
-                return
-            self._begin()
-        assert self._began_s is not None
+            self._began_s = time.monotonic()
+            self._plan_events()
         now_s = time.monotonic() - self._began_s
         self.queue.at(now_s, self._fire, now_s)
         self.queue.run(now_s)
-        if self._has_held and any(map(self._restarts_script, self.sites)):
-            self._hold(now_s)
-        self._release_if_connected(now_s)
+        self._hold.update(now_s)
         for peer, site in enumerate(self.sites):
             site.sample(now_s)
             if site.device.is_wanted:  # a site that is leaving stays at its event
-                cue = self._timeline.cue_of(peer) if self._held_since_s is None else EVERY_STEP
+                cue = EVERY_STEP if self._hold.is_on else self._timeline.cue_of(peer)
                 site.progress.give(replace(cue, slowdown=self.stage.slowdown_of(peer)))
 
-    def _begin(self) -> None:
-        self._began_s = time.monotonic()
+    def _plan_events(self) -> None:
         self.stage.live_graph.cut_paths()
         for entry, action in self._schedule.actions():
             if entry.at_s is None:
@@ -140,44 +131,18 @@ class Rehearsal:
                 self.queue.at(entry.at_s, action)
 
     def _fire(self, now_s: float) -> None:
+        """Apply the events that the scripts have reached. One that ends an outage holds them."""
         while True:
             self.stage.note_outages([site.name for site in self.sites if not site.is_ready])
             before = self.stage.faults()
             if not self._timeline.fire_next():
                 return
             if before - self.stage.faults():
-                self._hold(now_s)
-
-    def _hold(self, now_s: float) -> None:
-        self._has_held, self._held_since_s, self._connected_since_s = True, now_s, math.inf
-
-    def _restarts_script(self, site: RehearsedSite) -> bool:
-        """Return whether a daemon restarts its script, because that loop can skip missed epochs only at its start."""
-        return site.is_online and not site.is_ready and not self.stage.is_offline(site.name)
-
-    def _release_if_connected(self, now_s: float) -> None:
-        if self._held_since_s is None:
-            return
-        online = [site for site in self.sites if site.is_online]
-        if not all(site.is_ready for site in online):  # loading may take any time
-            self._hold(now_s)
-        elif all(map(self._is_connected, online)):
-            self._connected_since_s = min(self._connected_since_s, now_s)
-        elif now_s > self._held_since_s + RECONNECTING_S:
-            self._warnings.append(f"The sites had not reconnected after {RECONNECTING_S:.0f} s, so they trained on.")
-            self._held_since_s = None
-        if now_s > self._connected_since_s + NEWS_S:
-            self._held_since_s = None
-
-    def _is_connected(self, site: RehearsedSite) -> bool:
-        status = site.device.status
-        if status is None or status.num_members < len(self.stage.reached_from(site.device.index)):
-            return False
-        return status.num_neighbours_linked == status.num_neighbours
+                self._hold.begin(now_s)
 
     def _is_over(self) -> bool:
         online = [site for site in self.sites if site.is_online]
-        if not online or self._held_since_s is not None or not all(site.rests for site in online):
+        if not online or self._hold.is_on or not all(site.rests for site in online):
             return False
         if self._awaits_planned_return:  # it may change the version
             return False
@@ -234,7 +199,7 @@ class Rehearsal:
             outages=tuple(self.stage.outages),
             version=version,
             exported_by=exporter.name if exporter else "",
-            warnings=(*self._warnings, *missed),
+            warnings=(*self._hold.warnings, *missed),
             failure=failure,
             last_lines=tuple(failed.script.last_lines) if failed else (),
         )

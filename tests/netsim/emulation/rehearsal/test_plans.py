@@ -28,7 +28,7 @@ def planned(text="", *settings, sites="a,b,c"):
     return plan_runs("own.toml", SCRIPT, sites, (), settings)
 
 
-@pytest.mark.parametrize("sites", ["a,b", "a,b,c", "a,b,c,d,e,f,g,h,i"])
+@pytest.mark.parametrize("sites", ["a,b", "0,1,2", "1,0", "a,b,c,d,e,f,g,h,i"])
 def test_the_disasters_fit_any_number_of_sites_and_hit_the_last_one(sites):
     plans = plan_runs("disasters", SCRIPT, sites, (), ())
     faults = ["kill", "stopped", "cut-off", "halves", "late", "slow-line"]

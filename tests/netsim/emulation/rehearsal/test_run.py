@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from netsim.emulation.backends import LoopbackBackend
+from netsim.emulation.rehearsal import hold
 from netsim.emulation.rehearsal import run as module
 from netsim.emulation.rehearsal.plans import plan_runs
 from netsim.emulation.rehearsal.population import ScriptPopulation
@@ -38,7 +39,7 @@ class Backend(LoopbackBackend):
 @pytest.fixture
 def rehearsal(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "POLL_S", 0)
-    monkeypatch.setattr(module, "NEWS_S", -1)
+    monkeypatch.setattr(hold, "NEWS_S", -1)
 
     def made(timeline):
         (tmp_path / "own.toml").write_text(f'name = "own"\ntimeline = [{timeline}]')
