@@ -88,6 +88,11 @@ def differences(scenario: Scenario, world: str) -> Iterator[tuple[str, str]]:
             yield f"peers.classes[{number}]", _ONE_RATE
 
 
+def lost_on_loopback(scenario: Scenario) -> list[tuple[str, str]]:
+    """Return each setting that plain processes ignore, with the reason."""
+    return list(_changed(scenario, ON_LOOPBACK))
+
+
 def _changed(scenario: Scenario, reasons: dict[str, str]) -> Iterator[tuple[str, str]]:
     settings = settings_by_path(Scenario)
     return ((path, reason) for path, reason in reasons.items() if value_at(scenario, path) != settings[path].default)

@@ -22,6 +22,7 @@ from netsim.demo.results import STATE_STYLES, Display, say
 from netsim.demo.script import EXPORT, NO_SITE, SITE, command_of
 from netsim.emulation.backends import LIVE_WORLDS
 from netsim.emulation.campaign import check_backend, check_relay, free_folder, write_project
+from netsim.emulation.differences import lost_on_loopback
 from netsim.emulation.rehearsal.plans import RunPlan
 from netsim.emulation.rehearsal.population import ScriptPopulation
 from netsim.emulation.rehearsal.report import report_page
@@ -29,6 +30,7 @@ from netsim.emulation.rehearsal.results import Results, RunResult, legend_of, re
 from netsim.emulation.rehearsal.run import LOGS, Rehearsal
 from netsim.experiments.campaign import file_name
 from netsim.local_swarm import SwarmError, ends_all_on_second_interrupt
+from netsim.scenario.reading import warn_once
 from peer.cli.scripts import with_program_found
 from peer.errors import ConfigError, MurmurationError
 from peer.evaluation.metrics import format_metric
@@ -43,8 +45,9 @@ WIDE = 10_000  # columns of a pipe, so that no row is folded
 
 def usual_world(plans: Sequence[RunPlan]) -> str:
     """Return the simplest backend that has the network of all runs."""
-    loopback = LIVE_WORLDS["processes"]
-    return "namespaces" if any(any(loopback.refusals(plan.scenario)) for plan in plans) else "processes"
+    refusals = LIVE_WORLDS["processes"].refusals
+    needs_network = any(any(refusals(plan.scenario)) or lost_on_loopback(plan.scenario) for plan in plans)
+    return "namespaces" if needs_network else "processes"
 
 
 def check_runs(plans: Sequence[RunPlan], source: str, world: str, *, runs_here: bool = True) -> None:
@@ -52,6 +55,8 @@ def check_runs(plans: Sequence[RunPlan], source: str, world: str, *, runs_here: 
     for plan in plans:
         check_backend(plan.scenario, source, world, runs_here=runs_here)
         check_relay(ScriptPopulation(plan), source)
+        for path, reason in lost_on_loopback(plan.scenario) if world == "processes" else ():
+            warn_once(f"{path}: {reason}")
     for site in plans[0].sites if runs_here else ():
         with_program_found(command_of(plans[0].script, site))
 

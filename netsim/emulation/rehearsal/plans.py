@@ -37,6 +37,7 @@ UNDISTURBED = "undisturbed"
 OF_THE_SWARM = ("method", "protocol", "rounds", "membership", "limits", "privacy")
 OF_A_DISASTER = ("timeline", "churn", "peers.classes[", "peers.classes.")
 """With these paths, --set changes only the chosen variant."""
+OF_A_LINE = ("links.latency_s", "links.jitter_s", "links.up_bytes_s", "links.down_bytes_s")
 NAME, SWARM = "name", "rehearsal"
 DEFAULTS = {"world": {"spread": 0.0, "step_s": {"name": "constant", "value": 0.0}}}
 
@@ -44,7 +45,7 @@ _OWN_DATA = "a script reads its own data; put {site} into its command"
 _OF_SWARM_NEW = "a script gets the settings of `swarm new`; change them with recipe, [method] and [rounds]"
 NOT_FOR_SCRIPTS = {
     **REJECTED,
-    **{path: reason for path, reason in NAMED.items() if not path.startswith("links.") or "per_km" in path},
+    **{path: reason for path, reason in NAMED.items() if path not in OF_A_LINE},
     "task": "a script brings its own model",
     "data": _OWN_DATA,
     "peers.sites.path": _OWN_DATA,

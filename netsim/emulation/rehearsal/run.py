@@ -162,8 +162,12 @@ class Rehearsal:
         if (site := self.failed_site) is not None:
             raise SwarmError(f"site {site.name} has failed: {site.script.failure.removesuffix('.')}")
         for site in self.sites:
-            if (status := site.device.status) is not None and status.wait_reason == Wait.CORRECTION:
+            if (status := site.device.status) is None:
+                continue
+            if status.wait_reason == Wait.CORRECTION:
                 raise SwarmError(f"site {site.name} needs {status.waiting_for}")
+            if blocking := next((notice for notice in status.notices if notice.is_blocking), None):
+                raise SwarmError(f"site {site.name} is stuck: {blocking.says.removesuffix('.')}")
 
     def _check_progress(self) -> None:
         """The daemons notice a script that hangs, and give its last lines any time."""

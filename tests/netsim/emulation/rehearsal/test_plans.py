@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from netsim.emulation.rehearsal.campaign import check_runs, usual_world
 from netsim.emulation.rehearsal.plans import plan_runs
 from netsim.emulation.rehearsal.population import ScriptPopulation
+from netsim.scenario.reading import warn_once
 from peer.cli.main import exit_code_of
 from peer.config.reading import read_swarm_file
 from peer.errors import ConfigError
@@ -45,7 +46,15 @@ def test_a_chosen_variant_follows_the_undisturbed_run_which_keeps_its_empty_time
     assert (calm.variant, calm.scenario.timeline, calm.sites) == ("undisturbed", (), ("0", "1", "2"))
     assert kill.scenario.timeline[0].at_share == 0.2
     assert [plan.scenario.rounds.deadline_s for plan in plans] == [3, 3]
-    assert usual_world(plans) == "processes"
+
+
+def test_a_latency_needs_namespaces_and_plain_processes_warn_of_it(capsys):
+    assert usual_world(planned(f"[[timeline]]\nat_epoch = 1\n{CRASH}")) == "processes"
+    plans = planned('links.jitter_s = { name = "constant", value = 0.1 }')
+    assert usual_world(plans) == "namespaces"
+    warn_once.cache_clear()
+    check_runs(plans, "own.toml", "processes", runs_here=False)
+    assert mentions(capsys.readouterr().err, "links.jitter_s … no latency")
 
 
 @pytest.mark.parametrize(("time", "variants"), [("at_epoch", ["own"]), ("at_share", ["undisturbed", "own"])])
@@ -108,6 +117,7 @@ def test_the_nodes_of_a_graph_file_are_the_sites():
         ("links.los = 0.1", "links.los … links.loss"),
         ('recipe = "nonsense"', "nonsense"),
         ("peers.count = 5", "peers.count is 5 … 3 sites"),
+        ("links.silence_s = 1.0", "links.silence_s: … keepalives"),
         ("method = 3", "method"),
         ("peers = 3", "peers"),
         ("[[timeline]]\nat_epoch = 1\nsite = 'd'\n" + CRASH, "timeline[0].site: … a, b, c"),
