@@ -177,7 +177,7 @@ def remarks_on(run: RunResult, results: Results) -> Iterator[str]:
     version, calm = run.version, results.undisturbed(run.seed)
     if version is None:
         yield f"This method has no common model. Each site has measured its own, and {run.exported_by} has exported."
-    elif version.flaw or version.is_partial or version.unlearned_note or not version.number:
+    elif version.advice or version.is_partial or version.unlearned_note or not version.number:
         yield f"{version.outcome}: {version.attendance}.{version.unlearned_note}{version.advice}"
     if len({site.version for site in run.sites if site.is_online}) > 1:
         yield f"The sites have ended with different versions. The export is that of {run.exported_by}."

@@ -58,6 +58,11 @@ def test_other_versions_and_a_loop_that_began_again_are_remarked():
     assert mentions(" ".join(remarks_on(odd, results(CALM, odd))), "different versions … b … 15.0 epochs … 10.0")
 
 
+def test_a_site_s_complaint_about_a_ready_version_is_remarked():
+    poor = replace(CALM, version=replace(VERSION, script_notes=("At b, it is far worse.",)))
+    assert mentions(" ".join(remarks_on(poor, results(poor))), "At b, it is far worse")
+
+
 def test_a_script_without_evaluate_gets_its_training_loss_and_a_note():
     plain = results(run("undisturbed", site("a", None), site("b", None, loss=1.5), metric=""))
     assert table_of(plain).rows[0][1:3] == ["0.25", "1.5"]
