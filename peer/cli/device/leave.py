@@ -57,6 +57,7 @@ STATE_FILES = frozenset(
         "pooled.part",
         "public-nodes.json",
         "python-call",
+        "rehearsal",
         "restored-statements",
         "result",
         "script-sockets",
