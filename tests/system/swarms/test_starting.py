@@ -47,8 +47,9 @@ async def play(plan, folder):
         await trio.sleep(AWAY_S)
         before = [device.learning.round for device in others]
         await trio.sleep(LOADING_S)
+        rounds = [device.learning.round - round for device, round in zip(others, before, strict=True)]
         nursery.cancel_scope.cancel()
-        return [device.learning.round - round for device, round in zip(others, before, strict=True)]
+    return rounds
 
 
 def rounds_during_the_loading(**settings):
