@@ -59,7 +59,7 @@ class RehearsedSite:
             self.script.fail("its daemon has ended")
         if (status := self.device.status) is not None:
             self.metric = self.metric if status.accuracy_own is None else status.metric
-            self._loss = _finite(status.loss) or self._loss
+            self._loss = self._loss if status.loss is None else _finite(status.loss)
 
     def sample(self, now_s: float) -> None:
         """Add a point to the curves. A long run keeps fewer points."""

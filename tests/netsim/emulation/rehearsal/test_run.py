@@ -82,6 +82,15 @@ def test_the_others_wait_at_the_end_of_an_outage_until_its_site_is_ready(rehears
         run.play(lambda _: next(steps))
 
 
+def test_a_last_loss_of_zero_replaces_the_earlier_one(rehearsal, monkeypatch):
+    site = rehearsal("").sites[0]
+    site.device.start()
+    for loss in (0.5, 0.0, None):
+        monkeypatch.setattr(site.device.daemon, "status", lambda loss=loss: a_status(loss=loss))
+        site.look()
+    assert site.result(None, 0.0).loss == 0.0
+
+
 def test_a_run_without_sites_ends_with_an_error(rehearsal):
     run = rehearsal('{ at_epoch = 0, event = { name = "crash", who = { name = "random", share = 1.0 } } }')
     run.sites[0].device.daemon.takes(1)
