@@ -140,6 +140,14 @@ class SiteRule(NamedTuple):
         return tuple(min(one, sizes.cap) / (sizes.mean * len(found)) for one in found)
 
 
+def lead_in_rows(rule: SiteRule | None, theirs: Sequence[int], ours: Sequence[int]) -> float:
+    """Return by how much the sites with the rows `theirs` count more than those with `ours`."""
+    if rule is None or rule.way == "equal" or not any((*theirs, *ours)):
+        return len(theirs) - len(ours)
+    cap = rule.sizes((*theirs, *ours)).cap
+    return math.fsum(min(rows, cap) for rows in theirs) - math.fsum(min(rows, cap) for rows in ours)
+
+
 def _cap(rows: list[int], max_share: float) -> float:
     """Return the largest c for which no site has more than `max_share` of Σ min(n, c). `rows` is in falling order.
 

@@ -168,7 +168,7 @@ class TransformersSwarm(SwarmCallback):
         swarm = self._join(model, loop)
         self._loads_best = args.load_best_model_at_end and swarm.is_fitted
         # The Trainer stops when this reaches `max_steps`, also with epochs.
-        state.global_step = swarm.skip_missed(resumed_steps=state.global_step)
+        state.global_step = swarm.skip_missed(resumed_steps=state.global_step, turns=state.max_steps)
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._show_local()
@@ -235,7 +235,8 @@ class LightningSwarm(SwarmCallback):
             _begin_epoch(trainer, trainer.current_epoch + 1)
         saved_steps = swarm.saved_steps
         if loop.epoch_steps or not loop.by_epochs:
-            steps = swarm.skip_missed(loop.epoch_steps if loop.by_epochs else None)
+            turns = (trainer.max_epochs or 0) if loop.by_epochs else trainer.max_steps
+            steps = swarm.skip_missed(loop.epoch_steps if loop.by_epochs else None, turns=turns)
             if steps > saved_steps:
                 _move_fit_loop(trainer, steps, loop.epoch_steps)
 

@@ -8,7 +8,7 @@ in `Edition`, and no setting.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from peer.config.components import SCRIPT_TASK
@@ -34,50 +34,51 @@ class Edition:
     fits_ridges: bool = False  # `swarm new` gives ridge regressions to a table with strongly correlated columns
     turns_follow_sizes: bool = False  # a script takes more steps while a larger piece is being sent
     compresses_squares: bool = False  # in the change of a piece
+    repeats_epochs: bool = False  # scripts go back for sites that are far behind, and wait for lost ones at the end
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
     tasks_without_values: tuple[str, ...] = ()  # by name, because a swarm's id must not depend on installed plug-ins
 
 
-NEWEST: Final = 1
+NEWEST: Final = 2
+OF_TABLES: Final = 1  # later editions change only scripts, and would keep earlier releases from joining
 
-EDITIONS: Mapping[int, Edition] = {
-    0: Edition(),
-    1: Edition(
-        ends_process=True,
-        shares_runs=True,
-        remembers_sites=True,
-        renews_squares=True,
-        loader_gives_epochs=True,
-        lean_checkpoints=True,
-        shares_position=True,
-        separates_buffers=True,
-        splits_equal_rows=True,
-        fits_ridges=True,
-        turns_follow_sizes=True,
-        compresses_squares=True,
-        of_scripts={
-            "selector": {"name": "trained"},
-            "layout": "canonical",
-            "site_weights": "rows",
-            "exact_tensors": True,
-            "script_fit": "automatic",
-            "script_rounds": "counted",
-            "evaluate_local_every": 4,  # a version is compared with the site's own model, also after a short run
+_FIRST = Edition(
+    ends_process=True,
+    shares_runs=True,
+    remembers_sites=True,
+    renews_squares=True,
+    loader_gives_epochs=True,
+    lean_checkpoints=True,
+    shares_position=True,
+    separates_buffers=True,
+    splits_equal_rows=True,
+    fits_ridges=True,
+    turns_follow_sizes=True,
+    compresses_squares=True,
+    of_scripts={
+        "selector": {"name": "trained"},
+        "layout": "canonical",
+        "site_weights": "rows",
+        "exact_tensors": True,
+        "script_fit": "automatic",
+        "script_rounds": "counted",
+        "evaluate_local_every": 4,  # a version is compared with the site's own model, also after a short run
+    },
+    of_features={
+        "squares_every": {"squares_packed": True, "script_squares": "all", "mean_of_two": True},
+        "script_momentum": {"limits_momentum": True},
+        "max_growth": {"limits_growth": True},
+        "changes": {
+            "pairs_from": 2_250_000,  # on the usual line, this change takes as long as a further hop
+            "held_squares_every": 16,
+            "half_start": True,
         },
-        of_features={
-            "squares_every": {"squares_packed": True, "script_squares": "all", "mean_of_two": True},
-            "script_momentum": {"limits_momentum": True},
-            "max_growth": {"limits_growth": True},
-            "changes": {
-                "pairs_from": 2_250_000,  # on the usual line, this change takes as long as a further hop
-                "held_squares_every": 16,
-                "half_start": True,
-            },
-        },
-        tasks_without_values=("table",),
-    ),
-}
+    },
+    tasks_without_values=("table",),
+)
+
+EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: replace(_FIRST, repeats_epochs=True)}
 
 
 def edition_of(method: MethodSettings) -> Edition:

@@ -40,10 +40,11 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     """How models are trained and mixed."""
 
     edition: Annotated[
-        Literal[0, 1],
+        Literal[0, 1, 2],
         setting(
             "A fixed set of behaviours, and of values for the settings that this table leaves out. Written settings "
-            "override it. 1: that of release 0.9.0, which `swarm new` writes for a script or a table. 0: none.",
+            "override it. 2: that of release 0.10.0, which `swarm new` writes for a script. 1: that of release 0.9.0, "
+            "which it writes for a table. 0: none.",
             since="0.9.0",
         ),
     ] = 0
@@ -618,6 +619,34 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             used_if="mixes_in_rounds",
         ),
     ] = False
+    repeats: Annotated[
+        float,
+        setting(
+            "The most epochs that scripts repeat for sites that are far behind, as a multiple of the run's length. "
+            "0: those sites skip the epochs. Only in edition 2.",
+            ge=0.0,
+            le=1000.0,
+            larger="further outages cost time, and no accuracy",
+            smaller="the run ends sooner, and may forget a site's data",
+            since="0.10.0",
+            change="between rounds",
+            used_if="mixes_in_rounds",
+        ),
+    ] = 1.0
+    last_wait_s: Annotated[
+        float,
+        setting(
+            "Longest wait of a script's last lines for unfinished sites with a fifth of the rows that are unreachable. "
+            "It is 20 times as long if they have two thirds. Only in edition 2.",
+            unit="s",
+            ge=0.0,
+            le=86_400 * 7,
+            larger="a site can still return, and the swarm goes back for it",
+            smaller="the survivors get their version sooner",
+            since="0.10.0",
+            change="between rounds",
+        ),
+    ] = 180.0
 
 
 class LimitSettings(Section, frozen=True, kw_only=True):

@@ -26,7 +26,7 @@ PeerId = NewType("PeerId", str)
 PROTOCOL_VERSION = 1
 MAX_ADDRESSES = 8
 MAX_RECORDS = 64  # per message, so a longer list needs several
-MAX_MISSING = 128  # members that a `SumOffer` names
+MAX_MISSING = 128  # members that a `SumOffer` or a `Side` names
 MAX_RATE = 1e9  # in a `LocalRate`
 MAX_TRANSFER_S = 1e6  # that an `Arrival` reports
 MAX_GRANTS = 4  # longest chain from the founder of a private swarm to a member
@@ -144,6 +144,13 @@ class Working(Message, frozen=True):
     """Reports that the sender works on this round, so that its neighbours wait for it. Unknown before version 0.4.0."""
 
     round: Count
+
+
+class Side(Message, frozen=True):
+    """The `sites` that have trained together until `round` (`rounds.attendance`). Unknown before version 0.10.0."""
+
+    round: Count
+    sites: Annotated[tuple[Annotated[PeerId, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=MAX_MISSING)]
 
 
 class SumRequest(Message, frozen=True):

@@ -18,6 +18,7 @@ from peer.core.messages import (
     OfferAck,
     Queued,
     Records,
+    Side,
     SumMessage,
     Working,
 )
@@ -40,6 +41,7 @@ LinkMessage = (
     | ChangeOffer
     | OfferAck
     | Working
+    | Side
     | LocalRate
     | LoopProgress
     | SumMessage

@@ -17,7 +17,7 @@ from peer.config.editions import edition_of
 from peer.config.features import features_of, hops_of, pace_of
 from peer.config.peer_file import store_for
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
-from peer.config.sites import has_one_mean, site_rule
+from peer.config.sites import has_one_mean, is_trusting, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import traits_in
 from peer.core.merge.group import GroupConfig
@@ -465,6 +465,8 @@ class LearningFactory:
                 deadline_s=rounds.deadline_s,
                 max_wait_s=rounds.max_wait_s,
                 max_age_rounds=rounds.max_age_rounds,
+                weighs_sides=True,
+                is_robust=not is_trusting(self._swarm.method),
                 in_step=mixes_in_step(self._swarm.method),
                 request_timeout_s=timing.request_timeout_s + timing.stall_s,
                 fetch_retry=Backoff(timing.dial_backoff_s, timing.dial_backoff_max_s),
@@ -474,6 +476,8 @@ class LearningFactory:
             first_gossip_step=opened.round,
             is_authentic=lambda manifest, sender: peer_id_of(manifest.author) == sender and is_authentic(manifest),
             rng=self._rng,
+            lead=self._sites.lead,
+            members=self._sites.others,
         )
 
     def _describe(self, trained: SnapshotWritten, gossip_step: int) -> Describe:

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 import trio
 from msgspec.structs import replace
 
-from aggregation.sites import SiteRule, Weighting
+from aggregation.sites import SiteRule, Weighting, lead_in_rows
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import Influence
 from peer.identity import public_key_of
 from peer.node.node import Node
-from peer.state.member_report import KNOWS_SITES, NO_MOMENTUM, SAMPLES, capabilities_in, samples_in
+from peer.state.member_report import NO_MOMENTUM, SAMPLES, capabilities_in, samples_in
 from peer.state.schema import MetricValue, as_text
 
 BeforeMix = Callable[[Set[PeerId], bool], Awaitable[None]]
@@ -61,6 +61,11 @@ class Sites:
         self._published: dict[PeerId, int] = {}
         self._read_at: tuple[trio.Event, ...] = ()  # the events that were current when `_published` was read
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether all members get the same mean."""
+        return self._has_one_mean or self._node.graph.is_complete()
+
     def publish(self, samples: int) -> None:
         """Announce the size of the local training set, and with it that this device is ready to train."""
         self._own_rows, state = samples, self._node.state
@@ -99,8 +104,9 @@ class Sites:
         self.publish(samples)
         self._offered = offered or {}
         if self.rule is not None:
-            is_complete = self._has_one_mean or self._node.graph.is_complete()
-            self.newest = self.rule.weighting(samples, self.rule.sizes(self.rows().values()), is_complete=is_complete)
+            self.newest = self.rule.weighting(
+                samples, self.rule.sizes(self.rows().values()), is_complete=self.is_complete
+            )
             if self._has_published_veto:
                 self.newest = replace(self.newest, has_veto=True)
         if self._rates:
@@ -111,8 +117,7 @@ class Sites:
         """Return how this site counts in a round whose models have these examples, as Flower's clients report them."""
         if self.rule is not None:
             rows = {**self.rows(), **others, self._node.membership.own_id: samples}
-            is_complete = self._has_one_mean or self._node.graph.is_complete()
-            self.newest = self.rule.weighting(samples, self.rule.sizes(rows.values()), is_complete=is_complete)
+            self.newest = self.rule.weighting(samples, self.rule.sizes(rows.values()), is_complete=self.is_complete)
         return self.newest
 
     def in_sample(self, samples: int, order: Iterable[PeerId], size: int) -> Weighting:
@@ -143,10 +148,32 @@ class Sites:
         with trio.move_on_after(math.inf if state is None else look_s):
             await (state.changed if self._all_report and state is not None else self._node.view_changed).wait()
 
-    def reads_reports(self, peer: PeerId) -> bool:
-        """Return whether a member knows the message `Working`. An older version would disconnect its sender."""
+    def knows(self, peer: PeerId, capability: str) -> bool:
+        """Return whether a member has a capability. An older version would disconnect the sender of a new message."""
         state = self._node.state
-        return state is None or KNOWS_SITES in capabilities_in(state.documents.entries(public_key_of(peer)))
+        return state is None or capability in capabilities_in(state.documents.entries(public_key_of(peer)))
+
+    def others(self) -> Set[PeerId]:
+        """Return the other online members that train."""
+        return set(self._node.membership.learners()) - {self._node.membership.own_id}
+
+    def lead(self, others: Set[PeerId], mates: Set[PeerId]) -> float:
+        """Return by how much `others` would count more in a mix than this site and its `mates`. They may be offline."""
+        own_side = {self._node.membership.own_id, *mates}
+        theirs, ours = (list(map(self.rows_of, side)) for side in (others - own_side, own_side))
+        return lead_in_rows(self.rule, theirs, ours)
+
+    def rows_of(self, peer: PeerId) -> int:
+        """Return the size of a site that may be offline, or 0 if it is unknown."""
+        state = self._node.state
+        if peer == self._node.membership.own_id:
+            return self._own_rows or 0
+        if peer in self._offered or state is None:
+            return self._offered.get(peer, 0)
+        try:
+            return samples_in(state.documents.entries(public_key_of(peer))) or 0
+        except ValueError:  # another member has named it, and it is no peer id
+            return 0
 
     def _published_rows(self) -> dict[PeerId, int]:
         node, state = self._node, self._node.state

@@ -22,6 +22,7 @@ import trio
 from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import RoundReady
 from peer.core.timers import Backoff, UniformSource
+from peer.core.versions.position import Restart
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.evaluation.metrics import EvaluationResult
 from peer.learning.absences import Absences
@@ -104,9 +105,7 @@ class LearningProgress:
     def note_exchange(self, ready: RoundReady, mixed: Mixed) -> None:
         """Record the end of a gossip step."""
         has_failed = self.trained is not None and self.trained.samples == 0
-        if (
-            ready.next_gossip_step == ready.gossip_step + 1 and not has_failed
-        ):  # a device that catches up discards its local steps
+        if not (ready.catches_up or has_failed):  # a device that catches up discards its local steps
             self.has_contributed = True
         self.ready = ready
         self.note_mixed(mixed)
@@ -179,6 +178,7 @@ class TrainerSupervisor:
         self.script_released = trio.Event()  # by `end_script`
         self.on_open: Callable[[], None] = lambda: None  # before a new trainer gets its first request
         self.on_loss: Callable[[], None] = lambda: None  # after a crash or for a pause, so a new trainer must load
+        self.script_wait: Callable[[], Waiting] = Waiting  # of its next round, or of its last lines
         self.hands_over = False  # the next learning loop takes over the running trainer
 
     async def open(self) -> TrainerOpened:
@@ -259,6 +259,11 @@ class TrainerSupervisor:
     def has_script_ended(self) -> bool:
         """Whether the trainer is a script whose loop has ended, so that rounds have no local steps."""
         return bool(getattr(self.executor, "has_loop_ended", False))  # only `ScriptExecutor` runs scripts
+
+    @property
+    def must_script_go_back(self) -> bool:
+        """Whether the trainer is a script that will start again at an earlier position, in its next round."""
+        return isinstance(self.executor, ScriptExecutor) and self.executor.directions().restart is not Restart.NONE
 
     @property
     def is_script_in_loop(self) -> bool:

@@ -143,7 +143,7 @@ class Node:
         self.excused = excused  # faults of members that cost only the model, and not the link
         self.graph: Graph[PeerId] = Graph({})  # of all members that train; not updated while this device does not
         self.starting: frozenset[PeerId] = frozenset()  # the linked members that are starting
-        self._is_starting = False
+        self.is_starting = False
         self._informed: set[PeerId] = set()  # the linked members that take this device for starting
         self._invalid_at: dict[PeerId, float] = {}  # when a member's model has last failed the check
         self._shell: ProtocolShell | None = None
@@ -200,13 +200,13 @@ class Node:
 
     def announce_starting(self) -> None:
         """Report on all links, also on later ones, that the local trainer cannot take part yet."""
-        self._is_starting = True
+        self.is_starting = True
         for peer in self.links.peers():
             self._report_start(peer)
 
     def announce_ready(self) -> None:
         """Report that the local trainer takes part. A further call repeats the reports that a full link has dropped."""
-        self._is_starting = False
+        self.is_starting = False
         for peer in sorted(self._informed):
             if self.links.send(peer, Records((), is_starting=False)):
                 self._informed.remove(peer)
@@ -234,7 +234,7 @@ class Node:
                     if self._shell is not None:
                         self._shell.link_up(peer, now)
                     self._note_trainer(peer, is_starting=False)
-                    if self._is_starting:
+                    if self.is_starting:
                         self._report_start(peer)
                 case LinkDown(peer=peer):
                     self.membership.link_down(peer, now, has_broken=event.has_broken)

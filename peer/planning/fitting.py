@@ -12,7 +12,7 @@ import msgspec
 from aggregation.algorithms import registry as algorithms
 from aggregation.step_counts.rules import Between
 from peer.config.components import SCRIPT_TASK
-from peer.config.editions import NEWEST
+from peer.config.editions import OF_TABLES
 from peer.config.features import features_of
 from peer.config.protocols import traits_of
 from peer.config.reading import settings_of
@@ -101,7 +101,7 @@ def adapt_defaults(swarm: SwarmFile, task: ComponentSpec) -> SwarmFile:
     elif issubclass(kind, LocalTask) and _takes_step_count(swarm):
         method = msgspec.structs.replace(method, step_count=kind.step_count_for(task.params))
     if task_traits(task.name).has_columns:
-        method = msgspec.structs.replace(method, edition=NEWEST)
+        method = msgspec.structs.replace(method, edition=OF_TABLES)
     if method.selector == plain.selector:
         method = msgspec.structs.replace(method, selector=ComponentSpec("trained"))
     if task.name in (SCRIPT_TASK, "file") or not tasks.is_builtin(task.name):  # only a team's model has wrappers

@@ -17,6 +17,7 @@ class ScriptFlaw(NamedTuple):
     of_version: VersionFlaw
     says: str
     remedy: str
+    may_be_outage: bool = False  # an outage can cause it too
 
 
 SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
@@ -39,6 +40,7 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "diverged",
         "it is far worse than the first weights",
         "Lower the learning rate, and check the data. If that site has missed most rounds, train again with it.",
+        may_be_outage=True,
     ),
     "swings": ScriptFlaw(
         "swings",
@@ -50,6 +52,7 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "it is far worse than the site's own model",
         f"Train longer, or {SHORTER_ROUNDS}. If the sites' inputs differ, remove any BatchNorm, because its "
         "statistics suit no site. Also check that the sites' labels agree.",
+        may_be_outage=True,
     ),
     "statistics": ScriptFlaw(
         "",
@@ -70,8 +73,14 @@ def common_flaw(flaws: Sequence[str]) -> VersionFlaw:
     return max(serious, key=serious.count) if serious and 2 * len(serious) >= len(flaws) else ""
 
 
-def flaw_notes(sites: Sequence[tuple[str, str]]) -> tuple[str, ...]:
-    """Return each flaw with its sites and its remedy. `sites` has the name and the key of each site."""
-    names = {key: sorted(name for name, flaw in sites if flaw == key) for key in SCRIPT_FLAWS}
-    found = [(names[key], flaw) for key, flaw in SCRIPT_FLAWS.items() if names[key]]
-    return tuple(f"At {listed(at)}, {flaw.says}. {flaw.remedy}" for at, flaw in found)
+def flaw_notes(sites: Sequence[tuple[str, str]], *, had_outage: bool = False) -> tuple[str, ...]:
+    """Return each flaw with its sites and its remedy. `sites` has the name and the key of each site.
+
+    If the run `had_outage`, the flaws that this explains get no remedy of their own.
+    """
+    notes = []
+    for key, flaw in SCRIPT_FLAWS.items():
+        if names := sorted(name for name, found in sites if found == key):
+            remedy = "" if had_outage and flaw.may_be_outage else f" {flaw.remedy}"
+            notes.append(f"At {listed(names)}, {flaw.says}.{remedy}")
+    return tuple(notes)

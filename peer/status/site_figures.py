@@ -15,6 +15,8 @@ import msgspec
 from peer.config.disclosure import MIN_SUMMED
 from peer.core.messages import Count, Word
 from peer.core.sources import Source
+from peer.core.versions.course import Course
+from peer.core.versions.position import Steps
 from peer.evaluation.histograms import (
     BIN_WIDTH,
     NUM_BINS,
@@ -126,6 +128,8 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     is_far_worse: Annotated[bool, Source.LOCAL_MODEL] = False  # than the site's last model, before or after mixing
     script_flaw: Annotated[Word, Source.LOCAL_MODEL] = ""  # a key of `SCRIPT_FLAWS`
     missed_epochs: Annotated[float, Source.PUBLIC] = 0.0  # that its script has skipped in this run
+    course: Annotated[Course | None, Source.SIZE] = None  # of its script, if that has had outages or repeats
+    epochs: Annotated[Steps, Source.PUBLIC] = 0.0  # the length of that run
 
     @property
     def main(self) -> SetFigures | None:

@@ -170,6 +170,7 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
     awaited: tuple[str, ...] = ()  # the names of some members whose next step the agreement waits for
     is_stuck: bool = False  # a step keeps failing on this device, and a notice has the cause
     missed_epochs: tuple[tuple[str, float], ...] = ()  # the name of each site whose script has skipped any in this run
+    repeat_notes: tuple[str, ...] = ()  # the epochs that scripts have repeated in this run, and why
 
     @property
     def resting(self) -> VersionRow | None:
@@ -180,7 +181,7 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     def in_words(self) -> str:
         """Return a few sentences, and the command that comes next."""
-        missed = "".join(f" {note}" for note in missed_notes(self.missed_epochs))
+        missed = "".join(f" {note}" for note in (*missed_notes(self.missed_epochs), *self.repeat_notes))
         newest = self.provisional or self.current
         if newest is None:
             return self._of_next() + missed

@@ -31,6 +31,8 @@ class Wait(StrEnum):
     PLATEAU = "plateau"
     OTHER_SCRIPTS = "other_scripts"
     SLOWER_SCRIPTS = "slower_scripts"
+    REPEATS = "repeats"
+    LOST_SITES = "lost_sites"
     MERGE = "merge"
     NEWS = "news"  # the swarm rests after a version
 
@@ -58,6 +60,8 @@ SENTENCES = {
     Wait.PLATEAU: "something new to learn; the next round is at {}",
     Wait.OTHER_SCRIPTS: "the other devices, because its script has ended",
     Wait.SLOWER_SCRIPTS: "a slower site to reach the same epoch",
+    Wait.REPEATS: "the scripts of {}, which start again at the epoch of the sites that were behind",
+    Wait.LOST_SITES: "{} before the script's last lines; a founder's `murmuration swarm finish` ends this wait",
     Wait.MERGE: "all others, for the last exchange{}",
     Wait.NEWS: "new data or a new member",
 }

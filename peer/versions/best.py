@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 import trio
 
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
+from peer.core.messages import PeerId
 from peer.core.sources import Source
 from peer.core.versions.history import is_history_due
+from peer.core.versions.loops import FIFTH
 from peer.learning.shell import LearningLoop
 from peer.status.site_figures import loss_of
 from peer.store.content_index import BEST_MODEL
@@ -38,6 +41,8 @@ class BestModel:
         self._evaluator = evaluator
         self._round = learning.round
         self._loss = math.inf  # of `stored`
+        self._lacking: Mapping[PeerId, float] = {}
+        self._lacked = self._lacking  # by `stored`
         self._next_write_at = -math.inf
         self._history_round: int | None = None
         self._history_at = trio.current_time()
@@ -47,7 +52,7 @@ class BestModel:
         if period == self.period:
             return
         self._round = self._round if self.period else self._learning.round
-        self._loss = math.inf
+        self._loss, self._lacked = math.inf, {}
         kept = [stored for stored in await self._files.pinned(BEST_MODEL) if stored.root.name == _name_of(period)]
         self.stored = kept[-1] if kept else None  # from before a restart
         if self.stored is not None:
@@ -62,6 +67,16 @@ class BestModel:
         written: OutgoingFile = await self._learning.supervisor.call(WriteModel(progress.model_file))
         assert progress.opened is not None
         return await self._files.add_model(written, name, self._learning.round, progress.opened.space, pin)
+
+    async def note_lacking(self, lacking: Mapping[PeerId, float]) -> None:
+        """Note the sites that the rounds lack, with their shares. If a fifth has returned, drop a model without them.
+
+        Such a model fits the local rows better than any later one.
+        """
+        if math.fsum(share for peer, share in self._lacked.items() if peer not in lacking) >= FIFTH:
+            self.stored, self._loss, self._lacked = None, math.inf, {}
+            await self._files.release(BEST_MODEL)
+        self._lacking = lacking
 
     async def look(self) -> None:
         """Note the newest round, if one has ended since the last call. With pieces, a whole cycle must have ended."""
@@ -98,7 +113,7 @@ class BestModel:
         self._next_write_at = trio.current_time() + stored.root.size_bytes / WRITTEN_BYTES_PER_S
         loss = await self._evaluator.loss(stored) if is_unmeasured else self._measured_loss()  # a round may have ended
         if loss is not None and loss < self._loss:
-            self.stored = stored
+            self.stored, self._lacked = stored, self._lacking
             self._loss = loss
         await self._files.release(BEST_MODEL, keep=[self.stored.digest] if self.stored else [])
         return loss

@@ -12,9 +12,12 @@ import msgspec
 from peer.config.peer_file import PeerFile
 from peer.core.messages import Count, PeerId, decoded_in_threads
 from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Version, VersionLog
+from peer.core.versions.outages import has_harmed_end
+from peer.core.versions.posts import mark_of
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
+from peer.status.outages import outage_note, repeat_notes
 from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import (
     MISSING_IDEAS,
@@ -159,6 +162,8 @@ class SavedVersions:
             if sites := sorted(names[peer] for peer in names.keys() & figures if figures[peer].missing_idea == idea):
                 notes.append(f"The script at {listed(sites)} {lacks}.")
         notes += missed_notes((names[peer], figures[peer].missed_epochs) for peer in names.keys() & figures)
+        courses = {names[peer]: course for peer in names.keys() & figures if (course := figures[peer].course)}
+        notes += repeat_notes(courses, _names_by_mark(version))
         if not version.number:
             notes.append("It is provisional, because no majority of the members was online.")
         if absent := sorted(names[peer] for peer in names.keys() - served):
@@ -168,9 +173,17 @@ class SavedVersions:
         return notes + self.notes_on_bans(version) + (self._notes_on_newer(version) if version == self.current else [])
 
     def _script_notes(self, version: Version) -> tuple[str, ...]:
+        """Name the outages if they can explain a poor result, or have hit the end of the run."""
         figures = self.figures(version)
         sites = [one for one in version.contributors if one.peer in figures]
-        return flaw_notes([(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites])
+        flaws = [(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites]
+        courses = [one.course for one in figures.values() if one.course]
+        length = max((one.epochs for one in figures.values()), default=0.0)
+        outages = outage_note(courses, length, _names_by_mark(version))
+        notes = flaw_notes(flaws, had_outage=bool(outages))
+        is_poor = self.flaw(version) or notes != flaw_notes(flaws)
+        is_cause = is_poor or has_harmed_end((outage for course in courses for outage in course.outages), length)
+        return (*notes, outages) if outages and is_cause else notes
 
     def notes_on_bans(self, version: Version) -> list[str]:
         """Name the banned members that have taught a version, and the bans that no version has followed yet."""
@@ -309,6 +322,10 @@ class SavedVersions:
             flaw=self.flaw(version),
             script_notes=self._script_notes(version),
         )
+
+
+def _names_by_mark(version: Version) -> dict[int, str]:
+    return {mark_of(one.peer): one.name or short_id(one.peer) for one in version.contributors}
 
 
 def version_rows(peer: PeerFile) -> list[VersionRow]:

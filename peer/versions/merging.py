@@ -26,6 +26,7 @@ from peer.core.versions.choice import (
     version_entry,
     with_model_of,
 )
+from peer.core.versions.course import Course
 from peer.core.versions.log import Contributor, LogEntry, Version
 from peer.core.versions.planning import VersionPlanner
 from peer.core.versions.posts import MAX_AWAITED, Approval, Candidates, ModelOffer, OpenChoice, mark_of, marks_of
@@ -266,7 +267,7 @@ class VersionMerge:
         figures: dict[bytes, SiteFigures] = {}
         for model in models.values():
             if (found := await self._evaluator.details(await self._fetch(model, sources))) is not None:
-                figures[model] = found
+                figures[model] = self._with_course(found)
         approval = {APPROVAL: await self._approval(survey, figures)} if survey.is_robust else {}
         others = {**approval, **await self._keep_open(survey.choice_to_keep)}
         room_bytes = self._board.room_for_evaluations(others) // len(models)
@@ -275,6 +276,15 @@ class VersionMerge:
         await self._board.publish({**dict.fromkeys([*EVALUATIONS, PARENT_EVALUATION]), **signed, **others})
         if valid != models:
             raise InvalidModelError("a candidate does not fit this device's model, so it is not evaluated")
+
+    def _with_course(self, figures: SiteFigures) -> SiteFigures:
+        """Add the outages and repeats of the local script."""
+        course, position = self._board.own.course, self._board.own.position
+        if course is None or position is None or course.attempt != position.attempt:
+            return figures
+        epochs = position.at(self._learning.round).steps / position.epoch_steps
+        shown = Course(repeats=course.repeats, outages=course.outages)
+        return replace(figures, course=shown, epochs=epochs) if shown != Course() else figures
 
     async def _keep_open(self, choice: OpenChoice | None) -> dict[str, OpenChoice]:
         """Keep the fetched candidates for lost sites, and return the post about them."""
@@ -333,5 +343,6 @@ class VersionMerge:
             stored = await self._files.keep_version(version, survey.online)
             if (figures := await self._evaluator.details(stored)) is None:
                 raise InvalidModelError(f"{stored.cid} does not fit this device's model, so it is not evaluated")
-            signed = self._evaluator.signed(stored.digest, figures, self._board.room_for_evaluations({}))
+            room_bytes = self._board.room_for_evaluations({})
+            signed = self._evaluator.signed(stored.digest, self._with_course(figures), room_bytes)
             await self._board.publish({LATE_EVALUATION: signed})

@@ -1,59 +1,74 @@
-"""Publishes the position of this device's script, and gives the script that of the swarm."""
+"""Publishes the position and the course of this device's script, and gives the script its directions."""
 
 from __future__ import annotations
 
-from functools import partial
-
 import trio
 
+from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
 from peer.core.sources import Source
-from peer.core.versions.position import Position, swarm_position
-from peer.core.versions.runs import are_in_one_run, run_of
-from peer.learning.protocols.rounds import RoundLearning
+from peer.core.versions.course import Course
+from peer.core.versions.position import Directions, Position
+from peer.core.versions.posts import mark_of
 from peer.learning.shell import LearningLoop
+from peer.node.node import Node
 from peer.quoting import short_id
-from peer.status.notices import Notices
+from peer.status.outages import repeat_notes
+from peer.status.waiting import Waiting
 from peer.train.client.script_executor import ScriptExecutor
-from peer.versions.completion import failing_members
-from peer.versions.posts import LOOK_S, POSITION, PostBoard
+from peer.versions.course import ScriptGuide, courses_in_run, positions_in_run
+from peer.versions.posts import COURSE, LOOK_S, POSITION, PostBoard
 from peer.versions.trained import TrainedComparison
 
 
 class PositionRelay:
     """Connects the posts to the script of one device, over all its learning loops."""
 
-    def __init__(self, board: PostBoard, notices: Notices) -> None:
+    def __init__(self, board: PostBoard, node: Node) -> None:
         self._board = board
-        self._comparison = TrainedComparison(notices)
-        self._script: ScriptExecutor | None = None
+        self._node = node
+        self._comparison = TrainedComparison(node.notices)
+        self._loop: tuple[ScriptExecutor, LearningLoop, SwarmFile] | None = None
+        self._guide: ScriptGuide | None = None
         self._informed: frozenset[PeerId] = frozenset()  # the members that were online at the last look
+        self._next_post_at = 0.0
 
-    def follow(self, learning: LearningLoop) -> None:
+    def follow(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Switch to the trainer of a new learning loop."""
         executor = learning.supervisor.executor
-        if isinstance(executor, ScriptExecutor) and self._board.policy.allows(Source.SIZE):
-            self._script = executor
-            executor.swarm_position = partial(self._of_swarm, learning)
+        if isinstance(executor, ScriptExecutor):
+            self._loop = executor, learning, swarm
+            executor.directions = self._directions
+            learning.supervisor.script_wait = self._waiting
 
     async def publish(self) -> None:
-        """Update the post if it is wrong. A member that has just come also needs the present round."""
-        if self._script is None or (own := self._script.position) is None:
+        """Update the posts if they are wrong. A member that has just come also needs the present round."""
+        if (guide := self._open_guide()) is not None:
+            guide.directions()
+        if (guide := self._guide) is None:
             return
-        posted, online = self._board.own.position, self._board.survey().online
-        if own != posted and not (posted and posted.predicts(own) and online <= self._informed):
+        posted, online = self._board.own, self._board.survey().online
+        own, course = guide.position if self._shows_size else None, self._board.policy.redact(guide.steering.course)
+        has_news = course != (posted.course or Course(course.attempt))
+        is_known = own is None or own == posted.position
+        is_predicted = own and posted.position and posted.position.predicts(own) and online <= self._informed
+        if has_news or not (is_known or is_predicted):
+            if (
+                not has_news and trio.current_time() < self._next_post_at
+            ):  # short rounds must not flood the shared state
+                return
             await self._board.confirmed()
-            await self._board.publish({POSITION: own})
-            await trio.sleep(LOOK_S)  # short rounds must not flood the shared state
+            await self._board.publish({POSITION: own, COURSE: course} if own else {COURSE: course})
+            self._next_post_at = trio.current_time() + LOOK_S
         self._informed = online
 
     async def compare_trained(self) -> None:
         """Update the notice about sites that train other parameters. An offline site's post may be old."""
-        if self._script is None or (own := self._script.position) is None:
+        if self._loop is None or not self._shows_size or (own := self._loop[0].position) is None:
             return
         survey = self._board.survey()
         others = {
-            survey.name_of(peer) or short_id(peer): position
+            self._name(peer): position
             for peer, position in self._of_run().items()
             if peer != self._board.own_id and (peer in survey.online or position.has_ended)
         }
@@ -63,21 +78,41 @@ class PositionRelay:
         """Return the members that have missed any epochs of this run."""
         return {peer: one.missed_epochs for peer, one in self._of_run().items() if one.missed_epochs}
 
-    def _of_swarm(self, learning: LearningLoop) -> Position | None:
-        """The members may have left this device's round while its script was starting."""
+    def repeat_notes(self) -> list[str]:
+        """Return the sentences about the epochs that members have repeated in this run."""
         survey = self._board.survey()
-        others = survey.learners.difference(failing_members(survey), [self._board.own_id])
-        found = swarm_position(position for peer, position in self._of_run().items() if peer in others)
-        if found is None or not isinstance(learning, RoundLearning):
-            return found
-        return found.at(max(found.round, learning.others_round))
+        courses = courses_in_run(survey, self._board.own_id, has_versions=self._has_versions)
+        repeating = {self._name(peer): course for peer, course in courses.items() if course.repeats}
+        return repeat_notes(repeating, {mark_of(peer): self._name(peer) for peer in survey.posts}) if repeating else []
+
+    def _open_guide(self) -> ScriptGuide | None:
+        """Return None while no script has joined. A changed script gets a new guide."""
+        if self._loop is None or not self._loop[1].supervisor.is_open:
+            return None
+        script, learning, swarm = self._loop
+        if self._guide is None or self._guide.steering.course.attempt != script.attempt:
+            self._guide = ScriptGuide(self._board, self._node, script, learning, swarm)
+        self._guide.learning, self._guide.swarm = learning, swarm
+        return self._guide
+
+    def _directions(self) -> Directions:
+        guide = self._open_guide()
+        return guide.directions() if guide and self._shows_size else Directions()
+
+    def _waiting(self) -> Waiting:
+        guide = self._open_guide()
+        return guide.waiting() if guide else Waiting()
+
+    @property
+    def _shows_size(self) -> bool:
+        return self._board.policy.allows(Source.SIZE)
+
+    @property
+    def _has_versions(self) -> bool:
+        return self._board.settings.present.rounds.versions
 
     def _of_run(self) -> dict[PeerId, Position]:
-        survey = self._board.survey()
-        return {
-            peer: posts.position
-            for peer, posts in survey.posts.items()
-            if posts.position and are_in_one_run(survey, self._board.own_id, peer)
-            if posts.position.attempt == run_of(survey, peer).attempt
-            or not self._board.settings.present.rounds.versions
-        }
+        return positions_in_run(self._board.survey(), self._board.own_id, has_versions=self._has_versions)
+
+    def _name(self, peer: PeerId) -> str:
+        return self._board.survey().name_of(peer) or short_id(peer)

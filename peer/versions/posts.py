@@ -25,6 +25,7 @@ from peer.core.messages import PeerId, PublicKey
 from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
 from peer.core.versions.buffers import BufferChecksums
+from peer.core.versions.course import Course
 from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog, stamp_of
 from peer.core.versions.paxos import Vote
 from peer.core.versions.position import Position
@@ -57,7 +58,7 @@ SCRIPT_RUN = "script-run"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
 ROLLBACK, SET_ASIDE, START, RUN = "rollback", "set-aside", "start", "run"
 BUFFERS = "buffers"
-POSITION = "position"
+POSITION, COURSE = "position", "course"
 POOL = "pool"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1", "evaluation/2")  # of the candidates
@@ -219,6 +220,7 @@ class PostBoard:
             run=_post(entries, RUN, RunState),
             buffers=_post(entries, BUFFERS, BufferChecksums),
             position=_post(entries, POSITION, Position),
+            course=_post(entries, COURSE, Course),
             pool=_post(entries, POOL, PoolPost),
             curve=_post(entries, CURVE, LossCurve),
             approval=_post(entries, APPROVAL, Approval),

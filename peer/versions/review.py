@@ -25,6 +25,7 @@ class VersionReview:
 
     def __init__(self, board: PostBoard, files: VersionFiles) -> None:
         self.was_late = False  # at its last offer, this site had only just reconnected
+        self.has_trained = False  # since this daemon's start and the last numbered version
         self.own_loss: float | None = None  # of the local model that the newest version has replaced
         self._board = board
         self._files = files

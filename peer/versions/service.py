@@ -84,7 +84,7 @@ class VersionService:
         self._rows: tuple[object, dict[Version, VersionRow]] = (None, {})
         self._member_log = MemberLog(self._files, self._board.own_id)
         self._shared_state = state
-        self._position = PositionRelay(self._board, device.notices)
+        self._position = PositionRelay(self._board, device.node)
         self._run = RunReporter(self._board, device.node, device.notices, self.status)
 
     @property
@@ -108,7 +108,7 @@ class VersionService:
                 await self._until_on()
             nursery.start_soon(self._run.watch_failures)
             nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._position.publish, self._board.changed, PUBLISHING)
+            nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._position.compare_trained, self._board.changed, PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._compare_buffers, self._board.changed, PUBLISHING)
             await self._until_on()
@@ -134,7 +134,7 @@ class VersionService:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
         self._learning = learning
         learning.progress.on_done = self._board.note_change
-        self._position.follow(learning)
+        self._position.follow(learning, swarm)
         self._run.follow(learning)
         if not swarm.rounds.versions:
             await learning.run()
@@ -293,6 +293,7 @@ class VersionService:
             missed_epochs=tuple(
                 sorted((self._name(peer), one) for peer, one in self._position.missed_epochs().items())
             ),
+            repeat_notes=tuple(self._position.repeat_notes()),
             is_stuck=any(notice.topic == VERSION_STEP.topic for notice in self._notices.all()),
         )
 

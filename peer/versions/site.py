@@ -242,6 +242,7 @@ class SiteReporter:
         monitor = self._monitor
         supervisor = self._learning.supervisor
         has_ended = supervisor.has_script_ended and not traits_of(self._swarm.protocol.name).mixes_in_rounds
+        has_ended = has_ended and not supervisor.script_wait()
         if self.training_era is not None and (has_ended or self._learning.progress.state == "done"):
             return "improving" if self._awaits_secret_mean() else "done", b""
         if not monitor.is_measured:

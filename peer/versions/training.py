@@ -20,9 +20,12 @@ from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.layouts import NEW_SWARM
+from peer.core.messages import PeerId
 from peer.core.sources import Source
+from peer.core.versions.choice import is_outweighed
 from peer.core.versions.log import Version
 from peer.errors import ConfigError, StoreError
+from peer.learning.protocols.rounds import lacking_sites
 from peer.learning.shell import LearningLoop
 from peer.quoting import escape_unprintable
 from peer.status.waiting import Wait
@@ -70,6 +73,7 @@ class VersionedTraining:
         self._repeat = retries.repeat
         self._until_done = retries.until_done
         self._watching = trio.Lock()
+        self._watched_round = -1
 
     @property
     def is_checking(self) -> bool:
@@ -202,9 +206,13 @@ class VersionedTraining:
     async def _forget_run(self, round: int) -> None:
         """Keep only the model, without momentum, shared squares, unsent steps and the traces of an early end."""
         if traits_of(self._swarm.protocol.name).mixes_in_rounds:
-            written = await self._learning.supervisor.call(WriteModel())
-            await self._load(written.path, round)
-            await trio.Path(written.path).unlink(missing_ok=True)
+            await self._keep_model(round)
+
+    async def _keep_model(self, round: int) -> None:
+        """Continue in `round` from the local model, as if that were a version."""
+        written = await self._learning.supervisor.call(WriteModel(self._learning.progress.model_file))
+        await self._load(written.path, round)
+        await trio.Path(written.path).unlink(missing_ok=True)
 
     async def _release_script(self) -> None:
         """Let the process of a script end when the swarm needs no further version, and it has judged the newest."""
@@ -258,7 +266,7 @@ class VersionedTraining:
             self._board.note_change()
 
     async def _restore(self, version: Version) -> None:
-        """Continue from the newest version. A site that has missed a provisional one keeps its model."""
+        """Continue from the newest version. A site keeps its model if it has missed a provisional or a small one."""
         survey = self._board.survey()
         restart_point = survey.restart_point
         opened = self._learning.progress.opened
@@ -271,9 +279,11 @@ class VersionedTraining:
             with contextlib.suppress(StoreError):  # the store may have no room for it
                 self._review.own_loss = await self._evaluator.loss(await self._best.write_newest(HISTORY, None))
         is_up_to_date = (self._files.ledger.restored or (0,))[0] == survey.log.epoch
-        keeps_model = has_missed and not version.number and is_up_to_date
-        if stored.root.space == opened.space and not keeps_model:  # models that differ have their own notice
-            await self._load(stored.path, version.round)
+        if has_missed and self._review.has_trained and is_outweighed(survey, version):
+            await self._keep_model(version.round)
+        elif stored.root.space == opened.space and not (has_missed and not version.number and is_up_to_date):
+            await self._load(stored.path, version.round)  # models that differ have their own notice
+        self._review.has_trained &= not version.number
         await self._board.publish({CURVE: None})
         await self._files.update_ledger(restored=restart_point)
         self._board.note_change()
@@ -296,7 +306,19 @@ class VersionedTraining:
             if period != self._learning.monitor.curve.period:
                 self._learning.monitor.begin(period, self._board.own.curve)
             await self._best.begin(period)
+            if self._learning.round != self._watched_round:
+                self._watched_round = self._learning.round
+                self._review.has_trained |= self._learning.monitor.num_rounds >= CATCH_UP_ROUNDS
+                await self._best.note_lacking(self._lacking())
             await self._best.look()
+
+    def _lacking(self) -> dict[PeerId, float]:
+        """Return the sites that the last mix has lacked, with their shares of all rows."""
+        survey = self._board.survey()
+        lacking = lacking_sites(self._learning, survey.sites.keys() - {self._board.own_id}, survey.learners)
+        return (
+            {peer: share for peer, share in survey.weights(survey.sites).items() if peer in lacking} if lacking else {}
+        )
 
     async def _take_part(self) -> None:
         await self._board.confirmed()

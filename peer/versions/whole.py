@@ -8,7 +8,7 @@ import structlog
 from msgspec.structs import replace
 
 from peer.core.messages import PeerId
-from peer.core.rounds.attendance import Gaps
+from peer.core.rounds.gaps import Gaps
 from peer.core.versions.posts import MAX_AWAITED, WholeModel, marks_of
 from peer.core.versions.whole import is_current, missing_sites
 from peer.errors import StoreError, TrainerError

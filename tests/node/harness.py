@@ -121,6 +121,7 @@ class ScriptedExecutor:
         slots: Sequence[Slot],
         site: Weighting = UNWEIGHTED,
         has_more_hops: bool = False,
+        keeps_model: bool = False,
     ) -> Mixed:
         self._enter("mix")
         values = [struct.unpack("<f", slot.path.read_bytes())[0] for slot in slots]

@@ -327,7 +327,7 @@ class Device:
         if self.learning is None or self.transport is None:
             return
         self.away_s, self.saved_round = away_s, self.learning.progress.saved_round or 0
-        shutil.copytree(self.folder, self._left)
+        shutil.copytree(self.folder, self._left, ignore=shutil.ignore_patterns("script-sockets"))
         if power_cut:
             self.num_boots += 1
             for path in self.folder.rglob("*"):

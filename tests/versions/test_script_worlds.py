@@ -9,7 +9,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from peer.core.rounds.attendance import Gaps, StepCounts
+from peer.core.rounds.gaps import Gaps, StepCounts
 from peer.core.versions.choice import best_candidate, contributors, version_entry
 from peer.core.versions.failures import REPEATED, FailedStarts, FailureCount, Withdrawal
 from peer.core.versions.log import Provisional, ProvisionalId, SignedEvaluation, Version, VersionLog

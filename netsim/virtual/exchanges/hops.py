@@ -67,6 +67,7 @@ class HopPeer(RoundPeer):
             site=partial(protocol.weighting, self.index),
             rows=protocol.rows,
             meter=None if protocol.pace is None else self._meter,
+            lead=self._lead,
         )
 
     def receive(self, sender: int, message: Message) -> None:

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter, deque
+from collections.abc import Set
 from functools import partial
 
+from aggregation.sites import lead_in_rows
 from netsim.virtual.exchanges.merges import SimGroupMerge, SimSecretMerge
 from netsim.virtual.exchanges.shell import ModelProvider, Peer, Peers, transfer_model
 from netsim.virtual.model_interface import ReceivedSlot, Version, name_of, version_of
@@ -20,6 +22,7 @@ from peer.config.components import codec_name
 from peer.config.features import features_of
 from peer.config.net_settings import PROFILES, ProfileName
 from peer.config.protocols import Rounds, mixes_in_step
+from peer.config.sites import is_trusting, rule_by_rows
 from peer.core.interface import Misbehaved
 from peer.core.merge.group import GroupConfig
 from peer.core.merge.messages import GroupMessage
@@ -114,8 +117,19 @@ class RoundPeer(Peer[ExchangeCore]):
 
     def make_core(self) -> ExchangeCore:
         return ExchangeCore(
-            self._config, first_gossip_step=self._gossip_step, is_authentic=self._is_authentic, rng=self.rng
+            self._config,
+            first_gossip_step=self._gossip_step,
+            is_authentic=self._is_authentic,
+            rng=self.rng,
+            lead=self._lead,
         )
+
+    def _lead(self, others: Set[PeerId], mates: Set[PeerId]) -> float:
+        world = self.world
+        theirs, ours = (
+            [world.learning.samples(world.index_of[name]) for name in side] for side in (others, {self.name, *mates})
+        )
+        return lead_in_rows(rule_by_rows(world.scenario), theirs, ours)
 
     def _is_authentic(self, manifest: Manifest, sender: PeerId) -> bool:
         return self.world.authors[sender] == manifest.author
@@ -332,13 +346,13 @@ class RoundPeer(Peer[ExchangeCore]):
         world.watch.mixed(self.index, ready, received)
         if not core.skips_exchange:
             self._count(core, ready)
-        is_catching_up = ready.next_gossip_step > ready.gossip_step + 1
-        if is_catching_up:
+        skips_rounds = ready.next_gossip_step > ready.gossip_step + 1
+        if skips_rounds:
             self._drop_steps()
-        self._public = hashlib.sha256(self._sent).digest() if is_catching_up else self._sent
+        self._public = hashlib.sha256(self._sent).digest() if skips_rounds else self._sent
         round, step = divmod(ready.gossip_step, self._config.gossip_steps)
         is_last = step == self._config.gossip_steps - 1 and not core.is_merging and not ready.has_more_hops
-        world.learning.mix(self.index, round, self._degree, received, last=is_last, catching_up=is_catching_up)
+        world.learning.mix(self.index, round, self._degree, received, last=is_last, catching_up=ready.catches_up)
         self._mixed(core, ready, now)
 
     def _mixed(self, core: ExchangeCore, ready: RoundReady, now: float) -> None:
@@ -566,6 +580,8 @@ def config_of(world: WorldAccess, protocol: Rounds) -> ExchangeConfig:
         deadline_s=scenario.rounds.deadline_s,
         max_wait_s=scenario.rounds.max_wait_s,
         max_age_rounds=scenario.rounds.max_age_rounds,
+        weighs_sides=scenario.rounds.max_wait_s > 0,  # the C code must give the same results for all other rounds
+        is_robust=not is_trusting(scenario.method),
         in_step=mixes_in_step(scenario.method),
         request_timeout_s=timing.request_timeout_s + timing.stall_s,
         fetch_retry=Backoff(timing.dial_backoff_s, timing.dial_backoff_max_s),

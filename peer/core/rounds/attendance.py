@@ -1,45 +1,137 @@
-"""Finds the sites whose steps are in a round, and the *gaps*: rounds that lack a site which has trained before."""
+"""Records whose work the local model contains, and decides how a device catches up with peers in a later round.
+
+A device's *side* is itself and its *mates*: the sites that its newest mix has had. A round's number does not show whose
+work a model contains, so the sides decide:
+
+    this device                                        its model                        its number
+    was stopped                                        is dropped                       is the latest one
+    has trained apart from a side with more rows       is dropped                       is the latest one
+    has trained apart from any other side              stays, and both mix by rows      is the latest one
+    is only slower than most of its neighbours         is dropped                       is their median
+    is slower than a few of them                       stays                            stays, or is the latest one
+
+A device that keeps its model takes no number if rounds are limited, because it would lose those rounds. It then leaves
+the other side's models out, until it has reached their round.
+
+Links come up one by one, so a device announces its side to each stranger (`Side`). It also passes on the side whose
+number it has taken, so that its mates decide alike.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
+from statistics import median_low
+from typing import NamedTuple
 
-from peer.core.messages import PeerId
+from peer.core.messages import PeerId, Side
+from peer.core.rounds.snapshots import MAX_CATCH_UP_STEP, ExchangeConfig
 
-
-class StepCounts:
-    """Learns from the steps in manifests whose loops have ended."""
-
-    def __init__(self) -> None:
-        self._steps: dict[PeerId, int] = {}
-        self._ended: set[PeerId] = set()
-
-    def trainers(self, present: Set[PeerId], steps: Mapping[PeerId, int], *, is_first: bool) -> Set[PeerId] | None:
-        """Return the `present` sites that train, or None if that is unknown. `steps` are those of new snapshots."""
-        is_known = is_first or steps.keys() <= self._steps.keys()
-        ended = {peer for peer, number in steps.items() if number == self._steps.get(peer, 0)}
-        self._ended = self._ended - steps.keys() | ended
-        self._steps |= steps
-        return present - self._ended if is_known else None
+Lead = Callable[[Set[PeerId], Set[PeerId]], float]
+"""Returns by how much the first sites count more than this device and the second ones."""
 
 
-class Gaps:
-    """The gaps of one run. A restarted device continues one of `length` rounds without the `missing` sites."""
+Members = Callable[[], Set[PeerId] | None]
+"""Returns the other online sites, or None if the caller knows only the neighbours."""
 
-    def __init__(self, missing: Set[PeerId] = frozenset(), length: int = 0) -> None:
-        self.missing = missing  # in the newest round of a gap
-        self.length = length  # each later round with all sites makes up for one
-        self._sites = set(missing)
-        self._is_whole = False  # all sites have trained the model
 
-    def note(self, trainers: Set[PeerId], gone: Set[PeerId], *, ends_round: bool) -> bool:
-        """Note the next mix. Return whether it begins a gap, so that the model before it is the last whole one."""
-        was_whole = self._is_whole
-        missing = self._sites - trainers - gone
-        if ends_round or (trainers and missing):
-            self._is_whole = bool(trainers) and not missing
-        if ends_round and trainers:
-            self._sites |= trainers
-            self.missing = missing or self.missing
-            self.length = self.length + 1 if missing else max(0, self.length - 1)
-        return bool(was_whole and trainers and missing)
+def lead_in_sites(others: Set[PeerId], mates: Set[PeerId]) -> float:
+    """The `Lead` if all sites count the same."""
+    return len(others) - len(mates) - 1
+
+
+class CatchUp(NamedTuple):
+    """A device continues at the others' `gossip_step`."""
+
+    gossip_step: int
+    keeps_model: bool = False
+    mates: frozenset[PeerId] | None = None  # that are behind for the same reason; None: the device is only slow
+    others: frozenset[PeerId] = frozenset()  # the side that is ahead
+
+
+class Attendance:
+    """The record of one core. Others may read its public attributes."""
+
+    def __init__(self, config: ExchangeConfig, lead: Lead, first_step: int) -> None:
+        self.mates: set[PeerId] = set()
+        self.has_mixed = False  # since the trainer's start
+        self.left_out: set[PeerId] = set()  # peers of another side, whose round this device has yet to reach
+        self.last_catch_up: CatchUp | None = None
+        self._config = config
+        self._lead = lead
+        self._first_step = first_step  # of the local trainer
+        self._met: set[PeerId] = set()  # since then
+        self._sides: dict[PeerId, Side] = {}
+
+    def note_mix(self, gossip_step: int, met: Set[PeerId], absent: Set[PeerId], members: Set[PeerId] | None) -> None:
+        """Record a mix that had the models of `met`, and lacked those of `absent`.
+
+        Distant `members` become mates only if no neighbour is missing.
+        """
+        if gossip_step < self._first_step:
+            return
+        if members is not None:
+            self.mates = self.mates & members if absent else set(members)
+        self.mates = (self.mates | met) - absent
+        self._met |= self.mates
+        self._sides = {peer: side for peer, side in self._sides.items() if peer not in met or side.round > gossip_step}
+        self.has_mixed = True
+
+    def note_restart(self, first_step: int) -> None:
+        """Record that the local trainer was stopped, and continues with that gossip step."""
+        self._first_step = first_step
+        self.mates.clear()
+        self._met.clear()
+        self.has_mixed = False
+
+    def note_side(self, peer: PeerId, side: Side) -> None:
+        self._sides[peer] = side
+
+    def link_down(self, peer: PeerId, *, is_neighbour: bool) -> None:
+        self._sides.pop(peer, None)
+        self.left_out.discard(peer)
+        if is_neighbour:
+            self.mates.discard(peer)
+
+    def must_wait_for(self, peer: PeerId) -> bool:
+        """Return whether a peer is on a side that will not skip rounds for this one, however far behind it is."""
+        side = self._sides.get(peer)
+        if side is None or not self._config.total_rounds or peer in self.mates:
+            return False
+        return self._lead(frozenset(side.sites) - self.mates, self.mates) >= 0
+
+    def catch_up(self, own_step: int, steps: Mapping[PeerId, int], in_reach: int) -> CatchUp | None:
+        """Return how to catch up with the peers' gossip `steps`, or None to stay. It can mix those up to `in_reach`."""
+        self.left_out = {peer for peer in self.left_out if steps.get(peer, 0) > own_step}
+        ahead = {peer for peer, step in steps.items() if step > in_reach}
+        if not ahead:
+            return None
+        median = min(median_low(steps.values()), MAX_CATCH_UP_STEP)
+        by_median = CatchUp(median) if median > in_reach else None
+        if not self._config.weighs_sides:
+            return by_median
+        others, latest = self._side_of(ahead), self._latest(steps.values())
+        if latest <= self._config.newest_to_mix(own_step):
+            return by_median
+        if not others:
+            may_follow_few = self._config.waits_for_all and not self._config.total_rounds
+            return by_median or (CatchUp(latest, True, frozenset(self.mates - ahead)) if may_follow_few else None)
+        drops = CatchUp(latest, False, frozenset(self.mates), others)
+        if own_step <= self._config.newest_to_mix(self._first_step) and self._met.isdisjoint(others):
+            return drops
+        if self._lead(others, self.mates) > 0:
+            return drops
+        if self._config.total_rounds:
+            self.left_out |= ahead - self.mates
+            return None
+        return drops._replace(keeps_model=True)
+
+    def _side_of(self, ahead: Set[PeerId]) -> frozenset[PeerId]:
+        """Return the strangers behind the number of those peers."""
+        announced = (site for peer in ahead if peer in self._sides for site in self._sides[peer].sites)
+        return frozenset(announced).union(ahead) - self.mates
+
+    def _latest(self, steps: Collection[int]) -> int:
+        """Return the highest gossip step, or one that a third of the sites has reached if some may lie."""
+        config = self._config
+        trusts_each = not config.is_robust or (config.waits_for_all and not config.total_rounds)
+        return min(sorted(steps, reverse=True)[0 if trusts_each else len(steps) // 3], MAX_CATCH_UP_STEP)

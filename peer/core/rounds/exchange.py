@@ -7,7 +7,8 @@ number. `snapshots.ExchangeSchedule` maps gossip steps to rounds. A gossip step 
     TRAINING ──publish──▶ GATHERING ──quorum, or end of the wait──▶ MIXING ──mixed──▶ TRAINING (the next one) ... DONE
 
 `delivery.SnapshotDelivery` moves the *snapshots*, which are the model files of one gossip step. `stragglers.Stragglers`
-decides when gathering ends. The core does no I/O. The daemon or the simulator drives it through `interface.Core`.
+decides when gathering ends, and `attendance.Attendance` how a device catches up. The core does no I/O. The daemon or
+the simulator drives it through `interface.Core`.
 
 Snapshots up to `max_age_rounds` old are mixed. The weight of a missing one goes to the local model. Special cases:
 
@@ -18,7 +19,7 @@ Snapshots up to `max_age_rounds` old are mixed. The weight of a missing one goes
 - In a round without an exchange, the caller calls `rest` instead of `publish`. The core still accepts offers.
 
 The simulator has a C version of this core, `netsim/virtual/native/exchange.c`. Both must make the same decisions.
-The C version knows neither `max_wait_s` nor `counts_rows`, and no simulated peer is ever starting.
+The C version knows no `max_wait_s`, `counts_rows` or `weighs_sides`, and no simulated peer is ever starting.
 """
 
 from __future__ import annotations
@@ -37,9 +38,11 @@ from peer.core.messages import (
     Offer,
     OfferAck,
     PeerId,
+    Side,
     SumMessage,
     Working,
 )
+from peer.core.rounds.attendance import Attendance, CatchUp, Lead, Members, lead_in_sites
 from peer.core.rounds.delivery import SnapshotDelivery
 from peer.core.rounds.snapshots import ExchangeConfig, ExchangeEvent, ExchangeSchedule, InboxEntry, MixSlot, RoundReady
 from peer.core.rounds.stragglers import Stragglers
@@ -73,17 +76,21 @@ class ExchangeCore:
         first_gossip_step: int,
         is_authentic: Callable[[Manifest, PeerId], bool],
         rng: UniformSource,
+        lead: Lead = lead_in_sites,
+        members: Members = lambda: None,
     ) -> None:
         self.config = config
         self.schedule = ExchangeSchedule(config)
         self.delivery = SnapshotDelivery(config, is_authentic, rng)
-        self.stragglers = Stragglers(config, self.delivery, first_gossip_step)
+        self.attendance = Attendance(config, lead, first_gossip_step)
+        self.stragglers = Stragglers(config, self.delivery, self.attendance, first_gossip_step)
         self.events = self.delivery.events  # public, so that a fast caller can test it without `next_event`
         self.gossip_step = first_gossip_step
         self.hop = 0  # only `hops.HopCore` has more than one in a gossip step
         self.phase = _DONE if self.schedule.is_over(first_gossip_step) else _TRAINING
         self.closes_at: float | None = None  # while GATHERING: when to decide again whether the wait is over
         self.delivery.feeds.is_closed = self.phase is _DONE
+        self._members = members
         self._next_gossip_step = first_gossip_step
         self._has_no_senders = False  # the graph of this gossip step gives the device none
 
@@ -120,6 +127,11 @@ class ExchangeCore:
     @property
     def round(self) -> int:
         return self.schedule.round_of(self.gossip_step)
+
+    @property
+    def coming_round(self) -> int:
+        """The round that follows the running mix, or else the present one."""
+        return self.schedule.round_of(self._next_gossip_step if self.phase is _MIXING else self.gossip_step)
 
     @property
     def has_local_steps(self) -> bool:
@@ -171,6 +183,7 @@ class ExchangeCore:
         """Record that the link to `peer` is lost. No gossip step waits for the peer until it reconnects."""
         self.delivery.link_down(peer, now)
         self.stragglers.link_down(peer)
+        self.attendance.link_down(peer, is_neighbour=peer in self.neighbours)
         self.close_if_ready(now)
 
     def set_starting(self, peers: Set[PeerId], now: float) -> None:
@@ -182,6 +195,7 @@ class ExchangeCore:
         """Record that the local trainer starts again. The next gossip step that it publishes is its first one."""
         has_published = self.phase is not _TRAINING or self.hop > 0
         self.stragglers.first_gossip_step = self.gossip_step + has_published
+        self.attendance.note_restart(self.gossip_step + has_published)
 
     def report_work(self) -> None:
         """Ask the linked peers to wait for this device. Call it when a round begins, then every `report_every_s`."""
@@ -269,6 +283,8 @@ class ExchangeCore:
             delivery.feeds.fetch_failed(sender, message.request_id, now)
         elif isinstance(message, Working):
             self.stragglers.note_report(sender, message.round, now)
+        elif isinstance(message, Side):
+            self.attendance.note_side(sender, message)
         elif not isinstance(message, SumMessage):  # its sender has switched to new settings first, or not yet
             self.events.append(Misbehaved(sender, "unexpected_message"))
 
@@ -363,11 +379,30 @@ class ExchangeCore:
 
     def _close(self, slots: tuple[MixSlot, ...], *, met_quorum: bool) -> None:
         self.stragglers.end(self.gossip_step, met_quorum=met_quorum)
-        num_missed = self.schedule.missed(self.gossip_step, slots)
-        self.delivery.counts.rounds_skipped += num_missed
-        following = self.schedule.after(self.gossip_step + num_missed)
+        steps = {slot.peer: slot.manifest.round for slot in slots}
+        in_reach = self.config.newest_to_mix(self.gossip_step)
+        catch_up = self.attendance.catch_up(self.gossip_step, steps, in_reach)
+        keeps_model = catch_up is not None and catch_up.keeps_model
+        if keeps_model or (catch_up is None and self.attendance.left_out):
+            ahead = {peer for peer, step in steps.items() if step > in_reach} if keeps_model else set()
+            slots = tuple(slot for slot in slots if slot.peer not in ahead | self.attendance.left_out)
+        if self.config.weighs_sides:
+            met = {slot.peer for slot in slots} & self.delivery.linked
+            self.note_attendance(met, set(self.neighbours) - met, catch_up)
+        last_step = self.gossip_step if catch_up is None else catch_up.gossip_step
+        self.delivery.counts.rounds_skipped += last_step - self.gossip_step
         num_expected = len(self.delivery.linked_neighbours())
-        self.begin_mixing(RoundReady(self.gossip_step, following, slots, num_expected, met_quorum))
+        following = self.schedule.after(last_step)
+        self.begin_mixing(RoundReady(self.gossip_step, following, slots, num_expected, met_quorum, False, keeps_model))
+
+    def note_attendance(self, met: Set[PeerId], absent: Set[PeerId], catch_up: CatchUp | None) -> None:
+        """Record the sites of this gossip step. A stranger that has gone on is no mate, unless this device follows."""
+        if catch_up is not None:
+            self.attendance.last_catch_up = catch_up
+        else:
+            in_reach = self.config.newest_to_mix(self.gossip_step)
+            absent = absent | {peer for peer in met - self.attendance.mates if self.gossip_step_of(peer) > in_reach}
+        self.attendance.note_mix(self.gossip_step, met, absent, self._members())
 
     def begin_mixing(self, ready: RoundReady) -> None:
         """Emit `ready`, and keep its files until `mixed`."""

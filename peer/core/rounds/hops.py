@@ -15,11 +15,8 @@ A source serves any linked peer, and a hop waits only for earlier hops. So diffe
 They can make a model count twice or not at all in that round, and the result is still a mean of the round's models.
 
 A hop waits for a source that reports work, as in `stragglers.py`. A late model is never mixed.
-Members must therefore agree on the round:
-
-- A device *catches up* if most linked peers are in a later round, or if it is new and any is far ahead. It
-  fetches all sums of that round, and takes their mean without its local model.
-- If only a few peers are ahead, as after a partition, the device keeps its model and continues with their number.
+Members must therefore agree on the round. A device that drops its model (`attendance.py`) fetches all sums of the
+others' round, and takes their mean. One that keeps its model ends its round, and continues with their number.
 
 A *leaf* sends its model to its host in hop 0, and fetches the mean in the last one. A standby requests that model too.
 The leaf serves only one of the two, so the model counts once, even if the host has failed.
@@ -32,7 +29,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from statistics import median_low
 from typing import Protocol
 
 from aggregation.sites import Weighting
@@ -51,6 +47,7 @@ from peer.core.messages import (
     SumRequest,
     Working,
 )
+from peer.core.rounds.attendance import CatchUp, Lead, Members, lead_in_sites
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.feeds import FeedState
 from peer.core.rounds.gathering import Gathering, Sources
@@ -58,8 +55,6 @@ from peer.core.rounds.snapshots import ExchangeConfig, RoundReady
 from peer.core.rounds.sums import MAX_WEIGHT, LocalSums
 from peer.core.timers import UniformSource
 from topology.families.hops import HopPlan
-
-NEW_ROUNDS = 3  # a device with fewer rounds has no model worth keeping
 
 
 class TransferMeter(Protocol):
@@ -86,14 +81,19 @@ class HopCore(ExchangeCore):
         site: Callable[[], Weighting],
         rows: Callable[[], Mapping[PeerId, int]] = dict,
         meter: TransferMeter | None = None,
+        lead: Lead = lead_in_sites,
+        members: Members = lambda: None,
     ) -> None:
-        config = replace(config, in_step=True)  # so that a complete graph gives all the same mean too
-        super().__init__(config, first_gossip_step=first_gossip_step, is_authentic=is_authentic, rng=rng)
+        config = replace(config, in_step=True, weighs_sides=True)  # a complete graph must give all the same mean too
+        super().__init__(
+            config, first_gossip_step=first_gossip_step, is_authentic=is_authentic, rng=rng, lead=lead, members=members
+        )
         self.plan: HopPlan[PeerId] = HopPlan()  # of the current round
         self._next_plan = self.plan
         self._site = site
         self._meter = meter
         self._passed_over: PeerId | None = None
+        self._catch_up: CatchUp | None = None  # for which the present gathering has begun
         self._served_in = -1  # the last gossip step whose local sum was offered to another member
         self._informed: set[PeerId] = set()  # the linked peers that get reports of work
         self._sums = LocalSums()
@@ -284,28 +284,26 @@ class HopCore(ExchangeCore):
     def _is_catching_up(self) -> bool:
         return self._gathering.gossip_step > self.gossip_step
 
-    def _step_to_catch_up(self, now: float) -> int | None:
-        """Return the gossip step of the other peers, if they are so far ahead that this device must catch up."""
+    def _next_catch_up(self, now: float) -> CatchUp | None:
+        """Return how to catch up, if other peers are ahead of the present gathering."""
         current = max(self.gossip_step, self._gathering.gossip_step)
         has_served = self.hop > 0 or self._served_in == self.gossip_step
-        may_be_next = has_served or self._is_catching_up  # others may end this round first
-        if self.stragglers.latest <= current + may_be_next:
+        in_reach = current + (has_served or self._is_catching_up)  # others may end this round first
+        if self.stragglers.latest <= in_reach:
             return None
-        steps = self.stragglers.reported_steps(now) or [self.gossip_step]
-        latest = max(steps)
-        is_new = current < NEW_ROUNDS and latest > 2 * (current + 1)  # most linked peers may be new too
-        ahead = latest if is_new else median_low(steps)
-        return ahead if ahead > current + may_be_next else None
+        return self.attendance.catch_up(self.gossip_step, self.stragglers.reported_steps(now), in_reach)
 
     def _catch_up_if_behind(self, now: float) -> None:
-        if (ahead := self._step_to_catch_up(now)) is not None:
-            self._begin_gathering(ahead, 0.0, now)
+        if (catch_up := self._next_catch_up(now)) is not None and not catch_up.keeps_model:
+            self._catch_up = catch_up
+            self._begin_gathering(catch_up.gossip_step, 0.0, now)
             self._answer_requests()
 
     def _following_step(self, now: float) -> int:
-        running = (
-            gossip_step for gossip_step in self.stragglers.reported_steps(now) if not self.schedule.is_over(gossip_step)
-        )
+        """Return the highest number of a running peer. Members must share it, even if few have gone ahead."""
+        reported = self.stragglers.reported_steps(now)
+        steps = [step for peer, step in reported.items() if peer not in self.attendance.left_out]
+        running = (step for step in steps if not self.schedule.is_over(step))
         return max(self.schedule.after(self._gathering.gossip_step), max(running, default=0))
 
     # Gathering -------------------------------------------------------------------------------------------------------
@@ -371,6 +369,17 @@ class HopCore(ExchangeCore):
         else:
             next_gossip_step = self._following_step(now)
         self.delivery.counts.rounds_skipped += max(0, next_gossip_step - self.gossip_step - 1)
+        if not has_more_hops:
+            self._note_round(now)
+        is_complete, keeps_model = len(slots) == num_due, not self._is_catching_up
         self.begin_mixing(
-            RoundReady(self.gossip_step, next_gossip_step, slots, num_due, len(slots) == num_due, has_more_hops)
+            RoundReady(self.gossip_step, next_gossip_step, slots, num_due, is_complete, has_more_hops, keeps_model)
         )
+
+    def _note_round(self, now: float) -> None:
+        catch_up = self._catch_up if self._is_catching_up else self._next_catch_up(now)
+        online = self._members()
+        sites = set(self.neighbours) if online is None else online & set(self.plan.members)
+        unlinked = set(self.neighbours) - self.delivery.linked
+        absent = self.missing if self.stragglers.are_hops_exact else self.missing & unlinked  # late sums are usual
+        self.note_attendance(sites - absent, absent, catch_up)

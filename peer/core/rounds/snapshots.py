@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Set
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -76,6 +76,8 @@ class ExchangeConfig:
     deadline_s: float = 10.0  # for all gossip steps of a round together
     max_wait_s: float = 0.0  # for neighbours that still work (`stragglers.py`); 0: only the deadline
     max_age_rounds: int = 2
+    weighs_sides: bool = False  # as in `attendance.py`; otherwise a device only follows its median neighbour
+    is_robust: bool = False  # some members may lie
     in_step: bool = False  # mix a neighbour's snapshot of the local gossip step, even if a newer one has arrived
     max_requests: int = 8  # open at once, over all authors
     max_attempts: int = 4  # per snapshot
@@ -92,13 +94,13 @@ class ExchangeConfig:
         return self.deadline_s / 3
 
     @property
-    def follows_latest(self) -> bool:
-        """Whether one neighbour that is far ahead makes this device catch up.
+    def waits_for_all(self) -> bool:
+        """Whether a round waits for every neighbour that works. Such a swarm already trusts each member's pace."""
+        return self.max_wait_s > 0 and self.quorum == 1
 
-        A swarm that waits for every member already trusts each one's pace.
-        Limited rounds keep the median, so that one member cannot skip all others to the last round.
-        """
-        return self.max_wait_s > 0 and self.quorum == 1 and not self.total_rounds
+    def newest_to_mix(self, gossip_step: int) -> int:
+        """Return the last gossip step that is at most `max_age_rounds` ahead of `gossip_step`."""
+        return (gossip_step // self.gossip_steps + self.max_age_rounds + 1) * self.gossip_steps - 1
 
     def oldest_to_mix(self, gossip_step: int) -> int:
         """Return the oldest gossip step whose snapshots are mixed in `gossip_step`."""
@@ -114,12 +116,19 @@ class RoundReady(msgspec.Struct, frozen=True):
     num_expected: int
     met_quorum: bool
     has_more_hops: bool = False  # only a hop ends, and `next_gossip_step` is `gossip_step`
+    keeps_model: bool = False  # the device only takes the number of a later round
+
+    @property
+    def catches_up(self) -> bool:
+        """Whether the neighbours' models replace the local one."""
+        return self.next_gossip_step > self.gossip_step + 1 and not self.keeps_model
 
     def followed_by(self, later: RoundReady) -> RoundReady:
         """Return the summary of this hop and the `later` ones."""
         num_expected = self.num_expected + later.num_expected
         met_quorum = self.met_quorum and later.met_quorum
-        return RoundReady(self.gossip_step, later.next_gossip_step, self.slots + later.slots, num_expected, met_quorum)
+        slots = self.slots + later.slots
+        return msgspec.structs.replace(later, slots=slots, num_expected=num_expected, met_quorum=met_quorum)
 
 
 class ModelDropped(msgspec.Struct, frozen=True):
@@ -165,10 +174,6 @@ class ExchangeSchedule:
     - The device *rests* in a round for which `config.exchanges` is false.
     - `merge_steps` gossip steps without local steps follow the last round, regardless of the schedule. They bring
       all models close to the mean ([Zhu et al. 2025]).
-    - A device *catches up* if the lower median of the received rounds is more than `max_age_rounds` ahead. It continues
-      after that median, like a logical clock [Lamport 1978]. A lying minority cannot move the median.
-    - If `config.follows_latest`, the latest received round replaces the median. Otherwise several devices that join or
-      return together stay behind. They then mix a model that ignores theirs, and their loss looks flat too early.
     """
 
     __slots__ = ("_config", "_merge_from", "_total")
@@ -200,18 +205,6 @@ class ExchangeSchedule:
         """Return whether a device that is alone may skip the deadline, and still leave most rounds to later members."""
         total = self._config.total_rounds
         return not total or self.round_of(gossip_step) * HURRIED_PART < total
-
-    def missed(self, gossip_step: int, slots: Collection[MixSlot]) -> int:
-        """Return the number of gossip steps to skip in order to catch up with `slots`, usually 0."""
-        received = [slot.manifest.round for slot in slots]
-        steps = self._config.gossip_steps
-        ahead = (gossip_step // steps + self._config.max_age_rounds + 1) * steps - 1
-        if not received or max(received) <= ahead:
-            return 0
-        received.sort()
-        target = received[-1] if self._config.follows_latest else received[(len(received) - 1) // 2]
-        target = min(target, MAX_CATCH_UP_STEP)
-        return target - gossip_step if target > ahead else 0
 
     def after(self, gossip_step: int) -> int:
         """Return the next gossip step, or the total after the last one."""

@@ -14,7 +14,7 @@ running downloads, because a large model on a slow line would otherwise always b
 
 *Idleness.* A neighbour whose trainer is dead reports nothing. It costs one deadline, and is then *idle*: nothing waits
 for it until it works again. Nothing waits either for a neighbour whose snapshot of this gossip step was rejected,
-or for one that is over `max_age_rounds` behind. If all neighbours are idle, all count again.
+or for one that is over `max_age_rounds` behind and will skip them. If all neighbours are idle, all count again.
 
 *Start.* A neighbour that reports that it is *starting* counts as idle at once, so it costs no deadline. The exception
 is the first gossip step of the local trainer, unless another member has gone on without it. So members that start
@@ -31,6 +31,7 @@ from collections.abc import Callable, Sequence, Set
 import msgspec
 
 from peer.core.messages import Manifest, PeerId
+from peer.core.rounds.attendance import Attendance
 from peer.core.rounds.delivery import SnapshotDelivery
 from peer.core.rounds.snapshots import MAX_CATCH_UP_STEP, ExchangeConfig
 from topology.families.hops import MAX_GROUP
@@ -51,7 +52,9 @@ class Report(msgspec.Struct, frozen=True):
 class Stragglers:
     """The reports of work, the idle peers and the quorum of one core. Others may read its public attributes."""
 
-    def __init__(self, config: ExchangeConfig, delivery: SnapshotDelivery, first_gossip_step: int) -> None:
+    def __init__(
+        self, config: ExchangeConfig, delivery: SnapshotDelivery, attendance: Attendance, first_gossip_step: int
+    ) -> None:
         self.reports: dict[PeerId, Report] = {}  # the newest of each linked peer
         self.rejected: dict[PeerId, Manifest] = {}  # the last such snapshot of each peer that has kept its link
         self.starting: Set[PeerId] = frozenset()  # linked peers whose trainers cannot take part yet
@@ -61,6 +64,7 @@ class Stragglers:
         self.are_hops_exact = math.ceil(config.quorum * MAX_MATES) == MAX_MATES  # each group needs all its models
         self._config = config
         self._delivery = delivery
+        self._attendance = attendance
         self._idle: dict[PeerId, int] = {}  # the gossip step that each has missed
         self._own_rows = 0.0
         self._began_at = math.inf
@@ -101,9 +105,9 @@ class Stragglers:
         """Return whether a peer is linked, has reported work, and is neither idle nor starting."""
         return peer in self.reports and peer not in self._idle and peer not in self.starting
 
-    def reported_steps(self, now: float) -> list[int]:
+    def reported_steps(self, now: float) -> dict[PeerId, int]:
         """Return the gossip steps of all valid reports."""
-        return [report.gossip_step for report in self.reports.values() if report.valid_until > now]
+        return {peer: report.gossip_step for peer, report in self.reports.items() if report.valid_until > now}
 
     def skips(self, peer: PeerId, gossip_step: int) -> bool:
         """Return whether a gossip step does not wait for a peer, because that is starting."""
@@ -176,7 +180,7 @@ class Stragglers:
 
     def _coming_until(self, peer: PeerId, gossip_step: int) -> float:
         """Return until when a snapshot of `peer` is coming. A neighbour that is far behind must catch up first."""
-        oldest = self._config.oldest_to_mix(gossip_step)
+        oldest = 0 if self._attendance.must_wait_for(peer) else self._config.oldest_to_mix(gossip_step)
         feeds = self._delivery.feeds
         offer = feeds.of[peer].newest
         if feeds.is_fetching(peer) and offer is not None and offer.round >= oldest:
@@ -192,7 +196,8 @@ class Stragglers:
         if peer not in self._delivery.linked or peer in self._idle or self.skips(peer, gossip_step):
             return -math.inf
         report = self.reports.get(peer)
-        if report is not None and report.gossip_step < gossip_step - max(1, config.max_age_rounds):
+        is_behind = report is not None and report.gossip_step < gossip_step - max(1, config.max_age_rounds)
+        if is_behind and not self._attendance.must_wait_for(peer):
             return -math.inf  # it has to catch up first
         if not config.max_wait_s:
             return math.inf  # only `hop_ends_at` limits the wait

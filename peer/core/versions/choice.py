@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import statistics
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
@@ -72,17 +73,34 @@ def best_candidate(survey: Survey, models: Sequence[bytes]) -> bytes:
     return best
 
 
+def is_outweighed(survey: Survey, version: Version) -> bool:
+    """Return whether a version lacks online sites with as many rows as it has, and no founder has chosen it."""
+    if version.reason == "finish" or survey.rollbacks or survey.log.is_rolled_back or survey.banned:
+        return False
+    return _share_of(survey, survey.training.keys() - version.present) >= _share_of(survey, version.present) - 1e-9
+
+
+def _share_of(survey: Survey, sites: Iterable[PeerId]) -> float:
+    weights = survey.weights(survey.sites)
+    return math.fsum(weights.get(peer, 0.0) for peer in sites)
+
+
 def is_parent_better(survey: Survey, candidate: Version, parent: Version) -> bool:
     """Return whether the next version should have the model of its parent again.
 
     The parent loses if the candidate clearly helps one site and clearly harms none, unless that site may be hostile.
     If the candidate has learned from further sites, the parent must win clearly, because few rows favour it by chance.
+    It never does if a minority has trained it, and a minority has judged both.
     """
     losses = _paired_losses(survey, candidate.model, parent.model)
     signed = survey.counted_evaluations(candidate.model)
     helps = any(is_clearly_worse(old, new, signed[peer].rows) for peer, (new, old) in losses.items())
     harms = any(is_clearly_worse(new, old, signed[peer].rows) for peer, (new, old) in losses.items())
     if not losses or (helps and not harms and not survey.is_robust):
+        return False
+    covers_more = candidate.learned_from > parent.learned_from
+    is_of_few = max(_share_of(survey, parent.learned_from), _share_of(survey, losses)) < 0.5
+    if covers_more and is_of_few and parent.reason != "finish":
         return False
     gain = _typical_gain(survey, losses)
     newcomers = candidate.learned_from - parent.learned_from

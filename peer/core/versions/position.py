@@ -6,6 +6,7 @@ A post describes a line: the steps at one round, and those that each further rou
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import Enum
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -17,6 +18,7 @@ from peer.core.versions.log import Stamp
 
 MAX_STEPS, MAX_SCHEDULERS = 10**10, 8
 COMMON_PASS = 1000  # the steps of a pass when sites are compared
+NEARLY_OVER = 5 / 6
 DRIFT = 0.02  # a post without a pace may lag by this share of the steps
 
 Steps = Annotated[float, msgspec.Meta(ge=0, le=MAX_STEPS)]
@@ -61,6 +63,13 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
         tuple[Cadence | None, ...], msgspec.Meta(max_length=MAX_SCHEDULERS), Source.PUBLIC
     ] = ()  # since the last of these calls; None: the scheduler has stepped at other times
     trained: Annotated[Trained | None, Source.PUBLIC] = None  # in the round before
+    length: Annotated[Steps, Source.SIZE] = 0.0  # the steps of the loop, as far as the script has stated them
+    follows: Annotated[bool, Source.PUBLIC] = False  # the loop can continue at another position
+
+    @property
+    def is_nearly_over(self) -> bool:
+        """Whether a newcomer that skips to this position would miss most of the run's last third."""
+        return self.length > 0 and self.steps > NEARLY_OVER * self.length
 
     @property
     def has_whole_passes(self) -> bool:
@@ -88,6 +97,25 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
         error = abs(expected.steps - later.steps)
         tolerance = self.pace / 4 or DRIFT * self.steps
         return error < max(1, tolerance) and replace(expected, steps=later.steps) == later
+
+
+class Restart(Enum):
+    """The state from which a script starts again in order to go back."""
+
+    NONE = "none"
+    FROM_WAYPOINT = "waypoint"
+    FROM_START = "start"
+
+
+class Directions(msgspec.Struct, frozen=True):
+    """The daemon's decisions for its script. A *waypoint* is the script's state when a fifth of the rows got lost."""
+
+    position: Position | None = None  # of the swarm
+    compares: bool = False  # the script may be behind that position, although it has missed no round
+    restart: Restart = Restart.NONE
+    retraces: bool = False  # it has gone back, so it has taken the steps before that position
+    keeps_waypoint: bool | None = None  # True: write one, unless it exists; False: delete it
+    may_repeat: bool = False  # the swarm goes back for a large site that joins late
 
 
 def swarm_position(posts: Iterable[Position]) -> Position | None:

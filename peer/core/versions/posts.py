@@ -15,6 +15,7 @@ from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
 from peer.core.sources import Source
 from peer.core.versions.buffers import BufferChecksums
+from peer.core.versions.course import Course
 from peer.core.versions.log import ProvisionalId, SignedEvaluation, Stamp, stamp_of
 from peer.core.versions.paxos import Vote
 from peer.core.versions.position import Position
@@ -187,5 +188,6 @@ class MemberPosts(NamedTuple):
     start: FirstWeights | None = None
     run: RunState | None = None  # None: version 0.8.0 or older
     position: Position | None = None
+    course: Course | None = None
     buffers: BufferChecksums | None = None
     pool: PoolPost | None = None

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Set
 
 from peer.core.messages import LocalRate, PeerId
-from peer.core.rounds.attendance import StepCounts
 from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.gaps import StepCounts
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.snapshots import MixSlot, RoundReady
 from peer.learning.protocols.round_exchange import RoundExchange

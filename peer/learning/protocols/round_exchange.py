@@ -22,6 +22,7 @@ import trio
 from aggregation.sites import Weighting
 from peer.core.interface import Misbehaved
 from peer.core.messages import (
+    MAX_MISSING,
     FileHeader,
     FileRefused,
     FileRequest,
@@ -31,8 +32,10 @@ from peer.core.messages import (
     Offer,
     OfferAck,
     PeerId,
+    Side,
     Working,
 )
+from peer.core.rounds.attendance import CatchUp
 from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.influence import MixShare, mix_shares
 from peer.core.rounds.snapshots import CheckModel, ExchangeEvent, ModelDropped, RoundReady
@@ -41,6 +44,7 @@ from peer.learning.protocols.snapshot_files import SnapshotFiles
 from peer.learning.shell import CoreShell
 from peer.learning.sites import Sites
 from peer.node.node import Node
+from peer.state.member_report import KNOWS_SIDES, KNOWS_SITES
 from peer.status.failures import DOWNLOADS
 from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.train.client.requests import Mixed
@@ -80,6 +84,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self.reported_at = -math.inf  # the time of the last `report_work`
         self.admitted = trio.Event()  # set and replaced when another member may have begun a round
         self._started: dict[PeerId, int] = {}  # the incarnation of each linked peer that has sent an offer
+        self._passed_on: CatchUp | None = None
         self._refused: Manifest | None = None  # the snapshot that the last check rejected
         # The core limits these queues to one check for each neighbour, and to one gossip step.
         self._checks_in, self._checks = trio.open_memory_channel[CheckModel](4096)
@@ -141,6 +146,10 @@ class RoundExchange(CoreShell[ExchangeCore]):
         """End the gossip step or the hop, whose snapshots the trainer has mixed."""
         self.core.mixed()
         self.files.note_mixed()
+        if (catch_up := self.core.attendance.last_catch_up) is not self._passed_on and catch_up is not None:
+            self._passed_on = catch_up
+            for peer in sorted(self.core.linked() & (catch_up.mates or frozenset())):
+                self._announce(peer, catch_up.others)
         self.node.flush()
 
     def publish_final(self, manifest: Manifest) -> None:
@@ -182,6 +191,17 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def set_starting(self, peers: Set[PeerId], now: float) -> None:
         self.core.set_starting(peers, now)
+
+    def link_up(self, peer: PeerId, now: float) -> None:
+        attendance = self.core.attendance
+        if attendance.has_mixed and peer not in attendance.mates:
+            self._announce(peer, attendance.mates | {self.node.membership.own_id})
+        super().link_up(peer, now)
+
+    def _announce(self, peer: PeerId, sites: Set[PeerId]) -> None:
+        """Name the sites that have trained up to the present round."""
+        if sites and self.sites.knows(peer, KNOWS_SIDES):
+            self.node.links.send(peer, Side(self.core.gossip_step, tuple(sorted(sites)[:MAX_MISSING])))
 
     def link_down(self, peer: PeerId, now: float) -> None:
         self._started.pop(peer, None)
@@ -251,7 +271,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
             case Offer() | OfferAck():
                 self.node.links.send(peer, message)
             case Working():
-                if self.sites.reads_reports(peer):
+                if self.sites.knows(peer, KNOWS_SITES):
                     self.node.links.send(peer, message)
             case _:  # `may_serve` consumes every `FileHeader` and `FileRefused`
                 log.warning("answer_without_request", peer=peer)

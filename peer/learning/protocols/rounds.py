@@ -20,8 +20,9 @@ overfit the model that later members start from.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from dataclasses import dataclass
 from statistics import median_low
 
@@ -29,7 +30,9 @@ import msgspec
 import structlog
 import trio
 
+from peer.core.messages import PeerId
 from peer.core.progress import ProgressMonitor
+from peer.core.rounds.attendance import Attendance
 from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import Phase
 from peer.core.rounds.round_time import RoundTime
@@ -38,13 +41,15 @@ from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import RoundParts, RoundResult
 from peer.learning.protocols.snapshot_files import SnapshotWriter
 from peer.learning.readiness import Readiness
-from peer.learning.shell import wait_for_learners
+from peer.learning.shell import LearningLoop, wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.status.waiting import Wait
 from peer.train.client import requests
 from peer.train.client.requests import Mixed, Slot, SnapshotWritten, TrainerOpened
+
+SLEEP_S = 3.0  # a process that wakes this much too late has been stopped
 
 log = structlog.get_logger()
 
@@ -101,7 +106,12 @@ class RoundLearning:
         if self.exchange is None:
             return 0
         core = self.exchange.core
-        return core.schedule.round_of(median_low(core.stragglers.reported_steps(trio.current_time()) or [0]))
+        steps = core.stragglers.reported_steps(trio.current_time()).values()
+        return core.schedule.round_of(median_low(steps or [0]))
+
+    @property
+    def attendance(self) -> Attendance | None:
+        return self.exchange.core.attendance if self.exchange is not None else None
 
     @property
     def counters(self) -> Counter[str]:
@@ -143,6 +153,7 @@ class RoundLearning:
         """Start to answer the neighbours, and return when the first round may begin."""
         exchange = self.exchange = await self._make_exchange(opened)
         nursery.start_soon(exchange.check_snapshots)
+        nursery.start_soon(self._notice_sleep, exchange)
         if exchange.core.config.max_wait_s:
             nursery.start_soon(self._report_work, exchange)
         await exchange.prepare()
@@ -239,7 +250,9 @@ class RoundLearning:
         if trained is not None and trained.samples is not None:  # the sizes change from round to round
             site = self.sites.in_round(trained.samples, {slot.peer: slot.manifest.samples for slot in ready.slots})
         site = msgspec.structs.replace(site, has_return=self.sites.has_return(self.round))
-        mix = requests.Mix(ready.gossip_step, ready.next_gossip_step, degree, slots, site, ready.has_more_hops)
+        mix = requests.Mix(
+            ready.gossip_step, ready.next_gossip_step, degree, slots, site, ready.has_more_hops, ready.keeps_model
+        )
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:
             return mixed
@@ -284,12 +297,31 @@ class RoundLearning:
                 exchange.report_work()
             since = trio.current_time()
 
+    async def _notice_sleep(self, exchange: RoundExchange) -> None:
+        """A device that has slept has not trained apart from the others. Only the wall clock runs during a sleep."""
+        while exchange.core.phase is not Phase.DONE:
+            before_s = time.time()
+            await trio.sleep(SLEEP_S)
+            if time.time() - before_s > 2 * SLEEP_S:
+                exchange.core.note_restart()
+
     async def _follow_members(self, isolation: IsolationDetector) -> None:
         membership = self._node.membership
         while True:
             others_train = any(peer != membership.own_id for peer in membership.learners())
             isolation.note(trio.current_time(), others_train=others_train)
             await self._node.view_changed.wait()
+
+
+def lacking_sites(learning: LearningLoop, sites: Set[PeerId], online: Set[PeerId]) -> Set[PeerId] | None:
+    """Return those of the other `sites` that the last mix has lacked, or None before the first one.
+
+    Without common rounds, these are the sites that are not `online`.
+    """
+    if not isinstance(learning, RoundLearning):
+        return sites - online
+    attendance = learning.attendance
+    return sites - attendance.mates if attendance is not None and attendance.has_mixed else None
 
 
 def _followed_by(earlier: Mixed, last: Mixed) -> Mixed:

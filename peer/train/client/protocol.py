@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 import msgspec
 
 from peer.core.versions.buffers import BufferChecksum
-from peer.core.versions.position import Position
+from peer.core.versions.position import Directions, Position
 from peer.errors import TrainerError
 from peer.train.client import app_requests, data_requests, event_requests, merge_requests, version_requests  # noqa: F401  they define requests
 from peer.train.client.notices import Topic
@@ -56,7 +56,7 @@ class RunRequest(Command, frozen=True, tag=True):
     """Run `request`."""
 
     request: KnownRequest
-    position: Position | None = None  # of the other members' scripts
+    directions: Directions = Directions()  # for a script
 
 
 class Hurry(Command, frozen=True, tag=True):
@@ -109,6 +109,7 @@ class ScriptReport(WorkerMessage, frozen=True, tag=True):
     handover: bytes = b""  # for `OpenTrainer`
     attempt: bytes = b""  # as in `ScriptFiles`
     lacks_exit_code: bool = False  # the script is ending, and has finished if the code is 0
+    waypoint: int | None = None  # its steps
 
 
 class PositionReport(WorkerMessage, frozen=True, tag=True):
@@ -124,7 +125,9 @@ class BufferReport(WorkerMessage, frozen=True, tag=True):
 
 
 class ScriptRestart(WorkerMessage, frozen=True, tag=True):
-    """The script has saved and ends, because its loop can skip missed epochs only at its start."""
+    """The script has saved and ends, because its loop can reach the swarm's position only at its start."""
+
+    has_gone_back: bool = False
 
 
 class CommandDone(WorkerMessage, frozen=True, tag=True):

@@ -174,6 +174,7 @@ class Mix(TrainerRequest[Mixed], frozen=True, tag=True):
     """Mix `slots` into the local model, and start `next_round`. `degree` is the degree that this device published.
 
     With `has_more_hops`, the round continues, and the next `Train` only writes the sum so far.
+    If `next_round` skips rounds, `slots` replace the local model, unless the device `keeps_model`.
     """
 
     round: int
@@ -182,6 +183,7 @@ class Mix(TrainerRequest[Mixed], frozen=True, tag=True):
     slots: tuple[Slot, ...] = ()
     site: Weighting = Weighting()
     has_more_hops: bool = False
+    keeps_model: bool = False
 
 
 class Adopt(TrainerRequest[Mixed], frozen=True, tag=True):

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from peer.config.editions import edition_of
 from peer.core.versions.buffers import BufferChecksum
-from peer.core.versions.position import Position
+from peer.core.versions.position import Directions, Position
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.store.record import write_record
 from peer.train.client import protocol
@@ -46,15 +46,17 @@ class ScriptExecutor(ProcessExecutor):
         super().__init__(config, **options)
         self.position: Position | None = None
         self.on_position: Callable[[], None] = lambda: None  # the loop has made a step at the swarm's position
-        self.swarm_position: Callable[[], Position | None] = lambda: None
+        self.directions: Callable[[], Directions] = Directions
+        self.steps = 0  # of the loop after its newest round, also if a crash has undone some
         self.constant_buffers: tuple[BufferChecksum, ...] | None = None
-        self.is_restarting = False  # the script has ended in order to skip epochs, which is no failure
+        self.is_restarting = False  # the script has ended in order to skip or repeat epochs, which is no failure
         self.environment: dict[str, str] = {}  # further variables of the script
         self.socket_folder = config.folder.parent / "script-sockets"
         self.socket_places = (self.socket_folder, config.memory) if config.memory else (self.socket_folder,)
         self._command = tuple(script)
         self._script: WorkerProcess | None = None  # after its release, this is no longer the worker
         self._report = protocol.ScriptReport()
+        self._attempt = b""  # of `steps` and `position`
         self._release: protocol.Release | None = None  # until its answer
         self._is_over = False  # the script was told that the model is final
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
@@ -76,6 +78,15 @@ class ScriptExecutor(ProcessExecutor):
     @property
     def is_in_loop(self) -> bool:
         return not (self.has_loop_ended or self._is_over or self._report.has_begun_last_lines)
+
+    @property
+    def has_finished_loop(self) -> bool:
+        """Whether the loop has ended by itself, and the script has got its final model or begun its last lines."""
+        return self.has_loop_ended and (self._is_over or self._report.has_begun_last_lines)
+
+    @property
+    def waypoint(self) -> int | None:
+        return self._report.waypoint
 
     @property
     def attempt(self) -> bytes:
@@ -179,7 +190,7 @@ class ScriptExecutor(ProcessExecutor):
             script.send(protocol.EndTraining(0))
 
     def _command_for(self, worker: WorkerProcess, request: AnyRequest) -> protocol.RunRequest:
-        return replace(super()._command_for(worker, request), position=self.swarm_position())
+        return replace(super()._command_for(worker, request), directions=self.directions())
 
     def _note_last_round(self) -> None:
         self._stopped_at = None if self.has_loop_ended else self._config.total_rounds
@@ -200,18 +211,25 @@ class ScriptExecutor(ProcessExecutor):
 
     def _take_news(self, news: protocol.ScriptNews) -> None:
         if isinstance(news, protocol.PositionReport):
-            self.position = news.position
+            self.position = position = news.position
+            self.steps = round(position.steps + position.pace * (position.cycle == 1))
             self.on_position()
         elif isinstance(news, protocol.BufferReport):
             self.constant_buffers = news.constant
         elif isinstance(news, protocol.ScriptRestart):
             self.is_restarting = True
+            if news.has_gone_back:
+                self.steps, self.position = 0, None
             log.info("script_restarts")
         else:
             self._take_report(news)
 
     def _take_report(self, report: protocol.ScriptReport) -> None:
         before, self._report = self._report.end, report
+        if report.attempt != self._attempt:
+            self._attempt, self.steps, self.position = report.attempt, 0, None
+        if not self.is_restarting:
+            self.steps = max(self.steps, report.end.steps)
         if report.end.has_loop_ended and not before.has_loop_ended:
             log.info("script_loop_ended", steps=report.end.steps)
         if report.end.has_failed and not before.has_failed:

@@ -3,10 +3,11 @@
     state   the script's number of steps, optimizer and schedule; one entry for each process that has a shard
     end     how far the script has ended (`ScriptEndRecord`)
     encores an empty file, if a restarted script has failed before its first step (`Guidance.wants_encores`)
+    waypoint-N  an earlier `state` after N steps, to which the script can go back (`Directions`)
     run     the name of this attempt, if an earlier one has trained the model (`peer.core.versions.runs`)
     layout  the names and shapes of the exchanged tensors, and the local buffers of losses, for `export`
 
-The first four belong to one script with its arguments. A changed script keeps only the current model.
+All but the last belong to one script with its arguments. A changed script keeps only the current model.
 
 The state folder has a copy of each layout under its hash. So a version stays readable without the trainer's folder.
 """
@@ -34,8 +35,9 @@ from peer.train.client.outcome import ScriptEndRecord
 
 FOLDER = "script"  # inside the trainer's folder
 LAYOUT = "layout"
-NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes the first four files
+NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes the files of its attempt
 LAYOUT_COPIES = "layouts"  # beside the trainer's folder
+WAYPOINT = ".waypoint-"
 ATTEMPT_BYTES = 8
 
 ArrayTypes = tuple[tuple[str, str], ...]
@@ -146,7 +148,7 @@ class ScriptFiles:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             is_new_run = (self.folder / NEW_RUN).exists()
             own = (self._state, self.end, self._run, self.encores) if has_checkpoint and not is_new_run else ()
-            kept = (self.folder / LAYOUT, self.folder / NEW_RUN, *own)
+            kept = (self.folder / LAYOUT, self.folder / NEW_RUN, *own, *(self._waypoints() if own else ()))
             removed = [path for path in self.folder.iterdir() if path not in kept]
             for path in removed:
                 path.unlink()
@@ -171,8 +173,37 @@ class ScriptFiles:
             return list(pickle.load(file))  # noqa: S301  only this device writes to its private folder
 
     def write_states(self, states: Sequence[bytes]) -> None:
+        self._write_states(self._state, states)
+
+    def read_waypoint(self) -> int | None:
+        """Return the steps of the waypoint, if there is one."""
+        return next((int(path.suffix.removeprefix(WAYPOINT)) for path in self._waypoints()), None)
+
+    def write_waypoint(self, steps: int, states: Sequence[bytes]) -> None:
+        self._write_states(self._state.with_suffix(f"{WAYPOINT}{steps}"), states)
+
+    def remove_waypoint(self) -> None:
+        with as_store_errors(self.folder):
+            for path in self._waypoints():
+                path.unlink()
+
+    def go_back(self, *, to_waypoint: bool) -> None:
+        """Make the next process resume from the waypoint, or else begin at step 0. A crash leaves a running loop."""
+        with as_store_errors(self.folder):
+            self.end.unlink(missing_ok=True)
+            if to_waypoint and (waypoints := self._waypoints()):
+                waypoints[0].replace(self._state)
+            else:
+                self._state.unlink(missing_ok=True)
+        self.remove_waypoint()
+
+    def _waypoints(self) -> list[Path]:
+        found = self.folder.glob(f"{self._state.stem}{WAYPOINT}*")
+        return sorted(path for path in found if path.suffix.removeprefix(WAYPOINT).isdecimal())
+
+    def _write_states(self, path: Path, states: Sequence[bytes]) -> None:
         self._make_folder()
-        atomic_write(self._state, lambda sink: pickle.dump(states, sink), chunk_bytes=UNHASHED)
+        atomic_write(path, lambda sink: pickle.dump(states, sink), chunk_bytes=UNHASHED)
 
     def read_end(self, total_rounds: int) -> ScriptEndRecord:
         """Return the saved end. A script that the last round has stopped continues if rounds were added."""

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
 from peer.core.lockstep import longest_pause_s
-from peer.core.versions.position import MAX_SCHEDULERS, Position
+from peer.core.versions.position import MAX_SCHEDULERS, MAX_STEPS, Directions, Position
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM, SCHEDULE_BEHIND
 from peer.train.script.position.place import Guidance, Moves
 from peer.train.script.position.schedules import IDLE, Mark
@@ -30,10 +30,10 @@ FAR_BEHIND = 0.1  # of the swarm's steps; so a site that is always too slow rest
 
 
 class Following:
-    """Guides the loop in `process`. The caller keeps `swarm` up to date, and `on_post` gets this site's position."""
+    """Guides the loop in `process`. The caller keeps `directions` current, and `on_post` gets this site's position."""
 
     def __init__(self, learner: Learner, process: ScriptProcess, length: RoundLength, trained: TrainedWatch) -> None:
-        self.swarm: Position | None = None
+        self.directions = Directions()
         self.on_post: Callable[[Position], None] = lambda _: None
         self._learner, self._process, self._length = learner, process, length
         self._cursor, self._trained = process.state.cursor, trained
@@ -45,12 +45,13 @@ class Following:
         self._goal: Position | None = None
         self._idle_rounds: set[int] = set()
         self._has_named_schedule = False
+        self._missed_before: int | None = None  # if this round skips only steps that the script has taken before
 
     def sits_out(self) -> bool:
         """Return whether the loop must not begin yet, because the device will drop its model to catch up."""
         if self._round is not None or not (self._may_jump and self._has_common_rounds):
             return False
-        swarm, round = self.swarm, self._learner.round
+        swarm, round = self.directions.position, self._learner.round
         is_stale = swarm and not swarm.has_ended and swarm.round > round + STALE_ROUNDS
         if is_stale and len(self._idle_rounds) < MAX_IDLE_ROUNDS:
             self._idle_rounds.add(round)
@@ -58,9 +59,10 @@ class Following:
 
     def begin(self, round: int) -> None:
         """Prepare the steps of `round`."""
-        cursor, place, swarm = self._cursor, self._cursor.place, self.swarm
-        place.has_company |= round == 0 if swarm is None else not swarm.has_ended
-        if self._is_after_gap(round):
+        cursor, place, swarm = self._cursor, self._cursor.place, self.directions.position
+        place.has_company |= round == 0 if swarm is None else not self._is_too_late_for(swarm)
+        self._missed_before = place.missed if self.directions.retraces else None
+        if self._is_after_gap(round) or self.directions.compares:
             self._gap_at = self._began_at
         self._round, self._goal = round, None
         if self._gap_at is not None and swarm is not None and place.has_company:
@@ -86,12 +88,17 @@ class Following:
 
     @property
     def missed_epochs(self) -> float:
-        return round(self._cursor.place.missed / self._cursor.epoch_steps, 2)
+        place = self._cursor.place
+        return round(max(0, place.missed - place.retraced) / self._cursor.epoch_steps, 2)
 
     def note_step(self, *, is_first: bool) -> None:
         """Call this after a step, which `is_first` of its round or not. The loop has then made its move."""
         cursor, length = self._cursor, self._length
         cursor.place.pass_steps = length.known_epoch or length.own_epoch
+        cursor.place.follows = self._may_jump and cursor.moves is not Moves.NEVER
+        if self._missed_before is not None:
+            cursor.place.retraced += cursor.place.missed - self._missed_before
+            self._missed_before = cursor.place.missed
         length.counts_epochs = self._may_jump and cursor.counts_epochs
         length.shares_epochs = self._may_jump and cursor.moves is Moves.IN_EPOCHS
         length.counts_steps = cursor.moves is Moves.IN_STEPS
@@ -107,11 +114,15 @@ class Following:
     def note_end(self) -> None:
         self.on_post(replace(self._position(self._cursor.place.steps), pace=0.0, parts=0, has_ended=True))
 
+    def _is_too_late_for(self, swarm: Position) -> bool:
+        """Return whether a script that has never trained takes all its steps, because a skip would leave too few."""
+        return swarm.has_ended or (swarm.is_nearly_over and not self.directions.may_repeat)
+
     def _is_after_gap(self, round: int) -> bool:
         now, usual_s = self._learner.clock(), self._round_s
         self._round_s, self._began_at = abs(now - self._began_at), now
         if self._round is None:
-            return bool(self._cursor.place.steps or self.swarm or (round and self._has_common_rounds))
+            return bool(self._cursor.place.steps or self.directions.position or (round and self._has_common_rounds))
         if self._has_common_rounds:
             return round > self._round + 1
         return self._round_s > longest_pause_s(usual_s)
@@ -164,4 +175,6 @@ class Following:
             phase=cursor.num_phases,
             phase_cadences=tuple(schedules.seen(point, schedules.start)[:MAX_SCHEDULERS]),
             trained=self._trained.summary,
+            length=min(cursor.length, MAX_STEPS),
+            follows=cursor.place.follows,
         )

@@ -22,12 +22,12 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from peer.config.protocols import traits_of
-from peer.core.versions.position import Position
+from peer.core.versions.position import Position, Restart
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.train.client import protocol
 from peer.train.client.notices import MISSED, Topic
 from peer.train.client.outcome import ScriptEndRecord
-from peer.train.client.requests import TrainerAck, TrainerOpened
+from peer.train.client.requests import Train, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import describe_error, describe_exit
 from peer.train.script.lifecycle import NEXT, NO_STEP, Event, Lifecycle, Phase
@@ -183,6 +183,7 @@ class LeaderSession(ScriptSession):
             if self._watch:
                 self._watch.note_step()
             is_needed = trainer.count(loss)
+            self._follow_waypoint()
             if self._rehearsal:
                 self._rehearsal.end_step(self._step_record())
         except InterruptedCommand:
@@ -202,6 +203,12 @@ class LeaderSession(ScriptSession):
             elif self._begin(command):
                 return
         self._answer()
+
+    def _follow_waypoint(self) -> None:
+        """After a round's first step, the saved state is that of the round's start."""
+        keeps_one = self._trainer.following.directions.keeps_waypoint
+        if self._saved and self._trainer.has_one_step and self._saved.follow_waypoint(keeps_one):
+            self._report()
 
     def _step_record(self, *, is_end: bool = False) -> StepRecord:
         cursor = self._state.cursor
@@ -321,7 +328,10 @@ class LeaderSession(ScriptSession):
 
     def _begin(self, command: protocol.RunRequest) -> bool:
         """Return True if the script must run before the answer to `command`. Otherwise answer it."""
-        self._trainer.following.swarm = command.position
+        self._trainer.following.directions = command.directions
+        if self._must_go_back(command):
+            self._restart(command.directions.restart)
+            return True
         begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
         if begins is False:  # None: the daemon has got an error
             self._service.answer(command)
@@ -330,12 +340,19 @@ class LeaderSession(ScriptSession):
             return True
         return bool(begins) and self._start_steps(command)
 
-    def _restart(self) -> None:
+    def _must_go_back(self, command: protocol.RunRequest) -> bool:
+        request, state = command.request, self._trainer.learner.state
+        begins_round = isinstance(request, Train) and not (state.trained and request.round == state.gossip_step)
+        return command.directions.restart is not Restart.NONE and begins_round and not self._life.has_begun_last_lines
+
+    def _restart(self, restart: Restart = Restart.NONE) -> None:
         """End the script as the daemon's stop does. The next process gets the unanswered command."""
         self._pending = None
         self._trainer.drop()
         self._service.close()
-        self._channel.send(protocol.ScriptRestart())
+        if self._saved is not None and restart is not Restart.NONE:
+            self._saved.files.go_back(to_waypoint=restart is Restart.FROM_WAYPOINT)
+        self._channel.send(protocol.ScriptRestart(has_gone_back=restart is not Restart.NONE))
         self._note(Event.STOP)
         self._site.broadcast(RankCommand.LEAVE)
 
@@ -418,12 +435,17 @@ class LeaderSession(ScriptSession):
         if self._service.trainer is None or self._saved is None:
             return
         handover = handover_of(self._script, self._trainer.learner, self._saved.opened)
-        files, has_begun = self._saved.files, self._life.has_begun_last_lines
-        self._channel.send(
-            protocol.ScriptReport(
-                self._end, files.end, has_begun, self._failure, handover, files.attempt, lacks_exit_code
-            )
+        report = protocol.ScriptReport(
+            end=self._end,
+            end_file=self._saved.files.end,
+            has_begun_last_lines=self._life.has_begun_last_lines,
+            failure=self._failure,
+            handover=handover,
+            attempt=self._saved.files.attempt,
+            lacks_exit_code=lacks_exit_code,
+            waypoint=self._saved.waypoint,
         )
+        self._channel.send(report)
 
     @property
     def _end(self) -> ScriptEndRecord:

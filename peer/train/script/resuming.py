@@ -48,6 +48,7 @@ class SavedLoop:
         except Exception as error:  # a damaged file, or another optimizer
             notice("script_not_resumed", f"{files.folder}: {describe_error(error)}; the script starts at step 0")
         self._revision, self.end = site.state.revision, files.read_end(config.total_rounds)
+        self.waypoint = files.read_waypoint()  # its steps
         site.state.wants_encores = files.encores.exists()
         if self.end.has_exited:
             site.state.cursor.place.steps = self.end.steps  # the saved state may be older
@@ -57,6 +58,23 @@ class SavedLoop:
         """Note that the restarted script has failed before a step, perhaps by reading a variable of an empty loop."""
         with contextlib.suppress(OSError):
             self.files.encores.touch()
+
+    def follow_waypoint(self, keeps_one: bool | None) -> bool:
+        """Write or remove the waypoint, after a step. Return whether it has changed."""
+        if keeps_one is None or keeps_one == (self.waypoint is not None):
+            return False
+        steps = self._site.state.steps - 1
+        try:
+            with heartbeats(self._heartbeat, "saving"):
+                if keeps_one:
+                    self.files.write_waypoint(steps, self._site.dump_states())
+                else:
+                    self.files.remove_waypoint()
+        except StoreError as error:
+            self._notice("script_not_saved", str(error))
+            return False
+        self.waypoint = steps if keeps_one else None
+        return True
 
     def copy(self, end: ScriptEndRecord, *, with_state: bool) -> Callable[[], None]:
         """Copy the script's state for a checkpoint of the model. Return the function that writes it, in any thread."""

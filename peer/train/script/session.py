@@ -49,7 +49,7 @@ class ScriptSession:
             self._readers.add(reader)
             if (loop := loop_start(depth=1)) is not None:
                 self._begins_at_steps = True
-                cursor.start(loop.epoch_steps, repeats_epoch=True)
+                cursor.start(loop.epoch_steps, repeats_epoch=True, turns=loop.turns)
             cursor.prevent_empty_loop()
         return cursor.steps
 
@@ -74,13 +74,13 @@ class ScriptSession:
         """For the callbacks: `steps`, without a move of the loop."""
         return self._state.steps
 
-    def skip_missed(self, epoch_steps: int | None = None, resumed_steps: int = 0) -> int:
+    def skip_missed(self, epoch_steps: int | None = None, resumed_steps: int = 0, turns: int = 0) -> int:
         """For the callbacks: skip the missed steps, or whole epochs of them, and return the steps of the loop."""
         cursor = self._state.cursor
         if cursor.guidance is None or cursor.guidance.is_over or cursor.has_stepped:
             return resumed_steps or cursor.place.steps
         cursor.place.steps = resumed_steps or cursor.place.steps
-        cursor.start(epoch_steps, repeats_epoch=False)
+        cursor.start(epoch_steps, repeats_epoch=False, turns=turns)
         return cursor.place.steps
 
     @property

@@ -243,6 +243,11 @@ class ScriptTrainer:
         return self._steps.has_loop_ended
 
     @property
+    def has_one_step(self) -> bool:
+        """Whether the script has just taken the first step of this round."""
+        return self._loop.num_steps == 1
+
+    @property
     def has_new_steps(self) -> bool:
         """Whether the script has taken steps in this round, and its last lines have left the model's layers intact."""
         model, space = self.learner.model, self.learner.space
@@ -323,7 +328,7 @@ class ScriptTrainer:
         """Count an optimizer step, and return whether the trainer needs the model now. `on_progress` may raise."""
         steps = self._steps
         steps.count(loss)
-        if self._loop.num_steps == 1:
+        if self.has_one_step:
             self._open_state.after_first_step()
         if steps.are_done or self._background.has_answer:
             return True

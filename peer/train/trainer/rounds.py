@@ -423,20 +423,23 @@ class Trainer:
         slots: Sequence[Slot],
         site: Weighting = UNWEIGHTED,
         has_more_hops: bool = False,
+        keeps_model: bool = False,
     ) -> Mixed:
         """Mix `slots` into the model and start `next_step`. A due checkpoint is written in the background.
 
-        If this device skipped rounds or lost them in a crash, the neighbours' models replace the local one. If the
-        trainer is already at `next_step`, the previous answer was lost in a pause, and it only answers again.
+        If this device skipped rounds without `keeps_model`, or lost them in a crash, the neighbours' models replace the
+        local one. If the trainer is already at `next_step`, the previous answer was lost in a pause, and it only
+        answers again.
         """
         learner = self.learner
         if learner.state.gossip_step == next_step and not has_more_hops:
             return self._finish_mix(slots)
         self.train_once(gossip_step, site)  # does nothing, unless the trainer has crashed since `train`
+        skips_rounds = next_step > gossip_step + 1 and not keeps_model
         if learner.turns.has_pieces and not has_more_hops:
             if final := [slot for slot in slots if learner.is_over(min(next_step, slot.manifest.round))]:
                 return self.adopt(final[0].path, next_step)
-            if next_step > gossip_step + 1 and any(slot.manifest.round > gossip_step for slot in slots):
+            if skips_rounds and any(slot.manifest.round > gossip_step for slot in slots):
                 self._fall_behind()
                 slots = ()
         slots = [slot for slot in slots if learner.format.can_read(slot.path)]
@@ -444,7 +447,7 @@ class Trainer:
         received = self._mixing.read(slots)
         disagreement = self._mixing.disagreement(received)
         learner.format.note_sent(learner.state.store, *learner.outgoing())
-        catching_up = self._is_behind or next_step > gossip_step + 1
+        catching_up = self._is_behind or skips_rounds
         weights = self._mix(MixInput(gossip_step, degree, slots, received, disagreement, catching_up, has_more_hops))
         heard_enough = len(weights) == len(slots)
         if slots and heard_enough:

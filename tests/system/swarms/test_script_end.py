@@ -36,7 +36,7 @@ class FiniteScript(ScriptedExecutor):
         return msgspec.structs.replace(self._written(), steps=self.steps)
 
     async def mix(
-        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site=None, has_more_hops=False
+        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site=None, has_more_hops=False, *_
     ) -> Mixed:
         before = self.value
         self.has_more_hops = has_more_hops

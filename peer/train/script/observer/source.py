@@ -24,6 +24,7 @@ class LoopStart(NamedTuple):
     """A loop that begins at `swarm.steps`."""
 
     epoch_steps: int | None  # it begins only at a whole epoch of this length; 0: of an unknown one
+    turns: int = 0  # the end of its `range`; 0: unknown
 
 
 def reading_place(depth: int) -> tuple[CodeType, int]:
@@ -63,7 +64,7 @@ class _Flow:
     def loop(self) -> LoopStart | None:
         for node in self._nodes:
             if way := [one for bound in self._bounds(node) for one in self._way(bound)]:
-                return LoopStart(self._epoch_steps(node, way))
+                return LoopStart(self._epoch_steps(node, way), self._end_of(node))
         return None
 
     def _certain(self, node: ast.AST) -> Iterator[ast.AST]:
@@ -137,6 +138,10 @@ class _Flow:
             return None
         divisor = self._value_of(divisions[0].right)
         return divisor if isinstance(divisor, int) else 0
+
+    def _end_of(self, loop: ast.AST) -> int:
+        end = self._value_of(loop.args[1]) if isinstance(loop, ast.Call) and len(loop.args) == 2 else None
+        return end if isinstance(end, int) else 0
 
     def _value_of(self, node: ast.expr) -> object:
         if all(_name_of(one.func) in ARITHMETIC for one in ast.walk(node) if isinstance(one, ast.Call)):

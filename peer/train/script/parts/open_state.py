@@ -73,7 +73,7 @@ class OpenState(Part):
     def _load_global_model(self) -> None:
         """A stop may cut an exchange. The script must not validate its unmixed model then, which may score too high."""
         state = self._learner.state
-        if state.trained and (self._had_neighbours or self._steps.following.swarm is not None):
+        if state.trained and (self._had_neighbours or self._steps.following.directions.position is not None):
             self._steps.result = state.last_mix
             self._steps.show()
         else:

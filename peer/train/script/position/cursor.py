@@ -56,6 +56,7 @@ class Cursor:
         self._shown_epoch = 0  # its steps, as the script's code or loader shows them
         self._longest_epoch = 0  # its steps, in this phase and process
         self._num_epochs = self._num_numbers = 0  # of all phases so far
+        self._stated_turns = 0  # of a loop that moves at its start, in strides
         self._first_number = 0  # of this phase
         self._given: int | None = None  # the batches of this epoch in this process; None outside an epoch
         self._running: weakref.ref[Iterator[int]] | None = None  # the result of `epochs`, until the script drops it
@@ -92,6 +93,13 @@ class Cursor:
         if self.moves is not Moves.IN_EPOCHS:
             return place.steps / self.epoch_steps
         return place.epoch + min(1.0, (place.steps - place.epoch_start) / self.epoch_steps)
+
+    @property
+    def length(self) -> int:
+        """The steps of all phases so far, or 0 if the script has not stated them."""
+        if self.moves is Moves.AT_START:
+            return self._stated_turns * self.stride
+        return self._num_epochs * self.epoch_steps + math.ceil(self._num_numbers / self._accumulated)
 
     @property
     def goal_steps(self) -> int:
@@ -134,14 +142,14 @@ class Cursor:
         if self.stride > 1 and not self.place.steps % self.stride:
             self.at_epoch_start = self.recorder.record()
 
-    def start(self, epoch_steps: int | None, *, repeats_epoch: bool) -> None:
+    def start(self, epoch_steps: int | None, *, repeats_epoch: bool, turns: int = 0) -> None:
         """Move a loop that is about to begin at `place.steps`.
 
         With `epoch_steps`, it can skip only whole epochs; 0 means that their length is unknown. It `repeats_epoch` if
-        it cannot resume inside one.
+        it cannot resume inside one. `turns` are its epochs, or else its steps, if they are known.
         """
         place = self.place
-        self.moves = Moves.AT_START
+        self.moves, self._stated_turns = Moves.AT_START, max(0, turns)
         self.encore.end()
         self._restore_saved()
         if epoch_steps == 0 and not place.pass_steps:

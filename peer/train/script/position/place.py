@@ -25,6 +25,8 @@ class Place:
     steps: int = 0
     missed: int = 0  # steps
     pass_steps: int = 0  # as in `Position`; 0: unknown
+    retraced: int = 0  # of the missed steps; the script had taken them before it went back
+    follows: bool = False  # as in `Position`
     has_company: bool = False  # the loop has not begun after the end of all others
     epoch: int = 0
     epoch_start: int = 0  # in steps

@@ -2,7 +2,7 @@
 
 import pytest
 
-from peer.core.rounds.attendance import Gaps, StepCounts
+from peer.core.rounds.gaps import Gaps, StepCounts
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,121 @@
+"""One member's view of all loops of its run: which position the swarm follows, and who can go back to it.
+
+The swarm follows the newest call that is *backed*. Without one, it follows the median position. A call is backed:
+
+- if its sites have trained apart, and have half of the online rows;
+- or if the swarm repeats epochs, its sites have a fifth of all rows, and the sites that cannot go back have fewer.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Set
+from dataclasses import dataclass
+from functools import cached_property
+
+from peer.core.messages import PeerId
+from peer.core.versions.course import Call, Course
+from peer.core.versions.position import COMMON_PASS, Position, swarm_position
+from peer.core.versions.posts import mark_of
+
+FIFTH = 0.2 - 1e-9  # of all rows; five equal sites must each have it, in spite of rounding
+HALF = 0.5 - 1e-9
+NEAR_ROUNDS = 2  # no script restarts for so few
+FAR = 0.1  # of a run; a site that lacks fewer steps skips them
+
+
+def is_far(lag: float, line: Position) -> bool:
+    """Return whether `lag` steps behind `line` are too many to skip. Both are in the steps of that position."""
+    return lag > max(NEAR_ROUNDS * line.pace, FAR * max(line.length, line.steps))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Loops:
+    """`shares` has all sites of the run, online or not, with the sum 1. The posts are those of the same sites."""
+
+    own_id: PeerId
+    shares: Mapping[PeerId, float]
+    positions: Mapping[PeerId, Position]
+    courses: Mapping[PeerId, Course]
+    online: Set[PeerId]  # with a trainer that does not keep failing
+    starting: Set[PeerId] = frozenset()
+    most_repeats: float = 0.0  # in runs; 0: the swarm does not go back
+    total_rounds: int = 0
+
+    def share_of(self, sites: Iterable[PeerId]) -> float:
+        return math.fsum(self.shares.get(peer, 0.0) for peer in set(sites))
+
+    def course_of(self, peer: PeerId) -> Course:
+        return self.courses.get(peer, Course())
+
+    def followers(self, call: Call | None) -> set[PeerId]:
+        """Return the online sites whose positions follow a call."""
+        return {peer for peer in self.online if _round_of(self.course_of(peer).call) == _round_of(call)}
+
+    def callers(self, call: Call) -> set[PeerId]:
+        """Return the sites that a call stands for."""
+        return {peer for peer in self.shares if mark_of(peer) in call.sites}
+
+    @cached_property
+    def calls(self) -> list[Call]:
+        """Those of the online sites, newest first. Sites that have called in the same round count together."""
+        found: dict[int, Call] = {}
+        for call in filter(None, (self.course_of(peer).call for peer in sorted(self.online))):
+            same = found.get(call.round, call)
+            found[call.round] = max(same, call, key=lambda one: (one.has_kept, len(one.sites)))
+        return [found[round] for round in sorted(found, reverse=True)]
+
+    def is_backed(self, call: Call) -> bool:
+        followers = self.followers(call)
+        backers = followers | self.callers(call)
+        if call.has_kept and self.share_of(backers) >= HALF * self.share_of(self.online | backers):
+            return True
+        line = self.line_of(call)
+        return line is not None and self.would_go_back(backers, line, call.round)
+
+    def would_go_back(self, backers: Set[PeerId], line: Position, round: int) -> bool:
+        """Return whether the swarm goes back to `line` for these sites, which call in `round`."""
+        if not self.most_repeats or line.has_ended or self.share_of(backers) < FIFTH:
+            return False
+        unable = (peer for peer in self.online - backers if not self.can_go_back(peer, line, round))
+        return self.share_of(unable) < self.share_of(backers)
+
+    def can_go_back(self, peer: PeerId, line: Position, round: int) -> bool:
+        """Return False if a site's posts rule out that it repeats its steps since `line`."""
+        course, position = self.course_of(peer), self.positions.get(peer)
+        if course.is_finished or course.declined == round or not self.most_repeats:
+            return False
+        if position is None:
+            return True
+        now = max(round, line.round)
+        steps, goal = position.at(now).steps, line.at(now).steps_for(position.pass_steps)
+        length = max(position.length, steps)
+        repeated = course.repeated_epochs * position.epoch_steps + steps - goal
+        return position.follows and repeated <= self.most_repeats * length and self._fits_rounds(line.at(now))
+
+    def _fits_rounds(self, line: Position) -> bool:
+        """Return whether the rest of the loop fits into the rounds that are left."""
+        if not self.total_rounds:
+            return True
+        return line.length > 0 and line.at(self.total_rounds).steps >= line.length
+
+    def line_of(self, call: Call | None, *, is_settling: bool = False) -> Position | None:
+        """Return the position of a call's followers, or None if it is unknown.
+
+        A site may be unable to go back as far as the callers. So all take the latest position while the call settles,
+        unless the callers must skip nothing.
+        """
+        followers = self.followers(call)
+        others = [self.positions[peer] for peer in sorted(followers - {self.own_id}) if peer in self.positions]
+        own = [self.positions[self.own_id]] if self.own_id in followers & self.positions.keys() else []
+        if call is None:
+            return swarm_position(others)
+        running = [one for one in (*others, *own) if not one.has_ended]
+        if is_settling and running:
+            choose = min if call.has_kept else max
+            return choose(running, key=lambda one: one.at(call.round).steps_for(COMMON_PASS))
+        return swarm_position(others or own)
+
+
+def _round_of(call: Call | None) -> int:
+    return 0 if call is None else call.round

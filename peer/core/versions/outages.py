@@ -1,0 +1,74 @@
+"""Records the epochs in which a script's model has lacked other sites, and judges them for a version."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import replace
+
+from peer.core.versions.course import MAX_OUTAGES, Outage
+from peer.core.versions.loops import FAR, FIFTH
+
+LAST_PART = 1 / 3  # of a run; the model forgets a site that has missed most of it
+MINORITY = 0.5 + 1e-9  # a side that lacks more of the rows is no witness, because the other side has trained on
+
+Span = tuple[float, float]
+
+
+class OutageWatch:
+    """Turns the sites that each round lacks into outages. Sites are marks, with their shares of all rows."""
+
+    def __init__(self) -> None:
+        self._since: dict[int, float] = {}  # the epoch from which each site lacks
+        self._of_minority: set[int] = set()  # the sites that have lacked while most rows did
+
+    def noted(
+        self, outages: Iterable[Outage], lacking: Mapping[int, float], epoch: float, least: float
+    ) -> tuple[Outage, ...]:
+        """Return `outages` after a round at `epoch`. A site must lack for more than `least` epochs."""
+        self._since = {site: min(epoch, self._since.get(site, epoch)) for site in lacking}
+        found = []
+        for outage in outages:
+            if outage.last is not None or outage.site in lacking:
+                found.append(outage)
+            elif outage.site not in self._of_minority and epoch > outage.first + least:
+                found.append(replace(outage, last=epoch))
+        is_minority = math.fsum(lacking.values()) > MINORITY
+        self._of_minority = set(lacking) if is_minority else self._of_minority & lacking.keys()
+        lasting = {outage.site for outage in found if outage.last is None}
+        new = (site for site, since in sorted(self._since.items()) if site not in lasting and epoch > since + least)
+        return most_important([*found, *(Outage(site, lacking[site], self._since[site]) for site in new)])
+
+
+def most_important(outages: list[Outage]) -> tuple[Outage, ...]:
+    """Return those that fit into a post."""
+    if len(outages) > MAX_OUTAGES:
+        outages.sort(key=lambda one: (one.last is None, one.share * ((one.last or math.inf) - one.first)))
+    return tuple(outages[-MAX_OUTAGES:])
+
+
+def spans_by_site(outages: Iterable[Outage], length: float) -> dict[int, list[Span]]:
+    """Return the epochs that each site has lacked by any report, in a run of `length` epochs."""
+    found: dict[int, list[Span]] = {}
+    for outage in sorted(outages, key=lambda one: one.first):
+        last = length if outage.last is None else min(outage.last, length)
+        spans = found.setdefault(outage.site, [])
+        if spans and outage.first <= spans[-1][1]:
+            spans[-1] = spans[-1][0], max(spans[-1][1], last)
+        else:
+            spans.append((outage.first, last))
+    return {site: spans for site, spans in found.items() if _covered(spans, 0.0) > FAR * length}
+
+
+def has_harmed_end(outages: Iterable[Outage], length: float) -> bool:
+    """Return whether a fifth of the rows has missed most of the run's last third."""
+    outages = list(outages)
+    shares = {outage.site: outage.share for outage in outages}
+    start = (1 - LAST_PART) * length
+    spans = spans_by_site(outages, length)
+    return math.fsum(shares[site] for site in spans if 2 * _covered(spans[site], start) > length - start) >= FIFTH
+
+
+def _covered(spans: Iterable[Span], start: float) -> float:
+    return math.fsum(max(0.0, last - max(first, start)) for first, last in spans)

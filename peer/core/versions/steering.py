@@ -1,0 +1,230 @@
+"""Decides where the local script continues after a cut, a stop or a late start. It does no I/O.
+
+    it has kept its model ────────────────────────────▶ it keeps its position, and calls the others
+    it is far behind, with a fifth of the rows ───────▶ likewise, if the swarm repeats epochs
+    it is behind otherwise ───────────────────────────▶ it skips to the swarm's position
+    it is ahead of a call that is backed (`loops.py`) ▶ it goes back, or declines
+
+After a call, each site does one round, and then waits until all others have answered and restarted. The call has then
+*settled*.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace as changed
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from peer.core.messages import PeerId
+from peer.core.rounds.attendance import CatchUp
+from peer.core.versions.course import MAX_CALLERS, MAX_REPEATS, Call, Course, Repeat
+from peer.core.versions.loops import FAR, FIFTH, NEAR_ROUNDS, Loops, is_far
+from peer.core.versions.position import MAX_STEPS, Directions, Position, Restart
+from peer.core.versions.posts import mark_of
+
+ANSWER_S = 60.0  # an online site has read a call by then
+RESTART_S = 3600.0  # a script may load its data for long
+
+
+class LocalLoop(NamedTuple):
+    """The local script before the steps of `round`."""
+
+    round: int
+    steps: int
+    start: int = 0  # counts the starts of its process
+    waypoint: int | None = None  # the steps of the state that it has kept for going back
+    is_starting: bool = False
+    is_finished: bool = False
+    catch_up: CatchUp | None = None  # the newest one of its device
+
+
+class Steering:
+    """Continues from the `saved` post. The caller publishes `course`, and `placed` as the script's position."""
+
+    def __init__(self, saved: Course) -> None:
+        self.course = saved
+        self.placed: Position | None = None  # until the script has reported that it is there
+        self._last: LocalLoop | None = None
+        self._must_compare = False  # the script may be behind, and no position of the others was known since
+        self._catch_up: CatchUp | None = None  # for that comparison
+        self._called_at: float | None = None  # while a call settles
+        self._compares_until = -1  # a round
+        self._repeated_for: Call | None = None
+        self._stands_alone = False  # this site keeps its position, even if its call is not backed
+
+    def directions(self, loops: Loops, loop: LocalLoop, now: float) -> Directions:
+        """Update the decisions, and return them. Call this before each request, and after each change of the posts."""
+        self._note(loop, now)
+        call = self._leading_call(self._with_own(loops), now)
+        if self._must_compare and not self._is_settling(call):
+            line = self._with_own(loops).line_of(call)
+            if (own_call := self._own_call(loops, loop, line)) is not None:
+                held = self._at_own_steps(loops, loop, line)
+                if line is not None and loop.round + NEAR_ROUNDS < line.round and not own_call.has_kept:
+                    return Directions(held)  # the device has yet to take the swarm's round
+                call, self._stands_alone = own_call, own_call.has_kept
+                self._follow(call, held, loop, now)
+            self._must_compare = own_call is None and (line is None or loop.round + NEAR_ROUNDS < line.round)
+        if call != self.course.call and not (call and call.round == self.course.declined):
+            self._answer(call, loops, loop, now)
+        return self._directed(self._with_own(loops), call, loop, now)
+
+    def awaited(self, loops: Loops, now: float) -> set[PeerId]:
+        """Return the sites for which the next round must wait."""
+        call, loops = self.course.call, self._with_own(loops)
+        if call is None or self._called_at is None or self.course.is_moving or now > self._called_at + RESTART_S:
+            return set()
+        if not loops.is_backed(call):
+            return set() if self._stands_alone else set(loops.starting & loops.online)
+        line, followers = loops.line_of(call), loops.followers(call)
+        awaited = {peer for peer in followers if loops.course_of(peer).is_moving}
+        if line is not None and now < self._called_at + ANSWER_S:
+            silent = loops.online & loops.positions.keys() - followers
+            awaited |= {peer for peer in silent if loops.can_go_back(peer, line, call.round)}
+        return {peer for peer in awaited if loops.most_repeats and not loops.course_of(peer).is_finished}
+
+    def is_outdated(self, loop: LocalLoop) -> bool:
+        """Return whether the script's reports are from a position that it is about to leave."""
+        return self._restart(loop) is not Restart.NONE
+
+    def _with_own(self, loops: Loops) -> Loops:
+        positions = {**loops.positions, loops.own_id: self.placed} if self.placed else loops.positions
+        return changed(loops, courses={**loops.courses, loops.own_id: self.course}, positions=positions)
+
+    def _note(self, loop: LocalLoop, now: float) -> None:
+        last, self._last = self._last, loop
+        if last is None and self.course.is_moving:
+            self._called_at = now
+        if last is None or last.start != loop.start or loop.round > last.round + 1:
+            self._must_compare = True
+        if loop.catch_up is not None and (last is None or loop.catch_up is not last.catch_up):
+            self._catch_up, self._must_compare, self._stands_alone = loop.catch_up, True, False
+        elif not self._must_compare:
+            self._catch_up = None
+        if loop.is_finished and not self.course.is_finished:
+            self.course, self.placed = replace(self.course, is_finished=True, is_moving=False), None
+        if self.course.is_moving and not (loop.is_starting or self.is_outdated(loop)):
+            self.course = replace(self.course, is_moving=False)
+
+    def _is_settling(self, call: Call | None) -> bool:
+        return self._called_at is not None and call == self.course.call
+
+    def _leading_call(self, loops: Loops, now: float) -> Call | None:
+        """A call that lacks rows stays while other sites are starting, because they may be behind too."""
+        own = self.course.call
+        may_grow = self._called_at is not None and now < self._called_at + RESTART_S and loops.starting & loops.online
+        for call in loops.calls:
+            if own is not None and call.round == own.round:
+                if self._stands_alone or may_grow or loops.is_backed(call):
+                    return own
+            elif loops.is_backed(call):
+                return call
+        return None
+
+    def _own_call(self, loops: Loops, loop: LocalLoop, line: Position | None) -> Call | None:
+        """Return the call of a site that does not skip to `line`."""
+        catch_up, own = self._catch_up, loops.positions.get(loops.own_id)
+        if self.course.is_finished or (own is not None and own.has_ended) or (line or own) is None:
+            return None
+        sites = {loops.own_id, *((catch_up and catch_up.mates) or ())}
+        held = self._at_own_steps(loops, loop, line)
+        goal = None if line is None else line.at(max(loop.round, line.round))
+        lag = math.inf if goal is None else goal.steps - held.steps_for(goal.pass_steps)
+        if catch_up is not None and catch_up.keeps_model:
+            return _call(loop.round, sites, has_kept=True) if goal is None or lag > goal.pace / 2 else None
+        if goal is None or not is_far(lag, goal) or (catch_up is not None and catch_up.mates is None):
+            return None
+        waiting = (call for call in loops.calls if not (call.has_kept or loops.is_backed(call)))
+        sites = sites.union(*(loops.followers(call) for call in waiting))
+        may_join = sites | (loops.starting & loops.online) if loops.share_of(sites) < FIFTH else sites
+        return _call(loop.round, sites) if loops.would_go_back(may_join, held, loop.round) else None
+
+    def _at_own_steps(self, loops: Loops, loop: LocalLoop, line: Position | None) -> Position:
+        """Return the local position. A script that has never trained borrows the shape of `line`."""
+        own = loops.positions.get(loops.own_id)
+        if own is None:
+            assert line is not None
+            return _placed(replace(line, missed_epochs=0.0, trained=None), loops, loop.round, 0)
+        return _placed(own, loops, loop.round, loop.steps, line)
+
+    def _answer(self, call: Call | None, loops: Loops, loop: LocalLoop, now: float) -> None:
+        """Follow another call than before, or none."""
+        line, own = loops.line_of(call, is_settling=True), loops.positions.get(loops.own_id)
+        self._compares_until, self._stands_alone = loop.round + 1, False
+        if call is None or line is None or own is None:
+            self._follow(call, None, loop, now)
+            return
+        round = max(loop.round, line.round)
+        goal = line.at(round).steps_for(own.pass_steps)
+        placed = _placed(own, loops, round, goal, line)
+        if loop.steps - goal <= NEAR_ROUNDS * placed.pace:
+            self._follow(call, None if own.has_ended else replace(placed, steps=max(goal, loop.steps)), loop, now)
+        elif (steps := _reachable(placed, loop)) is not None and loops.can_go_back(loops.own_id, line, call.round):
+            self._follow(call, replace(placed, steps=steps), loop, now)
+            self._repeated_for = call
+            self._note_repeat(Repeat(steps / own.epoch_steps, loop.steps / own.epoch_steps, call.sites))
+        else:
+            self.course = replace(self.course, declined=call.round)
+
+    def _follow(self, call: Call | None, placed: Position | None, loop: LocalLoop, now: float) -> None:
+        self.placed, self._called_at = placed, None if call is None else now
+        self.course = replace(self.course, call=call, is_moving=True)
+        self.course = replace(self.course, is_moving=call is not None and (loop.is_starting or self.is_outdated(loop)))
+
+    def _note_repeat(self, repeat: Repeat) -> None:
+        """The outages in these epochs no longer count."""
+        course, first = self.course, repeat.first
+        earlier = (one for one in course.outages if one.first < first)
+        self.course = replace(
+            course,
+            repeated_epochs=min(course.repeated_epochs + repeat.last - first, MAX_STEPS),
+            repeats=(*course.repeats, repeat)[-MAX_REPEATS:],
+            outages=tuple(replace(one, last=one.last and min(one.last, first)) for one in earlier),
+        )
+
+    def _restart(self, loop: LocalLoop) -> Restart:
+        if self.placed is None or not self.course.is_moving:
+            return Restart.NONE
+        goal = self.placed.at(max(loop.round, self.placed.round))
+        if loop.steps - goal.steps <= NEAR_ROUNDS * goal.pace:
+            return Restart.NONE
+        has_waypoint = loop.waypoint is not None and loop.waypoint <= goal.steps
+        return Restart.FROM_WAYPOINT if has_waypoint else Restart.FROM_START
+
+    def _directed(self, loops: Loops, call: Call | None, loop: LocalLoop, now: float) -> Directions:
+        is_settling = self._is_settling(call)
+        if is_settling:
+            self._compares_until, self._must_compare = loop.round + 1, False
+            has_done_round = call is not None and loop.round > call.round and not self.course.is_moving
+            if has_done_round and not self.awaited(loops, now):
+                self._called_at = None
+        compares = loop.round <= self._compares_until
+        line = loops.line_of(call, is_settling=compares)
+        retraces = self.course.is_moving and call is not None and call == self._repeated_for
+        return Directions(line, compares=compares, restart=self._restart(loop), retraces=retraces)
+
+
+def _call(round: int, sites: set[PeerId], *, has_kept: bool = False) -> Call:
+    return Call(max(1, round), frozenset(sorted(map(mark_of, sites))[:MAX_CALLERS]), has_kept)
+
+
+def _placed(own: Position, loops: Loops, round: int, steps: float, line: Position | None = None) -> Position:
+    """Return `own` with these `steps` in `round`. An ended loop has no pace, so it takes that of a running one."""
+    running = [one for one in (own, line, *loops.positions.values()) if one is not None and one.pace]
+    paced = running[0] if running else own
+    pace = paced.pace * own.pass_steps / paced.pass_steps if paced.follows_rows else paced.pace
+    start = round - round % own.cycle
+    return replace(own, round=start, steps=steps, pace=min(pace, MAX_STEPS), parts=paced.parts, has_ended=False)
+
+
+def _reachable(goal: Position, loop: LocalLoop) -> float | None:
+    """Return the steps at which a script can continue, if they are close to `goal`.
+
+    It begins anew only for a goal near the start, because a skip leaves out lines such as `if epoch == 2`.
+    """
+    length = max(goal.length, loop.steps)
+    if loop.waypoint is not None and loop.waypoint <= goal.steps + max(FAR * length, NEAR_ROUNDS * goal.pace):
+        return max(goal.steps, loop.waypoint)
+    return goal.steps if goal.steps <= max(FAR * length, NEAR_ROUNDS * goal.pace) else None

@@ -1,0 +1,40 @@
+"""Describes the outages and the repeated epochs of a run for people."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from peer.core.versions.course import Course
+from peer.core.versions.outages import spans_by_site
+from peer.quoting import listed
+
+UNKNOWN = "a lost site"
+NEW_RUN = "To train again with all sites, stop them, and start each with `murmuration run DIR --new-run -- COMMAND`."
+
+
+def repeat_notes(courses: Mapping[str, Course], names: Mapping[int, str]) -> list[str]:
+    """Return a sentence for each time that sites have gone back. `courses` are by name, and `names` by mark."""
+    repeats: dict[tuple[str, str], dict[str, float]] = {}
+    for name, course in sorted(courses.items()):
+        for repeat in course.repeats:
+            behind = listed(sorted({names.get(site, UNKNOWN) for site in repeat.sites}))
+            repeats.setdefault((_epoch(repeat.first), behind), {})[name] = repeat.last
+    return [
+        f"Repeated epochs: {first} to {_epoch(max(lasts.values()))} at {listed(list(lasts))}, to include {behind}."
+        for (first, behind), lasts in repeats.items()
+    ]
+
+
+def outage_note(courses: Iterable[Course], length: float, names: Mapping[int, str]) -> str:
+    """Return the sentences about the long outages in a run of `length` epochs, or ""."""
+    outages = [outage for course in courses for outage in course.outages]
+    sites: dict[str, list[str]] = {}
+    for site, spans in spans_by_site(outages, length).items():
+        epochs = listed([f"{_epoch(first)} to {_epoch(last)}" for first, last in spans])
+        sites.setdefault(epochs, []).append(names.get(site, UNKNOWN))
+    parts = sorted(f"{listed(sorted(set(at)))} in the epochs {epochs}" for epochs, at in sites.items())
+    return f"Of {_epoch(length)} epochs, training has lacked {'; '.join(parts)}. {NEW_RUN}" if parts else ""
+
+
+def _epoch(number: float) -> str:
+    return f"{number:.0f}" if number >= 10 else f"{number:.2g}"

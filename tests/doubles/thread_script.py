@@ -1,0 +1,210 @@
+"""Runs a training script in a thread of the test's process, with the real session, so that virtual time works.
+
+The thread runs only while the event loop waits for it, so the order of events follows from the seed.
+"""
+
+import contextlib
+import os
+import threading
+from collections import deque
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import trio
+
+from peer.train.client import protocol
+from peer.train.client.script_executor import ScriptExecutor
+from peer.train.script import leader, session
+from peer.train.script.process import ScriptProcess
+from peer.train.script.script import Script
+from peer.train.script.state import LoopState
+from peer.train.trainer.worker import DaemonChannel
+
+_local = threading.local()
+
+
+class _Ended(BaseException):
+    """Ends the thread, as `os._exit` or SIGKILL ends a process."""
+
+
+class _Channel(DaemonChannel):
+    def __init__(self, process):
+        self._process, self._waiting = process, deque()
+        self._next_progress_at, self._stage = 0.0, ""
+        self._in_command = self._is_hurried = False
+
+    def _read(self):
+        while not self._process.inbox:
+            self._process.pause(None)
+        self._poll()
+        return True
+
+    def _poll(self):
+        while self._process.inbox:
+            command = self._process.inbox.popleft()
+            if isinstance(command, protocol.Hurry):
+                self._is_hurried = True
+            else:
+                self._waiting.append(command)
+
+    def progress(self, stage, done=0, total=0):
+        self._next_progress_at = 0.0  # the limit on heartbeats follows the real clock
+        super().progress(stage, done, total)
+
+    def send(self, report):
+        self._process.outbox.append(protocol.decode_report(protocol.encode_frame(report)[4:]))
+
+
+class _Session(leader.LeaderSession):
+    def _new_watch(self):
+        """Searches of the heap would find the other scripts."""
+
+
+def _leave():
+    raise _Ended
+
+
+@contextlib.contextmanager
+def scripts_in_threads():
+    """Replace all that a session needs from its process."""
+    with (
+        patch.multiple(
+            leader,
+            DaemonChannel=_Channel,
+            SignalWatch=lambda: SimpleNamespace(take=str),
+            at_exit=lambda handler: _local.handlers.append(handler),
+            with_exit_code=lambda handler: handler(0, None),
+            leave=_leave,
+        ),
+        patch.object(session, "leave", _leave),
+    ):
+        yield
+
+
+class ThreadProcess:
+    """Has the methods of `WorkerProcess`. `main(process)` is the script, which calls `join` and `pause`."""
+
+    pid, is_lost = os.getpid(), False
+
+    def __init__(self, main, output, on_report):
+        self.inbox, self.outbox = deque(), deque()
+        self.progress = self.returncode = None
+        self._output, self._on_report = output, on_report
+        self._answer, self._last_id, self._pause_s, self._error = None, 0, 0.0, None
+        self._is_killed = False
+        self._script_turn, self._loop_turn = threading.Semaphore(0), threading.Semaphore(0)
+        self._sent, self._reported = trio.Event(), trio.Event()
+        self._thread = threading.Thread(target=self._run, args=(main,))
+        self._thread.start()
+        trio.lowlevel.spawn_system_task(self._drive)
+
+    def join(self, model, samples, evaluate=None, keep=(), **stated):
+        site = ScriptProcess(model, LoopState(keep, model=model))
+        return _Session(Script(model, samples, evaluate, has_parts=bool(keep), **stated), site, self)
+
+    def pause(self, duration_s):
+        """Let virtual time pass in the script, or with None wait for a command."""
+        if not self._is_killed:
+            self._pause_s = duration_s
+            self._loop_turn.release()
+            self._script_turn.acquire()
+        if self._is_killed:
+            raise _Ended
+
+    def _run(self, main):
+        self._script_turn.acquire()
+        _local.handlers = []
+        try:
+            with contextlib.suppress(_Ended):
+                with contextlib.suppress(SystemExit):
+                    main(self)
+                for handler in _local.handlers:
+                    handler()
+        except Exception as error:
+            self._error = error
+        self.returncode = -9 if self._is_killed else 0
+        self._loop_turn.release()
+
+    def _resume(self):
+        self._script_turn.release()
+        self._loop_turn.acquire()
+        if self.returncode is not None:
+            self._thread.join()
+        if self._error is not None:
+            raise self._error
+        while self.outbox:
+            report = self.outbox.popleft()
+            if isinstance(report, protocol.WorkerNotice):
+                self._output.notice(report.event, report.detail)
+            elif isinstance(report, protocol.ScriptNews):
+                self._on_report(report)
+            elif isinstance(report, protocol.CommandFailed):
+                raise AssertionError(f"{report.message}\n{report.traceback}")  # noqa: TRY004
+            elif isinstance(report, protocol.CommandDone):
+                self._answer = report
+        self.progress = protocol.CommandProgress("training")
+        self._reported.set()
+        self._reported = trio.Event()
+
+    async def _drive(self):
+        try:
+            while self.returncode is None:
+                self._resume()
+                if self._pause_s is not None:
+                    await trio.sleep(self._pause_s)
+                elif not self.inbox and self.returncode is None:
+                    self._sent = trio.Event()
+                    await self._sent.wait()
+        finally:
+            self._kill()
+
+    def _kill(self):
+        if self.returncode is None:
+            self._is_killed = True
+            self._resume()
+            self._sent.set()
+
+    def next_id(self):
+        self._last_id += 1
+        return self._last_id
+
+    def resident_bytes(self):
+        return None
+
+    def send(self, command):
+        self.inbox.append(protocol.decode_command(protocol.encode_frame(command)[4:]))
+        self._sent.set()
+
+    async def call(self, command, patience):
+        await trio.lowlevel.checkpoint()
+        self.send(command)
+        while self._answer is None or self._answer.id != command.id:
+            if self.returncode is not None:
+                return "has exited"
+            await self._reported.wait()
+        return self._answer
+
+    async def until_exit(self, patience=None):
+        while self.returncode is None:
+            await self._reported.wait()
+
+    listen = until_exit
+
+    async def end(self):
+        self._kill()
+
+
+class ThreadScript(ScriptExecutor):
+    """The daemon's executor for the script `main`."""
+
+    def __init__(self, config, main):
+        super().__init__(config, ["script"])
+        self._new_process = partial(ThreadProcess, main)
+
+    async def _start(self):
+        async def start_script(output, script, folders, on_report, environment):
+            return self._new_process(output, on_report)
+
+        with patch("peer.train.client.script_executor.WorkerProcess.start_script", start_script):
+            return await super()._start()
