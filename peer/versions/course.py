@@ -18,7 +18,7 @@ from peer.core.versions.outages import OutageWatch, most_important
 from peer.core.versions.position import Directions, Position
 from peer.core.versions.posts import mark_of
 from peer.core.versions.runs import are_in_one_run, run_of
-from peer.core.versions.steering import LocalLoop, Steering
+from peer.core.versions.steering import CALL_S, LocalLoop, Steering
 from peer.core.versions.survey import Survey
 from peer.learning.protocols.rounds import RoundLearning, lacking_sites
 from peer.learning.shell import LearningLoop
@@ -28,7 +28,6 @@ from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.completion import failing_members, names_of
 from peer.versions.posts import PostBoard
 
-CALL_S = 10.0  # the call of a site that has returned arrives within this time
 MOST_ROWS, LONG_WAIT = 2 / 3 - 1e-9, 20  # if so many rows are unreachable, the last lines wait that many times as long
 
 log = structlog.get_logger()
@@ -117,7 +116,9 @@ class ScriptGuide:
         return LocalLoop(
             round=self._round,
             steps=script.steps,
-            start=script.num_starts,
+            pass_steps=script.pass_steps,
+            num_starts=script.num_starts,
+            num_returns=script.num_returns,
             waypoint=script.waypoint,
             is_starting=self._node.is_starting or script.is_restarting,
             is_finished=is_done or script.has_finished_loop,
@@ -185,10 +186,10 @@ class ScriptGuide:
             share = loops.shares.get(loops.own_id, 0.0)
             outages = most_important([*outages, Outage(mark_of(loops.own_id), share, max(0.0, epoch - skipped), epoch)])
         self._missed_epochs = own.missed_epochs
-        if not own.has_ended:
-            ended = {peer for peer, one in loops.positions.items() if one.has_ended} & loops.shares.keys()
-            least = NEAR_ROUNDS * own.pace / own.epoch_steps
-            outages = self._watch.noted(outages, self._marked(loops, lacking | ended), epoch, least)
+        ended = {mark_of(peer): share for peer, share in loops.shares.items() if _has_loop_ended(loops, peer)}
+        ended.pop(mark_of(loops.own_id), None)
+        least = NEAR_ROUNDS * own.pace / own.epoch_steps or 1.0
+        outages = self._watch.noted(outages, self._marked(loops, lacking), ended, epoch, least)
         self.steering.course = replace(course, outages=outages)
 
     def _keeps_waypoint(self, loops: Loops, lacking: Set[PeerId] | None, now: float) -> bool | None:
@@ -206,7 +207,8 @@ class ScriptGuide:
         self._ended_at = now if self._ended_at is None else self._ended_at
         lacking = self._lacking(loops)
         absent = loops.shares.keys() - loops.online if lacking is None else lacking
-        awaited = {peer for peer in absent - failing_members(survey) if not _has_ended(survey, loops, peer)}
+        done = {peer for peer, site in survey.sites.items() if site.stage == "done"}
+        awaited = {peer for peer in absent - done - failing_members(survey) if not _has_loop_ended(loops, peer)}
         share = math.fsum(self._marked(loops, awaited).values())
         wait_s = self.swarm.rounds.last_wait_s * (LONG_WAIT if share >= MOST_ROWS else 1)
         if share < FIFTH or now >= self._ended_at + wait_s or survey.has_finish_order:
@@ -224,6 +226,5 @@ class ScriptGuide:
             log.info("script_goes_back", epoch=round(repeat.last, 2), to_epoch=round(repeat.first, 2), behind=behind)
 
 
-def _has_ended(survey: Survey, loops: Loops, peer: PeerId) -> bool:
-    position, site = loops.positions.get(peer), survey.sites.get(peer)
-    return (position is not None and position.has_ended) or (site is not None and site.stage == "done")
+def _has_loop_ended(loops: Loops, peer: PeerId) -> bool:
+    return peer in loops.positions and loops.positions[peer].has_ended

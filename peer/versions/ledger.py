@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection
 from pathlib import Path
+from statistics import median_high
 from typing import Literal
 
 import msgspec
@@ -178,7 +179,7 @@ class SavedVersions:
         sites = [one for one in version.contributors if one.peer in figures]
         flaws = [(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites]
         courses = [one.course for one in figures.values() if one.course]
-        length = max((one.epochs for one in figures.values()), default=0.0)
+        length = median_high([one.epochs for one in figures.values() if one.course] or [0.0])
         outages = outage_note(courses, length, _names_by_mark(version))
         notes = flaw_notes(flaws, had_outage=bool(outages))
         is_poor = self.flaw(version) or notes != flaw_notes(flaws)

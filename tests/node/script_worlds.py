@@ -84,12 +84,12 @@ def plan_of(seed, rows, events, **settings):
 
 def drawn(seed):
     rng = random.Random(f"scripts/{seed}")
-    rows = rng.choice([(20, 20, 20, 20), (20, 20), (40, 20, 20, 10), (20, 60, 10, 10), (20,) * 6])
+    rows = rng.choice([(20, 20, 20, 20), (20, 20), (80, 40, 40, 20), (40, 120, 20, 20), (20,) * 6])
     kind = ("cut", "stop", "slow cut", "late", "cut", "kill")[seed % 6]
     sites = tuple(rng.sample(range(1, len(rows)), rng.randint(1, len(rows) // 2)))
     first = 0 if kind == "late" else rng.randint(2, 6)
     settings = {"method__edition": rng.choice((1, 2, 2, 2))}
-    settings |= rng.choice([{}, {}, {"rounds__quorum": 0.5}, {"rounds__total": 150}])
+    settings |= rng.choice([{}, {}, {"rounds__quorum": 0.5}, {"rounds__total": 60, "method__batch_size": BATCH}])
     if len(rows) > 3 and rng.random() < 0.5:
         settings["topology"] = {"name": "hops", "complete_up_to": 3, "group": 2}
     return plan_of(seed, rows, [Event(kind, sites, first, rng.choice((14, 18, EPOCHS)))], **settings)

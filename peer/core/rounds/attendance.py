@@ -101,7 +101,8 @@ class Attendance:
 
     def catch_up(self, own_step: int, steps: Mapping[PeerId, int], in_reach: int) -> CatchUp | None:
         """Return how to catch up with the peers' gossip `steps`, or None to stay. It can mix those up to `in_reach`."""
-        self.left_out = {peer for peer in self.left_out if steps.get(peer, 0) > own_step}
+        self.left_out -= {peer for peer, step in steps.items() if step <= own_step}
+        steps = {peer: step for peer, step in steps.items() if peer not in self.left_out}
         ahead = {peer for peer, step in steps.items() if step > in_reach}
         if not ahead:
             return None

@@ -300,9 +300,10 @@ class HopCore(ExchangeCore):
             self._answer_requests()
 
     def _following_step(self, now: float) -> int:
-        """Return the highest number of a running peer. Members must share it, even if few have gone ahead."""
+        """Return the highest number of a running peer. No limited rounds are skipped for another side."""
         reported = self.stragglers.reported_steps(now)
-        steps = [step for peer, step in reported.items() if peer not in self.attendance.left_out]
+        may_skip = not self.config.total_rounds or self._is_catching_up or not self.attendance.has_mixed
+        steps = [step for peer, step in reported.items() if may_skip or peer in self.attendance.mates]
         running = (step for step in steps if not self.schedule.is_over(step))
         return max(self.schedule.after(self._gathering.gossip_step), max(running, default=0))
 

@@ -102,8 +102,8 @@ class Loops:
     def line_of(self, call: Call | None, *, is_settling: bool = False) -> Position | None:
         """Return the position of a call's followers, or None if it is unknown.
 
-        A site may be unable to go back as far as the callers. So all take the latest position while the call settles,
-        unless the callers must skip nothing.
+        A site may be unable to go back quite as far as the callers. So all take the latest such position while the
+        call settles, unless the callers must skip nothing.
         """
         followers = self.followers(call)
         others = [self.positions[peer] for peer in sorted(followers - {self.own_id}) if peer in self.positions]
@@ -112,9 +112,15 @@ class Loops:
             return swarm_position(others)
         running = [one for one in (*others, *own) if not one.has_ended]
         if is_settling and running:
-            choose = min if call.has_kept else max
-            return choose(running, key=lambda one: one.at(call.round).steps_for(COMMON_PASS))
+            running.sort(key=lambda one: one.at(call.round).steps_for(COMMON_PASS))
+            earliest = running[0].at(call.round)
+            near = [one for one in running if not is_far(_lead(one.at(call.round), earliest), one)]
+            return running[0] if call.has_kept else near[-1]
         return swarm_position(others or own)
+
+
+def _lead(one: Position, other: Position) -> float:
+    return one.steps - other.steps_for(one.pass_steps)
 
 
 def _round_of(call: Call | None) -> int:

@@ -24,18 +24,28 @@ class OutageWatch:
         self._of_minority: set[int] = set()  # the sites that have lacked while most rows did
 
     def noted(
-        self, outages: Iterable[Outage], lacking: Mapping[int, float], epoch: float, least: float
+        self,
+        outages: Iterable[Outage],
+        absent: Mapping[int, float],
+        ended: Mapping[int, float],
+        epoch: float,
+        least: float,
     ) -> tuple[Outage, ...]:
-        """Return `outages` after a round at `epoch`. A site must lack for more than `least` epochs."""
-        self._since = {site: min(epoch, self._since.get(site, epoch)) for site in lacking}
+        """Return `outages` after a round at `epoch`. A site lacks if it is `absent`, or its loop has `ended`.
+
+        It must lack for more than `least` epochs.
+        """
+        lacking = {**absent, **ended}
+        returned = self._of_minority - absent.keys()
+        self._since = {site: min(epoch, self._since.get(site, epoch)) for site in lacking.keys() - returned}
         found = []
         for outage in outages:
-            if outage.last is not None or outage.site in lacking:
+            if outage.last is not None or outage.site in self._since:
                 found.append(outage)
-            elif outage.site not in self._of_minority and epoch > outage.first + least:
+            elif outage.site not in returned and epoch > outage.first + least:
                 found.append(replace(outage, last=epoch))
-        is_minority = math.fsum(lacking.values()) > MINORITY
-        self._of_minority = set(lacking) if is_minority else self._of_minority & lacking.keys()
+        is_minority = math.fsum(absent.values()) > MINORITY
+        self._of_minority = set(absent) if is_minority else self._of_minority - returned
         lasting = {outage.site for outage in found if outage.last is None}
         new = (site for site, since in sorted(self._since.items()) if site not in lasting and epoch > since + least)
         return most_important([*found, *(Outage(site, lacking[site], self._since[site]) for site in new)])

@@ -24,6 +24,7 @@ from peer.core.versions.loops import FAR, FIFTH, NEAR_ROUNDS, Loops, is_far
 from peer.core.versions.position import MAX_STEPS, Directions, Position, Restart
 from peer.core.versions.posts import mark_of
 
+CALL_S = 10.0  # the call of a site that has returned arrives within this time
 ANSWER_S = 60.0  # an online site has read a call by then
 RESTART_S = 3600.0  # a script may load its data for long
 
@@ -33,7 +34,9 @@ class LocalLoop(NamedTuple):
 
     round: int
     steps: int
-    start: int = 0  # counts the starts of its process
+    pass_steps: int = 0  # as in `Position`; 0: it has never trained
+    num_starts: int = 0  # of its process
+    num_returns: int = 0  # how often it has gone back
     waypoint: int | None = None  # the steps of the state that it has kept for going back
     is_starting: bool = False
     is_finished: bool = False
@@ -52,16 +55,20 @@ class Steering:
         self._called_at: float | None = None  # while a call settles
         self._compares_until = -1  # a round
         self._repeated_for: Call | None = None
+        self._num_returns = 0  # before the present call; no script goes back twice for one
+        self._saw_start_at = -math.inf  # of another site
         self._stands_alone = False  # this site keeps its position, even if its call is not backed
 
     def directions(self, loops: Loops, loop: LocalLoop, now: float) -> Directions:
         """Update the decisions, and return them. Call this before each request, and after each change of the posts."""
         self._note(loop, now)
+        if loops.starting & loops.online:
+            self._saw_start_at = now
         call = self._leading_call(self._with_own(loops), now)
         if self._must_compare and not self._is_settling(call):
             line = self._with_own(loops).line_of(call)
             if (own_call := self._own_call(loops, loop, line)) is not None:
-                held = self._at_own_steps(loops, loop, line)
+                held = _at_own_steps(loops, loop, line)
                 if line is not None and loop.round + NEAR_ROUNDS < line.round and not own_call.has_kept:
                     return Directions(held)  # the device has yet to take the swarm's round
                 call, self._stands_alone = own_call, own_call.has_kept
@@ -77,7 +84,7 @@ class Steering:
         if call is None or self._called_at is None or self.course.is_moving or now > self._called_at + RESTART_S:
             return set()
         if not loops.is_backed(call):
-            return set() if self._stands_alone else set(loops.starting & loops.online)
+            return set() if self._stands_alone else set(loops.online - {loops.own_id})
         line, followers = loops.line_of(call), loops.followers(call)
         awaited = {peer for peer in followers if loops.course_of(peer).is_moving}
         if line is not None and now < self._called_at + ANSWER_S:
@@ -97,7 +104,7 @@ class Steering:
         last, self._last = self._last, loop
         if last is None and self.course.is_moving:
             self._called_at = now
-        if last is None or last.start != loop.start or loop.round > last.round + 1:
+        if last is None or last.num_starts != loop.num_starts or loop.round > last.round + 1:
             self._must_compare = True
         if loop.catch_up is not None and (last is None or loop.catch_up is not last.catch_up):
             self._catch_up, self._must_compare, self._stands_alone = loop.catch_up, True, False
@@ -114,7 +121,7 @@ class Steering:
     def _leading_call(self, loops: Loops, now: float) -> Call | None:
         """A call that lacks rows stays while other sites are starting, because they may be behind too."""
         own = self.course.call
-        may_grow = self._called_at is not None and now < self._called_at + RESTART_S and loops.starting & loops.online
+        may_grow = self._called_at is not None and now < min(self._called_at + RESTART_S, self._saw_start_at + CALL_S)
         for call in loops.calls:
             if own is not None and call.round == own.round:
                 if self._stands_alone or may_grow or loops.is_backed(call):
@@ -129,7 +136,7 @@ class Steering:
         if self.course.is_finished or (own is not None and own.has_ended) or (line or own) is None:
             return None
         sites = {loops.own_id, *((catch_up and catch_up.mates) or ())}
-        held = self._at_own_steps(loops, loop, line)
+        held = _at_own_steps(loops, loop, line)
         goal = None if line is None else line.at(max(loop.round, line.round))
         lag = math.inf if goal is None else goal.steps - held.steps_for(goal.pass_steps)
         if catch_up is not None and catch_up.keeps_model:
@@ -141,22 +148,14 @@ class Steering:
         may_join = sites | (loops.starting & loops.online) if loops.share_of(sites) < FIFTH else sites
         return _call(loop.round, sites) if loops.would_go_back(may_join, held, loop.round) else None
 
-    def _at_own_steps(self, loops: Loops, loop: LocalLoop, line: Position | None) -> Position:
-        """Return the local position. A script that has never trained borrows the shape of `line`."""
-        own = loops.positions.get(loops.own_id)
-        if own is None:
-            assert line is not None
-            return _placed(replace(line, missed_epochs=0.0, trained=None), loops, loop.round, 0)
-        return _placed(own, loops, loop.round, loop.steps, line)
-
     def _answer(self, call: Call | None, loops: Loops, loop: LocalLoop, now: float) -> None:
         """Follow another call than before, or none."""
-        line, own = loops.line_of(call, is_settling=True), loops.positions.get(loops.own_id)
+        line = loops.line_of(call, is_settling=True)
         self._compares_until, self._stands_alone = loop.round + 1, False
-        if call is None or line is None or own is None:
+        if call is None or line is None or not loop.steps:
             self._follow(call, None, loop, now)
             return
-        round = max(loop.round, line.round)
+        own, round = _own_position(loops, loop, line), max(loop.round, line.round)
         goal = line.at(round).steps_for(own.pass_steps)
         placed = _placed(own, loops, round, goal, line)
         if loop.steps - goal <= NEAR_ROUNDS * placed.pace:
@@ -169,6 +168,7 @@ class Steering:
             self.course = replace(self.course, declined=call.round)
 
     def _follow(self, call: Call | None, placed: Position | None, loop: LocalLoop, now: float) -> None:
+        self._num_returns = loop.num_returns
         self.placed, self._called_at = placed, None if call is None else now
         self.course = replace(self.course, call=call, is_moving=True)
         self.course = replace(self.course, is_moving=call is not None and (loop.is_starting or self.is_outdated(loop)))
@@ -185,7 +185,7 @@ class Steering:
         )
 
     def _restart(self, loop: LocalLoop) -> Restart:
-        if self.placed is None or not self.course.is_moving:
+        if self.placed is None or not self.course.is_moving or loop.num_returns != self._num_returns:
             return Restart.NONE
         goal = self.placed.at(max(loop.round, self.placed.round))
         if loop.steps - goal.steps <= NEAR_ROUNDS * goal.pace:
@@ -208,6 +208,22 @@ class Steering:
 
 def _call(round: int, sites: set[PeerId], *, has_kept: bool = False) -> Call:
     return Call(max(1, round), frozenset(sorted(map(mark_of, sites))[:MAX_CALLERS]), has_kept)
+
+
+def _own_position(loops: Loops, loop: LocalLoop, line: Position | None) -> Position:
+    """Return the local post. A script without one borrows the shape of `line`."""
+    if (own := loops.positions.get(loops.own_id)) is not None:
+        return own
+    assert line is not None
+    pass_steps = loop.pass_steps or line.pass_steps
+    scale = pass_steps / line.pass_steps if line.follows_rows else 1.0
+    epoch_steps = pass_steps if line.has_whole_passes else line.epoch_steps
+    sized = replace(line, pass_steps=pass_steps, epoch_steps=epoch_steps, length=min(line.length * scale, MAX_STEPS))
+    return replace(sized, pace=0.0, missed_epochs=0.0, has_ended=False, trained=None)
+
+
+def _at_own_steps(loops: Loops, loop: LocalLoop, line: Position | None) -> Position:
+    return _placed(_own_position(loops, loop, line), loops, loop.round, loop.steps, line)
 
 
 def _placed(own: Position, loops: Loops, round: int, steps: float, line: Position | None = None) -> Position:

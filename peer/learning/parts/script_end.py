@@ -38,7 +38,7 @@ log = structlog.get_logger()
 
 
 class _Seen(NamedTuple):
-    """A neighbour's newest snapshot. `trains` is None after its first one."""
+    """A neighbour's newest snapshot. `trains` is None after its first one, also after an outage."""
 
     round: int
     steps: int
@@ -149,7 +149,8 @@ class ScriptEnd(Observer):
                 round, steps = manifest.round // core.config.gossip_steps, manifest.steps
                 before = self._seen.get(peer)
                 if before is None or before.round != round:
-                    self._seen[peer] = _Seen(round, steps, None if before is None else steps != before.steps)
+                    is_known = before is not None and round - before.round <= core.config.max_age_rounds + 1
+                    self._seen[peer] = _Seen(round, steps, steps != before.steps if before and is_known else None)
 
     def _trains(self, peer: PeerId) -> bool | None:
         return self._seen[peer].trains if peer in self._seen else None

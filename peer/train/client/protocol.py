@@ -110,6 +110,7 @@ class ScriptReport(WorkerMessage, frozen=True, tag=True):
     attempt: bytes = b""  # as in `ScriptFiles`
     lacks_exit_code: bool = False  # the script is ending, and has finished if the code is 0
     waypoint: int | None = None  # its steps
+    pass_steps: int = 0  # as in `Place`
 
 
 class PositionReport(WorkerMessage, frozen=True, tag=True):

@@ -48,6 +48,7 @@ class ScriptExecutor(ProcessExecutor):
         self.on_position: Callable[[], None] = lambda: None  # the loop has made a step at the swarm's position
         self.directions: Callable[[], Directions] = Directions
         self.steps = 0  # of the loop after its newest round, also if a crash has undone some
+        self.num_returns = 0  # how often the script has gone back
         self.constant_buffers: tuple[BufferChecksum, ...] | None = None
         self.is_restarting = False  # the script has ended in order to skip or repeat epochs, which is no failure
         self.environment: dict[str, str] = {}  # further variables of the script
@@ -83,6 +84,10 @@ class ScriptExecutor(ProcessExecutor):
     def has_finished_loop(self) -> bool:
         """Whether the loop has ended by itself, and the script has got its final model or begun its last lines."""
         return self.has_loop_ended and (self._is_over or self._report.has_begun_last_lines)
+
+    @property
+    def pass_steps(self) -> int:
+        return self._report.pass_steps
 
     @property
     def waypoint(self) -> int | None:
@@ -219,6 +224,7 @@ class ScriptExecutor(ProcessExecutor):
         elif isinstance(news, protocol.ScriptRestart):
             self.is_restarting = True
             if news.has_gone_back:
+                self.num_returns += 1
                 self.steps, self.position = 0, None
             log.info("script_restarts")
         else:

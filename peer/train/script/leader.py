@@ -444,6 +444,7 @@ class LeaderSession(ScriptSession):
             attempt=self._saved.files.attempt,
             lacks_exit_code=lacks_exit_code,
             waypoint=self._saved.waypoint,
+            pass_steps=self._state.cursor.place.pass_steps,
         )
         self._channel.send(report)
 
