@@ -42,7 +42,7 @@ class BestModel:
         self._round = learning.round
         self._loss = math.inf  # of `stored`
         self._lacking: Mapping[PeerId, float] = {}
-        self._lacked = self._lacking  # by `stored`
+        self._lacked: Mapping[PeerId, float] = {}  # by `stored`
         self._next_write_at = -math.inf
         self._history_round: int | None = None
         self._history_at = trio.current_time()

@@ -140,7 +140,7 @@ class ThreadProcess:
             elif isinstance(report, protocol.ScriptNews):
                 self._on_report(report)
             elif isinstance(report, protocol.CommandFailed):
-                raise AssertionError(f"{report.message}\n{report.traceback}")  # noqa: TRY004
+                raise RuntimeError(f"{report.message}\n{report.traceback}")
             elif isinstance(report, protocol.CommandDone):
                 self._answer = report
         self.progress = protocol.CommandProgress("training")

@@ -259,7 +259,7 @@ def check(plan, result):
         assert all(result.epochs_in_model(site.index) == EPOCHS for site in behind), "a side has dropped its model"
     if repeats and share >= 0.2:
         assert all(site.missed_epochs <= EPOCHS / 10 for site in sites), "the swarm has not gone back"
-        assert rounds.total and has_kept or (result.counts[:, -4:-2] != 0).all(), "the last epochs lack a site"
+        assert (rounds.total and has_kept) or (result.counts[:, -4:-2] != 0).all(), "the last epochs lack a site"
     else:
         assert all(site.repeated_epochs <= 2 for site in sites), "a site has gone back"
     assert all(site.repeated_epochs <= rounds.repeats * EPOCHS + 2 for site in sites)

@@ -87,8 +87,18 @@ class RunPlan:
         return any(entry.at_share is not None for entry in self.scenario.timeline)
 
     def swarm_plan(self, num_first: int) -> SwarmPlan:
-        """Return the plan of `swarm new`, for `num_first` sites that start together."""
-        return plan_swarm(dataclasses.replace(self.request, start_members=num_first))
+        """Return the plan of `swarm new`, for `num_first` sites that start together.
+
+        No script waits for lost sites if the scenario brings none back.
+        """
+        settings = {**({} if self._has_returns else {"rounds.last_wait_s": 0.0}), **self.request.settings}
+        return plan_swarm(dataclasses.replace(self.request, start_members=num_first, settings=settings))
+
+    @property
+    def _has_returns(self) -> bool:
+        events = [entry.event for entry in self.scenario.timeline]
+        ends = (event.name in ("heal", "return", "join") or "for_s" in event.params for event in events)
+        return self.scenario.churn is not None or any(ends)
 
 
 def plan_runs(

@@ -180,6 +180,7 @@ class Rehearsal:
         state = [(status.round, status.bytes_in // PROGRESS_BYTES) for status in known]
         is_working = any(status.trainer.state in ("starting", "busy") for status in known)
         runs_last_lines = any(site.progress.has_ended and site.version and not site.rests for site in self.sites)
+        is_waiting |= any(status.wait_reason == Wait.LOST_SITES for status in known)  # that wait has its own limit
         if state != self._last_change[0] or is_working or runs_last_lines or is_waiting:
             self._last_change = state, now_s
         elif now_s > self._last_change[1] + VERSION_LIMIT_S:

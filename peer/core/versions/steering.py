@@ -85,6 +85,8 @@ class Steering:
             return set()
         if not loops.is_backed(call):
             return set() if self._stands_alone else set(loops.online - {loops.own_id})
+        if self._last is not None and self._last.round <= call.round:
+            return set()  # the others may have begun this round
         line, followers = loops.line_of(call), loops.followers(call)
         awaited = {peer for peer in followers if loops.course_of(peer).is_moving}
         if line is not None and now < self._called_at + ANSWER_S:

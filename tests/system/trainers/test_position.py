@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from peer.core.timers import Backoff
-from peer.core.versions.position import Cadence, Position
+from peer.core.versions.position import Cadence, Directions, Position
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import Train
 from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture
@@ -19,7 +19,7 @@ LARGER_SITE = Position(3, 24.0, 8.0, pass_steps=8, epoch_steps=8, parts=1, batch
 
 def new_device(folder, script="position.py", swarm=None):
     device = Device(folder, script, local_steps=0, edition=1, script_fit="automatic", script_rounds="counted")
-    device.swarm_position = lambda: swarm
+    device.directions = lambda: Directions(swarm)
     return device
 
 
@@ -60,7 +60,7 @@ async def test_a_running_loop_skips_missed_epochs_without_a_failure(tmp_path, mo
         supervisor = TrainerSupervisor(device, restart=Backoff(1.0, 1.0), rng=None)
         await supervisor.open()
         await device.rounds(0, 2)
-        device.swarm_position = lambda: LARGER_SITE
+        device.directions = lambda: Directions(LARGER_SITE)
         await supervisor.retry_until_done(Train(4))
         await device.rounds(4, 7)
     assert sorted(line[:3] for line in printed(device)) == sorted(places(0, 1, 4, 5) * ranks)
@@ -76,7 +76,7 @@ async def test_a_callback_skips_missed_epochs(tmp_path, monkeypatch, library, be
         supervisor = TrainerSupervisor(device, restart=Backoff(1.0, 1.0), rng=None)
         await supervisor.open()
         await device.rounds(0, before)
-        device.swarm_position = lambda: LARGER_SITE
+        device.directions = lambda: Directions(LARGER_SITE)
         await supervisor.retry_until_done(Train(3))
         await device.rounds(3, 5)
         assert (await device.last_line()).split()[1:4] == ["12", str(3 + 3 * before), "12"]

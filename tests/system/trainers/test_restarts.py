@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from peer.core.timers import Backoff
-from peer.core.versions.position import Position
+from peer.core.versions.position import Directions, Position
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import Mix, Train
@@ -152,7 +152,7 @@ async def test_lightning_keeps_the_layers_that_it_has_unfrozen(tmp_path, monkeyp
 
 def last_lines_device(folder, swarm=None):
     device = Device(folder, "last_lines.py", edition=1)
-    device.swarm_position = lambda: swarm
+    device.directions = lambda: Directions(swarm)
     return aclosing(device)
 
 
