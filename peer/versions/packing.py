@@ -25,7 +25,11 @@ def encodings(figures: SiteFigures) -> Iterator[bytes]:
     yield encode(_with_groups(figures, lambda groups: _in_float32(joined(groups, MIN_RANKED_GROUPS))))
     figures = _with_groups(figures, lambda _: ())
     yield encode(figures)
+    figures = replace(figures, course=figures.course and replace(figures.course, repeats=()))
+    yield encode(figures)
     figures = replace(figures, gain=None, software={})
+    yield encode(figures)
+    figures = replace(figures, course=None)
     yield encode(figures)
     yield encode(replace(figures, held_out=None, common=None))
 

@@ -30,6 +30,9 @@ def _largest(kind, rng, given, path):
             value = max(map(inner, kind.types), key=lambda one: 0 if one is None else len(repr(one)))
         case inspect.VarTupleType():
             value = tuple(inner(kind.item_type) for _ in range(kind.max_length))
+        case inspect.FrozenSetType():
+            highest = inner(kind.item_type)  # only sets of numbers have a limit
+            value = frozenset(rng.sample(range(highest // 2, highest), kind.max_length))
         case inspect.TupleType():
             value = tuple(map(inner, kind.item_types))
         case inspect.DictType():
