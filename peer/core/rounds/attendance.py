@@ -132,7 +132,8 @@ class Attendance:
         return frozenset(announced).union(ahead) - self.mates
 
     def _latest(self, steps: Collection[int]) -> int:
-        """Return the highest gossip step, or one that a third of the sites has reached if some may lie."""
+        """Return the highest gossip step, or one that over a third of the sites have reached if some may lie."""
         config = self._config
         trusts_each = not config.is_robust or (config.waits_for_all and not config.total_rounds)
-        return min(sorted(steps, reverse=True)[0 if trusts_each else len(steps) // 3], MAX_CATCH_UP_STEP)
+        num_doubted = 0 if trusts_each else (len(steps) + 1) // 3  # this device is a site too
+        return min(sorted(steps, reverse=True)[num_doubted], MAX_CATCH_UP_STEP)

@@ -513,9 +513,12 @@ def test_peer_that_was_away_goes_on_from_the_median_round() -> None:
     assert all(len(net[name].mixes[0].slots) == 1 for name in "bc"), "its own model was too old for them"
 
 
-@pytest.mark.parametrize(("settings", "step"), [({}, 51), ({"total_rounds": 60}, 1), ({"quorum": 0.9}, 1)])
-def test_a_majority_follows_one_member_if_unlimited_rounds_wait_for_all(settings, step) -> None:
-    net = Net("abc", max_age_rounds=2, max_wait_s=600.0, **settings)
+@pytest.mark.parametrize("is_robust", [False, True])
+@pytest.mark.parametrize("settings", [{}, {"total_rounds": 60}, {"quorum": 0.9}])
+def test_a_new_majority_follows_one_member_unless_that_may_lie(settings, is_robust) -> None:
+    """Unlimited rounds that wait for all trust each member's pace, even under a robust rule."""
+    step = 1 if is_robust and settings else 51
+    net = Net("abc", max_age_rounds=2, max_wait_s=600.0, weighs_sides=True, is_robust=is_robust, **settings)
     net["c"].core.gossip_step = 50
     net.train_all()
     net.run()

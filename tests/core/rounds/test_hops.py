@@ -361,11 +361,25 @@ def test_a_member_that_is_behind_gets_the_mean_of_the_others(round):
 
 @pytest.mark.parametrize("round", [30, 500])
 def test_a_member_that_ran_ahead_alone_does_not_replace_the_common_model(round):
-    swarm = Swarm(20, rounds={"m000": round})
+    swarm = Swarm(20)
+    swarm.play_freely(4)
+    for core in swarm.cores.values():
+        core.link_down("m000", swarm.now)
+    swarm.cores["m000"] = swarm.new_core(round)
+    swarm.know("m000", swarm.names)
     swarm.models = dict.fromkeys(swarm.names, 1.0) | {"m000": 0.0}
     swarm.play_freely(10)
     assert min(swarm.models.values()) > 0.8
     assert len({core.gossip_step for core in swarm.cores.values()}) == 1
+
+
+@pytest.mark.parametrize("round", [30, 500])
+def test_members_that_were_stopped_catch_up_with_one_that_ran_ahead(round):
+    swarm = Swarm(20, rounds={"m000": round})
+    swarm.play_freely(20)
+    (step,) = {core.gossip_step for core in swarm.cores.values()}
+    assert step > round
+    assert list(swarm.models.values()) == pytest.approx([swarm.models["m000"]] * 20)
 
 
 def test_a_member_that_is_behind_and_knows_few_others_catches_up():
