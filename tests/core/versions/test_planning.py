@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from aggregation.sites import SiteRule
-from peer.core.versions.choice import best_candidate, contributors, version_entry
+from peer.core.versions.choice import best_candidate, contributors, is_outweighed, version_entry
 from peer.core.versions.history import is_history_due, least_needed
 from peer.core.versions.log import Coverage, LogEntry, RollbackOrder, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import LeaderBallot, Vote
@@ -163,3 +163,21 @@ def test_the_history_keeps_the_first_model_and_is_densest_at_its_end():
             del rounds[least_needed(rounds)]
     assert (len(rounds), rounds[0]) == (12, 1)
     assert rounds[-1] - rounds[-2] == 90 < rounds[2] - rounds[1]
+
+
+@pytest.mark.parametrize(
+    ("present", "online", "rows", "reason", "expected"),
+    [
+        ("A", "ABCD", {}, "last round", True),
+        ("AB", "ABCD", {}, "last round", True),
+        ("ABC", "ABCD", {}, "last round", False),
+        ("ABC", "ABCD", {"D": 1000}, "last round", True),
+        ("A", "ABCD", {"A": 1000}, "last round", False),
+        ("AB", "ABC", {}, "last round", False),
+        ("A", "ABCD", {}, "finish", False),
+    ],
+)
+def test_a_version_is_outweighed_by_as_many_online_rows_as_it_has(present, online, rows, reason, expected):
+    stages = dict.fromkeys("ABCD", "improving")
+    version = next_version(survey_of(stages, online=present, rows=rows), reason)
+    assert is_outweighed(survey_of(stages, online=online, rows=rows), version) == expected

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.sites import Weighting
 from aggregation.stages.pieces import Turns
-from peer.core.versions.position import Position, swarm_position
+from peer.core.versions.position import Directions, Position, swarm_position
 from peer.errors import TrainerError
 from peer.status.versions import VersionStatus
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM
@@ -151,7 +151,7 @@ class Site:
     def train(self, round, swarm, fault=None):
         if self.life.phase is not Phase.LOOP:
             return
-        self.following.swarm = swarm
+        self.following.directions = Directions(swarm)
         self.length.begin()
         self.following.begin(round)
         self.state.begin_steps()

@@ -1,0 +1,61 @@
+"""The epochs in which a model has lacked a site, and whether they have harmed the end of the run."""
+
+import pytest
+
+from peer.core.versions.course import MAX_OUTAGES, Outage
+from peer.core.versions.outages import OutageWatch, has_harmed_end, most_important, spans_by_site
+
+
+def watched(absent_by_epoch, ended=None):
+    """Return the outages after one round in each epoch. A site must lack for more than two epochs."""
+    watch, outages = OutageWatch(), ()
+    for epoch, absent in enumerate(absent_by_epoch):
+        outages = watch.noted(outages, absent, ended or {}, epoch, 2)
+    return outages
+
+
+def test_an_outage_lasts_from_the_first_missed_round_until_the_return():
+    lost = [{}] * 3 + [{1: 0.25}] * 5
+    assert watched(lost) == (Outage(1, 0.25, 3),)
+    assert watched([*lost, {}]) == (Outage(1, 0.25, 3, 8),)
+    assert watched([*lost, {}, *[{1: 0.25}] * 4]) == (Outage(1, 0.25, 3, 8), Outage(1, 0.25, 9))
+
+
+def test_a_short_gap_is_no_outage():
+    assert watched([{1: 0.25}] * 3 + [{}]) == ()
+
+
+def test_a_site_whose_loop_has_ended_lacks_too():
+    assert watched([{}] * 4, ended={1: 0.25}) == (Outage(1, 0.25, 0),)
+
+
+def test_a_minority_forgets_its_outages_when_the_others_return():
+    assert watched([{1: 0.75}] * 5) == (Outage(1, 0.75, 0),)
+    assert watched([{1: 0.75}] * 5 + [{}]) == ()
+    assert watched([{1: 0.5}] * 5 + [{}]) == (Outage(1, 0.5, 0, 5),)
+
+
+def test_a_full_post_keeps_the_lasting_and_the_largest_outages():
+    lasting = Outage(99, 0.01, 50)
+    ended = [Outage(site, 0.1, 0, site + 1) for site in range(MAX_OUTAGES)]
+    assert set(most_important([lasting, *ended])) == {lasting, *ended[1:]}
+
+
+def test_reports_are_joined_and_a_tenth_of_the_run_is_ignored():
+    outages = [Outage(1, 0.2, 4, 9), Outage(1, 0.2, 2, 6), Outage(1, 0.2, 25), Outage(2, 0.2, 5, 7)]
+    assert spans_by_site(outages, 30) == {1: [(2, 9), (25, 30)]}
+
+
+@pytest.mark.parametrize(
+    ("outages", "is_harmed"),
+    [
+        ([Outage(1, 0.2, 24)], True),
+        ([Outage(1, 0.2, 26)], False),
+        ([Outage(1, 0.19, 0)], False),
+        ([Outage(1, 0.1, 0), Outage(2, 0.1, 0)], True),
+        ([Outage(1, 0.1, 0), Outage(1, 0.1, 1)], False),
+        ([Outage(1, 0.5, 0, 24)], False),
+    ],
+)
+def test_the_end_is_harmed_if_a_fifth_has_missed_most_of_the_last_third(outages, is_harmed):
+    assert has_harmed_end(outages, 30) == is_harmed
