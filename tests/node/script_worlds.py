@@ -255,8 +255,11 @@ def check(plan, result):
     has_kept = event.kind in ("cut", "slow cut") and share >= 0.5
     repeats = plan.swarm.method.edition >= 2
     if has_kept:
-        assert not any(site.missed_epochs for site in behind), "a side has skipped epochs for a smaller one"
-        assert all(result.epochs_in_model(site.index) == EPOCHS for site in behind), "a side has dropped its model"
+        # A hop that the cut breaks can leave a site behind its own side. It drops that round, and skips the next one.
+        late = int(plan.swarm.topology.name == "hops")
+        assert all(site.missed_epochs <= late for site in behind), "a side has skipped epochs for a smaller one"
+        in_model = min(result.epochs_in_model(site.index) for site in behind)
+        assert in_model >= EPOCHS - 2 * late, "a side has dropped its model"
     if repeats and share >= 0.2:
         assert all(site.missed_epochs <= EPOCHS / 10 for site in sites), "the swarm has not gone back"
         assert (rounds.total and has_kept) or (result.counts[:, -4:-2] != 0).all(), "the last epochs lack a site"

@@ -1,0 +1,83 @@
+"""Scripts after cuts, stops and late joins, in the worlds of `script_worlds.py`."""
+
+import pytest
+import trio
+
+from peer.core.rounds.attendance import Attendance, CatchUp
+from peer.status.outages import NEW_RUN
+from tests.node import script_worlds, worlds
+from tests.node.script_worlds import EPOCHS, LOST, WITH_SCRIPTS, Event, plan_of
+
+TWO = (20, 20)
+
+
+def played(plan, during=None):
+    return worlds.played(plan, worlds.Family("", None, lambda plan, folder: script_worlds.run(plan, folder, during)))
+
+
+def waited_s(site):
+    return site.last_lines_at - site.loop_ended_at
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3, 5, 10, 12])
+def test_worlds_with_scripts(seed):
+    worlds.play_seed(seed, WITH_SCRIPTS)
+
+
+def test_these_worlds_expose_a_side_that_follows_the_higher_round(monkeypatch):
+    def follow(attendance, own_step, steps, in_reach):
+        latest = max(steps.values(), default=0)
+        return CatchUp(latest) if latest > in_reach else None
+
+    monkeypatch.setattr(Attendance, "catch_up", follow)
+    with pytest.raises(AssertionError, match="for a smaller one"):
+        worlds.played(plan_of(1, (40, 20), [Event("cut", (1,), 3, 14)]), WITH_SCRIPTS)
+
+
+def test_a_small_site_that_has_finished_alone_goes_back_alone():
+    result = played(plan_of(1, (100, 20), [Event("cut", (1,), 3, EPOCHS)]))
+    large, small = result.sites
+    assert (large.missed_epochs, large.repeated_epochs) == (0, 0)
+    assert small.repeated_epochs > 10
+    assert (result.counts[:, -4:] != 0).all()
+    assert "Repeated epochs" in result.status
+
+
+def test_the_swarm_goes_back_after_each_of_two_stops():
+    result = played(plan_of(1, TWO, [Event("stop", (1,), 3, 9), Event("stop", (1,), 11, 18)]))
+    assert all(site.missed_epochs <= EPOCHS / 10 for site in result.sites)
+    assert len([note for note in result.notes if note.startswith("Repeated epochs")]) == 2
+    assert NEW_RUN not in result.status
+
+
+@pytest.mark.parametrize("repeats", [0.0, 0.5])
+def test_a_swarm_repeats_no_more_than_its_bound_and_then_names_the_outage(repeats):
+    result = played(plan_of(1, TWO, [Event("stop", (1,), 3, 18)], rounds__repeats=repeats))
+    stayed, returned = result.sites
+    assert stayed.repeated_epochs == 0
+    assert returned.missed_epochs > 10
+    assert "training has lacked device-1 in the epochs" in result.status
+    assert NEW_RUN in result.status
+
+
+@pytest.mark.parametrize(
+    ("rows", "edition", "wait_s"),
+    [(TWO, 2, 10.0), ((20, 40), 2, 200.0), ((100, 20), 2, 0.0), (TWO, 1, 0.0)],
+    ids=["half", "two thirds", "a sixth", "edition 1"],
+)
+def test_a_survivor_waits_before_its_last_lines_and_then_gets_a_version(rows, edition, wait_s):
+    plan = plan_of(1, rows, [Event("kill", (1,), 3, LOST)], rounds__last_wait_s=10.0, method__edition=edition)
+    result = played(plan)
+    assert wait_s <= waited_s(result.sites[0]) < wait_s + 8
+    assert result.epochs_in_model(0) == EPOCHS
+
+
+def test_the_order_to_finish_ends_the_wait():
+    async def finish(sites):
+        founder = sites[0]
+        await script_worlds.until(lambda: founder.loop_ended_at is not None, sites)
+        await trio.sleep(20)
+        await founder.versions.finish()
+
+    result = played(plan_of(1, TWO, [Event("kill", (1,), 3, LOST)]), finish)
+    assert 20 <= waited_s(result.sites[0]) < 40
