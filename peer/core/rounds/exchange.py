@@ -90,7 +90,7 @@ class ExchangeCore:
         self.phase = _DONE if self.schedule.is_over(first_gossip_step) else _TRAINING
         self.closes_at: float | None = None  # while GATHERING: when to decide again whether the wait is over
         self.delivery.feeds.is_closed = self.phase is _DONE
-        self._members = members
+        self.members = members
         self._next_gossip_step = first_gossip_step
         self._has_no_senders = False  # the graph of this gossip step gives the device none
 
@@ -402,7 +402,7 @@ class ExchangeCore:
         else:
             in_reach = self.config.newest_to_mix(self.gossip_step)
             absent = absent | {peer for peer in met - self.attendance.mates if self.gossip_step_of(peer) > in_reach}
-        self.attendance.note_mix(self.gossip_step, met, absent, self._members())
+        self.attendance.note_mix(self.gossip_step, met, absent, self.members())
 
     def begin_mixing(self, ready: RoundReady) -> None:
         """Emit `ready`, and keep its files until `mixed`."""

@@ -379,7 +379,7 @@ class HopCore(ExchangeCore):
 
     def _note_round(self, now: float) -> None:
         catch_up = self._catch_up if self._is_catching_up else self._next_catch_up(now)
-        online = self._members()
+        online = self.members()
         sites = set(self.neighbours) if online is None else online & set(self.plan.members)
         unlinked = set(self.neighbours) - self.delivery.linked
         absent = self.missing if self.stragglers.are_hops_exact else self.missing & unlinked  # late sums are usual
