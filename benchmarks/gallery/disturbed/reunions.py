@@ -1,4 +1,4 @@
-"""Real swarms of four sites with other classes, whose network is cut or whose last site returns near the end.
+"""Real swarms of four sites with other classes, whose network is cut or of which one returns near the end.
 
     python -m benchmarks.gallery.disturbed.reunions --fashion FOLDER [adam/halves/101 'sgd/*' ...]
 
@@ -32,6 +32,8 @@ from netsim.emulation.rehearsal.results import RunResult
 from netsim.local_swarm import SwarmError
 
 SITES, ROWS = ("0", "1", "2", "3"), 3200
+LARGE, SMALL = ("1",), ("3",)  # they have three and two classes, or 30 and 19 % of the rows
+NINE_TENTHS = 9 * EPOCHS // 10
 MAIN_LIMIT, FURTHER_LIMIT = 0.02, 0.03
 SLOWER = 300  # than the fast side, which must get far ahead within seconds
 SETTINGS = (
@@ -60,17 +62,19 @@ def _cut(fast: tuple[str, ...], first: int, slow_last: int, fast_last: int) -> t
     )
 
 
-NINE_TENTHS, LAST = 9 * EPOCHS // 10, SITES[-1:]
+def _stopped(sites: tuple[str, ...]) -> tuple[Entry, ...]:
+    leave = {"at_epoch": 3, "site": sites[0], "event": {"name": "leave", "who": _listed(sites)}}
+    return leave, {"at_epoch": NINE_TENTHS, "event": {"name": "return"}}
+
+
 EVENTS: dict[str, tuple[Entry, ...]] = {
     "none": (),
-    "fast-site": _cut(LAST, 3, 8, 25),
-    "finishes-alone": _cut(LAST, 3, 10, EPOCHS),
+    "fast-site": _cut(SMALL, 3, 8, 25),
+    "finishes-alone": _cut(SMALL, 3, 10, EPOCHS),
     "halves": _cut(SITES[2:], 3, 8, 25),
-    "stopped": (
-        {"at_epoch": 3, "site": LAST[0], "event": {"name": "leave", "who": _listed(LAST)}},
-        {"at_epoch": NINE_TENTHS, "event": {"name": "return"}},
-    ),
-    "late-join": ({"at_epoch": NINE_TENTHS, "event": {"name": "join", "who": _listed(LAST)}},),
+    "stopped": _stopped(LARGE),
+    "small-site-stopped": _stopped(SMALL),
+    "late-join": ({"at_epoch": NINE_TENTHS, "event": {"name": "join", "who": _listed(LARGE)}},),
     "two-cuts": (*_cut(SITES[2:], 3, 6, 15), *_cut(SITES[1::2], 16, 18, 28)),
 }
 

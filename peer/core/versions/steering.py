@@ -160,12 +160,15 @@ class Steering:
         own, round = _own_position(loops, loop, line), max(loop.round, line.round)
         goal = line.at(round).steps_for(own.pass_steps)
         placed = _placed(own, loops, round, goal, line)
+        steps, was_returning = _reachable(placed, loop), self._is_returning
         if loop.steps - goal <= NEAR_ROUNDS * placed.pace:
             self._follow(call, None if own.has_ended else replace(placed, steps=max(goal, loop.steps)), loop, now)
-        elif (steps := _reachable(placed, loop)) is not None and loops.can_go_back(loops.own_id, line, call.round):
+            self._repeated_for = call if was_returning else None
+        elif steps is not None and self._with_own(loops).can_go_back(loops.own_id, line, call.round):
+            last = self._withdraw_repeat().last if was_returning else loop.steps / own.epoch_steps
             self._follow(call, replace(placed, steps=steps), loop, now)
             self._repeated_for = call
-            self._note_repeat(Repeat(steps / own.epoch_steps, loop.steps / own.epoch_steps, call.sites))
+            self._note_repeat(Repeat(steps / own.epoch_steps, last, call.sites))
         else:
             self.course = replace(self.course, declined=call.round)
 
@@ -174,6 +177,17 @@ class Steering:
         self.placed, self._called_at = placed, None if call is None else now
         self.course = replace(self.course, call=call, is_moving=True)
         self.course = replace(self.course, is_moving=call is not None and (loop.is_starting or self.is_outdated(loop)))
+
+    @property
+    def _is_returning(self) -> bool:
+        """Whether the script goes back, and has not yet trained there. A newer call then only moves its goal."""
+        return self.course.is_moving and self._repeated_for is not None and self.course.call == self._repeated_for
+
+    def _withdraw_repeat(self) -> Repeat:
+        *earlier, repeat = self.course.repeats
+        repeated_epochs = max(0.0, self.course.repeated_epochs - repeat.last + repeat.first)
+        self.course = replace(self.course, repeated_epochs=repeated_epochs, repeats=tuple(earlier))
+        return repeat
 
     def _note_repeat(self, repeat: Repeat) -> None:
         """The outages in these epochs no longer count."""
@@ -204,8 +218,7 @@ class Steering:
                 self._called_at = None
         compares = loop.round <= self._compares_until
         line = loops.line_of(call, is_settling=compares)
-        retraces = self.course.is_moving and call is not None and call == self._repeated_for
-        return Directions(line, compares=compares, restart=self._restart(loop), retraces=retraces)
+        return Directions(line, compares=compares, restart=self._restart(loop), retraces=self._is_returning)
 
 
 def _call(round: int, sites: set[PeerId], *, has_kept: bool = False) -> Call:

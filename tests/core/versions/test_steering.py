@@ -1,0 +1,39 @@
+"""Where a script continues when other sites call."""
+
+import dataclasses
+
+from msgspec.structs import replace
+
+from peer.core.versions.course import Course
+from peer.core.versions.position import Restart
+from peer.core.versions.steering import LocalLoop, Steering
+from tests.core.versions.test_loops import BEHIND, ROUND, called_by
+
+AT_EPOCH_80 = LocalLoop(ROUND, steps=800, pass_steps=10, num_starts=1, waypoint=100)
+
+
+def test_a_script_goes_back_from_its_waypoint():
+    steering, (loops, call) = Steering(Course()), called_by("ab")
+    directions = steering.directions(loops, AT_EPOCH_80, 0.0)
+    assert (directions.restart, directions.position.steps) == (Restart.FROM_WAYPOINT, BEHIND.steps)
+    assert (steering.course.call, steering.course.repeated_epochs) == (call, 60)
+
+
+def test_a_script_without_a_waypoint_declines():
+    steering, (loops, call) = Steering(Course()), called_by("ab")
+    assert steering.directions(loops, AT_EPOCH_80._replace(waypoint=None), 0.0).restart is Restart.NONE
+    assert (steering.course.declined, steering.course.repeats) == (call.round, ())
+
+
+def test_two_calls_before_one_restart_count_as_one_repeat():
+    steering, (loops, call) = Steering(Course()), called_by("ab")
+    steering.directions(loops, AT_EPOCH_80, 0.0)
+    later = replace(call, round=ROUND + 1)  # a site of that side has seen a higher round
+    loops = dataclasses.replace(
+        loops,
+        courses={**loops.courses, "b": Course(call=later), "e": steering.course},
+        positions={**loops.positions, "b": replace(BEHIND, round=later.round)},
+    )
+    directions = steering.directions(loops, AT_EPOCH_80, 1.0)
+    assert (directions.restart, directions.retraces) == (Restart.FROM_WAYPOINT, True)
+    assert (steering.course.call, steering.course.repeated_epochs, len(steering.course.repeats)) == (later, 60, 1)
