@@ -91,14 +91,14 @@ class RunPlan:
 
         No script waits for lost sites if the scenario brings none back.
         """
-        settings = {**({} if self._has_returns else {"rounds.last_wait_s": 0.0}), **self.request.settings}
+        settings = {**({"rounds.last_wait_s": 0.0} if self._has_only_losses else {}), **self.request.settings}
         return plan_swarm(dataclasses.replace(self.request, start_members=num_first, settings=settings))
 
     @property
-    def _has_returns(self) -> bool:
+    def _has_only_losses(self) -> bool:
         events = [entry.event for entry in self.scenario.timeline]
         ends = (event.name in ("heal", "return", "join") or "for_s" in event.params for event in events)
-        return self.scenario.churn is not None or any(ends)
+        return bool(events) and self.scenario.churn is None and not any(ends)
 
 
 def plan_runs(

@@ -158,3 +158,16 @@ def test_a_container_gets_the_command_as_it_is_and_mounts_its_folder_and_data(tm
     assert service["working_dir"] == str(tmp_path)
     binds = {one["target"]: one["read_only"] for one in service["volumes"] if isinstance(one, dict)}
     assert binds == {str(tmp_path): False, str(outside): True}
+
+
+@pytest.mark.parametrize(
+    ("later", "settings", "wait_s"),
+    [
+        ("", (), 0.0),
+        (', { at_epoch = 5, event = { name = "return" } }', (), 180.0),
+        ("", ("rounds.last_wait_s=9",), 9.0),
+    ],
+)
+def test_scripts_wait_for_lost_sites_only_if_the_scenario_brings_one_back(later, settings, wait_s):
+    (plan,) = planned(f"timeline = [{{ at_epoch = 2, {CRASH} }}{later}]", *settings)
+    assert plan.swarm_plan(3).swarm.rounds.last_wait_s == wait_s
