@@ -59,6 +59,7 @@ def _cut(fast: tuple[str, ...], first: int, slow_last: int, fast_last: int) -> t
         {"at_epoch": slow_last, "site": slow[0], "event": slowed},
         {"at_epoch": fast_last, "site": fast[0], "event": {"name": "heal"}},
         {"at_epoch": fast_last, "site": fast[0], "event": usual},
+        {"at_epoch": slow_last + 1, "site": slow[0], "event": usual},  # the cut may have ended before they slowed down
     )
 
 
