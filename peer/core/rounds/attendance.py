@@ -5,6 +5,7 @@ work a model contains, so the sides decide:
 
     this device                                        its model                        its number
     was stopped                                        is dropped                       is the latest one
+    was stopped with others, and they have more rows   stays, and both mix by rows      is the latest one
     has trained apart from a side with more rows       is dropped                       is the latest one
     has trained apart from any other side              stays, and both mix by rows      is the latest one
     is only slower than most of its neighbours         is dropped                       is their median
@@ -116,15 +117,20 @@ class Attendance:
         if not others:
             may_follow_few = self._config.waits_for_all and not self._config.total_rounds
             return by_median or (CatchUp(latest, True, frozenset(self.mates - ahead)) if may_follow_few else None)
-        drops = CatchUp(latest, False, frozenset(self.mates), others)
-        if own_step <= self._config.newest_to_mix(self._first_step) and self._met.isdisjoint(others):
-            return drops
-        if self._lead(others, self.mates) > 0:
-            return drops
+        was_stopped = own_step <= self._config.newest_to_mix(self._first_step) and self._met.isdisjoint(others)
+        mates = self._stopped_with(own_step, steps, others) if was_stopped else frozenset(self.mates)
+        lead = self._lead(others, mates)
+        if lead > 0 or (was_stopped and (lead == 0 or not mates)):
+            return CatchUp(latest, False, frozenset(self.mates), others)
         if self._config.total_rounds:
             self.left_out |= ahead - self.mates
             return None
-        return drops._replace(keeps_model=True)
+        return CatchUp(latest, True, mates, others)
+
+    def _stopped_with(self, own_step: int, steps: Mapping[PeerId, int], others: Set[PeerId]) -> frozenset[PeerId]:
+        """Return the peers that resume from the same rounds as this device. A newcomer has none."""
+        near = range(self._config.oldest_to_mix(own_step), self._config.newest_to_mix(own_step) + 1)
+        return frozenset(peer for peer, step in steps.items() if self._first_step and step in near) - others
 
     def _side_of(self, ahead: Set[PeerId]) -> frozenset[PeerId]:
         """Return the strangers behind the number of those peers."""

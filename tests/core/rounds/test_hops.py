@@ -374,7 +374,16 @@ def test_a_member_that_ran_ahead_alone_does_not_replace_the_common_model(round):
 
 
 @pytest.mark.parametrize("round", [30, 500])
-def test_members_that_were_stopped_catch_up_with_one_that_ran_ahead(round):
+def test_a_majority_that_was_stopped_keeps_its_model(round):
+    swarm = Swarm(20, rounds={f"m{number:03}": 10 if number else round for number in range(20)})
+    swarm.models = dict.fromkeys(swarm.names, 1.0) | {"m000": 0.0}
+    swarm.play_freely(10)
+    assert min(swarm.models.values()) > 0.8
+    assert len({core.gossip_step for core in swarm.cores.values()}) == 1
+
+
+@pytest.mark.parametrize("round", [30, 500])
+def test_newcomers_catch_up_with_one_member_that_ran_ahead(round):
     swarm = Swarm(20, rounds={"m000": round})
     swarm.play_freely(20)
     (step,) = {core.gossip_step for core in swarm.cores.values()}
