@@ -8,11 +8,11 @@ work a model contains, so the sides decide:
     was stopped with others, and they have more rows   stays, and both mix by rows      is the latest one
     has trained apart from a side with more rows       is dropped                       is the latest one
     has trained apart from any other side              stays, and both mix by rows      is the latest one
-    is only slower than most of its neighbours         is dropped                       is their median
+    is only slower than most of its neighbours         is dropped, with one exception   is their median
     is slower than a few of them                       stays                            stays, or is the latest one
 
-A device that keeps its model takes no number if rounds are limited, because it would lose those rounds. It then leaves
-the other side's models out, until it has reached their round.
+`_behind_mates` has that exception. A device that keeps its model takes no number if rounds are limited, because it
+would lose those rounds. It then leaves the other side's models out, until it has reached their round.
 
 Links come up one by one, so a device announces its side to each stranger (`Side`). It also passes on the side whose
 number it has taken, so that its mates decide alike.
@@ -55,6 +55,7 @@ class Attendance:
     def __init__(self, config: ExchangeConfig, lead: Lead, first_step: int) -> None:
         self.mates: set[PeerId] = set()
         self.has_mixed = False  # since the trainer's start
+        self.has_kept_pace = False  # the last mix has needed no catching up
         self.left_out: set[PeerId] = set()  # peers of another side, whose round this device has yet to reach
         self.last_catch_up: CatchUp | None = None
         self._config = config
@@ -115,8 +116,7 @@ class Attendance:
         if latest <= self._config.newest_to_mix(own_step):
             return by_median
         if not others:
-            may_follow_few = self._config.waits_for_all and not self._config.total_rounds
-            return by_median or (CatchUp(latest, True, frozenset(self.mates - ahead)) if may_follow_few else None)
+            return self._behind_mates(steps.keys() - ahead, ahead, latest, by_median)
         was_stopped = own_step <= self._config.newest_to_mix(self._first_step) and self._met.isdisjoint(others)
         mates = self._stopped_with(own_step, steps, others) if was_stopped else frozenset(self.mates)
         lead = self._lead(others, mates)
@@ -126,6 +126,22 @@ class Attendance:
             self.left_out |= ahead - self.mates
             return None
         return CatchUp(latest, True, mates, others)
+
+    def _behind_mates(
+        self, near: Set[PeerId], ahead: Set[PeerId], latest: int, by_median: CatchUp | None
+    ) -> CatchUp | None:
+        """Return how to catch up with peers that the last mix has had.
+
+        A cut may end before its links close, and within one round of this device. So the rows decide here too, unless
+        the device has had to catch up in its last mix as well.
+        """
+        if self._config.total_rounds:
+            return by_median
+        followers = {peer for peer in ahead if peer in self._sides and peer not in self._sides[peer].sites}
+        others = frozenset(ahead - followers)
+        has_most = self.has_kept_pace and self._lead(others, near | followers) <= 0
+        keeps_model = self._config.waits_for_all if by_median is None else has_most
+        return CatchUp(latest, True, frozenset(self.mates - others), others) if keeps_model else by_median
 
     def _stopped_with(self, own_step: int, steps: Mapping[PeerId, int], others: Set[PeerId]) -> frozenset[PeerId]:
         """Return the peers that resume from the same rounds as this device. A newcomer has none."""

@@ -397,6 +397,7 @@ class ExchangeCore:
 
     def note_attendance(self, met: Set[PeerId], absent: Set[PeerId], catch_up: CatchUp | None) -> None:
         """Record the sites of this gossip step. A stranger that has gone on is no mate, unless this device follows."""
+        self.attendance.has_kept_pace = catch_up is None
         if catch_up is not None:
             self.attendance.last_catch_up = catch_up
         else:

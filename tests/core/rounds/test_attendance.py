@@ -65,10 +65,26 @@ def test_a_slow_device_takes_the_median_of_its_mates(settings):
 
 @pytest.mark.parametrize(
     ("settings", "expected"),
-    [({}, CatchUp(LATEST, True, frozenset("bc"))), ({"quorum": 0.5}, None), ({"total_rounds": 100}, None)],
+    [
+        ({}, CatchUp(LATEST, True, frozenset("bc"), frozenset("d"))),
+        ({"quorum": 0.5}, None),
+        ({"total_rounds": 100}, None),
+    ],
 )
 def test_a_few_fast_mates_never_cost_the_model(settings, expected):
     assert catch_up(after_mixing_with("bcd", **settings), b=OWN_STEP, c=OWN_STEP, d=LATEST) == expected
+
+
+@pytest.mark.parametrize("quorum", [1.0, 0.5])
+def test_the_rows_also_decide_after_a_cut_that_has_closed_no_link(quorum):
+    attendance = after_mixing_with("bcd", quorum=quorum)
+    keeps = CatchUp(LATEST, True, frozenset("b"), frozenset("cd"))
+    assert catch_up(attendance, b=OWN_STEP, c=LATEST, d=LATEST) == CatchUp(LATEST), "it was slow before"
+    attendance.has_kept_pace = True
+    assert catch_up(attendance, b=OWN_STEP, c=LATEST, d=LATEST) == keeps
+    assert catch_up(attendance, b=LATEST, c=LATEST, d=LATEST) == CatchUp(LATEST)
+    attendance.note_side("b", Side(LATEST, ("c", "d")))  # it has taken their number first
+    assert catch_up(attendance, b=LATEST, c=LATEST, d=LATEST) == keeps
 
 
 def test_strangers_within_reach_are_mixed_as_usual():
