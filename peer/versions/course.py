@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from peer.config.editions import edition_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
+from peer.core.rounds.attendance import Attendance
 from peer.core.versions.course import Course, Outage
 from peer.core.versions.loops import FIFTH, NEAR_ROUNDS, Loops
 from peer.core.versions.outages import OutageWatch, most_important
@@ -110,8 +111,7 @@ class ScriptGuide:
             self._position, self.steering.placed = reported, None
 
     def _loop(self) -> LocalLoop:
-        script = self._script
-        attendance = self.learning.attendance if isinstance(self.learning, RoundLearning) else None
+        script, attendance = self._script, self._attendance
         is_done = script.has_loop_ended and self.learning.progress.state == "done"
         return LocalLoop(
             round=self._round,
@@ -124,6 +124,10 @@ class ScriptGuide:
             is_finished=is_done or script.has_finished_loop,
             catch_up=attendance.last_catch_up if attendance else None,
         )
+
+    @property
+    def _attendance(self) -> Attendance | None:
+        return self.learning.attendance if isinstance(self.learning, RoundLearning) else None
 
     @property
     def _round(self) -> int:
@@ -195,7 +199,8 @@ class ScriptGuide:
     def _keeps_waypoint(self, loops: Loops, lacking: Set[PeerId] | None, now: float) -> bool | None:
         if not loops.most_repeats or lacking is None or self.steering.placed is not None:
             return None
-        if math.fsum(self._marked(loops, lacking).values()) >= FIFTH:
+        late = self._attendance.late & loops.shares.keys() if self._attendance else set()
+        if math.fsum(self._marked(loops, lacking | late).values()) >= FIFTH:
             self._lacked_rows_at = now
             return True
         return False if now > self._lacked_rows_at + CALL_S else None

@@ -54,6 +54,7 @@ class Attendance:
 
     def __init__(self, config: ExchangeConfig, lead: Lead, first_step: int) -> None:
         self.mates: set[PeerId] = set()
+        self.late: set[PeerId] = set()  # the last mix has waited for them in vain, and has taken their older models
         self.has_mixed = False  # since the trainer's start
         self.has_kept_pace = False  # the last mix has needed no catching up
         self.left_out: set[PeerId] = set()  # peers of another side, whose round this device has yet to reach

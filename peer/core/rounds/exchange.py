@@ -389,6 +389,8 @@ class ExchangeCore:
         if self.config.weighs_sides:
             met = {slot.peer for slot in slots} & self.delivery.linked
             self.note_attendance(met, set(self.neighbours) - met, catch_up)
+        if self.config.weighs_sides and self.config.waits_for_all:
+            self.attendance.late = {peer for peer, step in steps.items() if step < self.gossip_step}
         last_step = self.gossip_step if catch_up is None else catch_up.gossip_step
         self.delivery.counts.rounds_skipped += last_step - self.gossip_step
         num_expected = len(self.delivery.linked_neighbours())

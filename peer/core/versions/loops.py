@@ -103,7 +103,7 @@ class Loops:
         """Return the position of a call's followers, or None if it is unknown.
 
         A site may be unable to go back quite as far as the callers. So all take the latest such position while the
-        call settles, unless the callers must skip nothing.
+        call settles, and callers that have kept training make up for the difference.
         """
         followers = self.followers(call)
         others = [self.positions[peer] for peer in sorted(followers - {self.own_id}) if peer in self.positions]
@@ -115,7 +115,7 @@ class Loops:
             running.sort(key=lambda one: one.at(call.round).steps_for(COMMON_PASS))
             earliest = running[0].at(call.round)
             near = [one for one in running if not is_far(_lead(one.at(call.round), earliest), one)]
-            return running[0] if call.has_kept else near[-1]
+            return near[-1]
         return swarm_position(others or own)
 
 

@@ -112,6 +112,7 @@ class Directions(msgspec.Struct, frozen=True):
 
     position: Position | None = None  # of the swarm
     compares: bool = False  # the script may be behind that position, although it has missed no round
+    makes_up: bool = False  # it reaches that position in longer rounds, and skips nothing
     restart: Restart = Restart.NONE
     retraces: bool = False  # it has gone back, so it has taken the steps before that position
     keeps_waypoint: bool | None = None  # True: write one, unless it exists; False: delete it

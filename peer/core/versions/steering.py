@@ -218,7 +218,10 @@ class Steering:
                 self._called_at = None
         compares = loop.round <= self._compares_until
         line = loops.line_of(call, is_settling=compares)
-        return Directions(line, compares=compares, restart=self._restart(loop), retraces=self._is_returning)
+        has_kept = call is not None and call.has_kept and loops.own_id in loops.callers(call)
+        makes_up = compares and has_kept and not self._is_returning
+        restart = self._restart(loop)
+        return Directions(line, compares=compares, makes_up=makes_up, restart=restart, retraces=self._is_returning)
 
 
 def _call(round: int, sites: set[PeerId], *, has_kept: bool = False) -> Call:

@@ -1,7 +1,8 @@
 """Decides when a script has missed rounds, and describes its position to the other members. Imports torch.
 
 A site compares itself with the swarm only after a start or a gap. So an outdated post never moves an undisturbed site.
-A loop that cannot skip its whole lag takes longer rounds, or restarts if the lag is large.
+A loop that cannot skip its whole lag takes longer rounds, or restarts if the lag is large. A loop that must skip
+nothing takes longer rounds too.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class Following:
         self._began_at = self._round_s = math.inf
         self._gap_at: float | None = None  # None: this site is not behind
         self._goal: Position | None = None
+        self._chased: Position | None = None  # the swarm's position, while longer rounds make up for the lag
         self._idle_rounds: set[int] = set()
         self._has_named_schedule = False
         self._missed_before: int | None = None  # if this round skips only steps that the script has taken before
@@ -64,12 +66,14 @@ class Following:
         self._missed_before = place.missed if self.directions.retraces else None
         if self._is_after_gap(round) or self.directions.compares:
             self._gap_at = self._began_at
-        self._round, self._goal = round, None
+            self._chased = swarm if self.directions.makes_up else None
+        self._round, self._goal, swarm = round, None, self._chased or swarm
         if self._gap_at is not None and swarm is not None and place.has_company:
             self._goal = swarm.at(round)
         elif self._gap_at is not None and self._began_at > self._gap_at + POST_WAIT_S:
             self._gap_at = None
-        guidance = Guidance(self._goal if self._may_jump else None, place.pass_steps or self._length.known_epoch)
+        target = replace(self._goal, steps=0.0) if self._goal and self._chased else self._goal
+        guidance = Guidance(target if self._may_jump else None, place.pass_steps or self._length.known_epoch)
         if self._goal is not None and not guidance.pass_steps:
             guess = math.ceil(self._learner.oracle.num_samples / (self._length.batch_size or self._goal.batch_size))
             guidance = guidance._replace(pass_steps=guess, is_guess=True)

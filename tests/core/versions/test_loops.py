@@ -86,8 +86,7 @@ def test_the_newest_call_is_first_and_calls_of_one_round_count_together():
     assert loops.followers(call) == set("abc")
 
 
-@pytest.mark.parametrize(("has_kept", "steps"), [(False, 250), (True, 200)])
-def test_a_call_settles_at_the_latest_near_position_unless_its_sites_must_skip_nothing(has_kept, steps):
-    loops, call = called_by("abc", has_kept=has_kept)
+def test_a_call_settles_at_the_latest_near_position():
+    loops, call = called_by("abc")
     positions = {**loops.positions, "b": replace(BEHIND, steps=250.0), "c": AHEAD}
-    assert dataclasses.replace(loops, positions=positions).line_of(call, is_settling=True).steps == steps
+    assert dataclasses.replace(loops, positions=positions).line_of(call, is_settling=True).steps == 250

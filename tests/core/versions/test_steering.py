@@ -2,6 +2,7 @@
 
 import dataclasses
 
+import pytest
 from msgspec.structs import replace
 
 from peer.core.versions.course import Course
@@ -17,6 +18,17 @@ def test_a_script_goes_back_from_its_waypoint():
     directions = steering.directions(loops, AT_EPOCH_80, 0.0)
     assert (directions.restart, directions.position.steps) == (Restart.FROM_WAYPOINT, BEHIND.steps)
     assert (steering.course.call, steering.course.repeated_epochs) == (call, 60)
+
+
+@pytest.mark.parametrize("has_kept", [True, False])
+def test_a_caller_that_has_kept_training_makes_up_for_a_late_waypoint(has_kept):
+    loops, call = called_by("de", sites="cde", has_kept=has_kept)
+    late = replace(BEHIND, steps=BEHIND.steps + 30)
+    loops = dataclasses.replace(
+        loops, courses={**loops.courses, "c": Course(call=call)}, positions={**loops.positions, "c": late}
+    )
+    directions = Steering(Course()).directions(loops, AT_EPOCH_80._replace(steps=200), 0.0)
+    assert (directions.position.steps, directions.makes_up) == (late.steps, has_kept)
 
 
 def test_a_script_without_a_waypoint_declines():

@@ -5,6 +5,7 @@ from contextlib import aclosing
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from peer.core.timers import Backoff
 from peer.core.versions.position import Cadence, Directions, Position
@@ -65,6 +66,22 @@ async def test_a_running_loop_skips_missed_epochs_without_a_failure(tmp_path, mo
         await device.rounds(4, 7)
     assert sorted(line[:3] for line in printed(device)) == sorted(places(0, 1, 4, 5) * ranks)
     assert (device.num_starts, supervisor.progress.num_crashes, device.has_loop_ended) == (starts, 0, True)
+
+
+@pytest.mark.parametrize("loop", ["range", "epochs"])
+async def test_a_loop_that_must_skip_nothing_reaches_the_swarm_in_longer_rounds(tmp_path, monkeypatch, loop):
+    monkeypatch.setenv("LOOP", loop)
+    async with aclosing(new_device(tmp_path)) as device:
+        await device.open()
+        done = await device.rounds(0, 1)
+        two_epochs_ahead = replace(LARGER_SITE, round=1)
+        device.directions = lambda: Directions(two_epochs_ahead, compares=True, makes_up=True)
+        done += await device.rounds(1, 2)
+        device.directions = Directions
+        done += await device.rounds(2, 5)
+    assert [one.steps for one in done] == [5, 15, 25, 30, 30]
+    assert [line[:3] for line in printed(device)] == places(*range(6))
+    assert device.num_starts == 1
 
 
 @pytest.mark.parametrize("library", ["transformers", pytest.param("lightning", marks=pytest.mark.slow)])
