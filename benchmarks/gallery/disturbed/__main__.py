@@ -16,7 +16,7 @@ import math
 import shutil
 import sys
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
@@ -56,6 +56,17 @@ def all_runs() -> Iterator[tuple[str, str, int]]:
     for name in MAIN:
         yield from ((name, event, seed) for event, one in DISTURBANCES.items() for seed in SEEDS[: one.num_seeds])
     yield from ((name, event, SEEDS[0]) for name in VARIANTS for event in ("none", "outage"))
+
+
+def chosen_runs(
+    runs: Iterable[tuple[str, str, int]], patterns: Sequence[str], parser: argparse.ArgumentParser
+) -> dict[str, tuple[str, str, int]]:
+    """Return the runs that match any pattern, by their names. Exits if there is none."""
+    named = {"/".join(map(str, run)): run for run in runs}
+    chosen = {title: run for pattern in patterns for title, run in named.items() if fnmatch(title, pattern)}
+    if not chosen:
+        parser.error(f"no run has such a name; try {next(iter(named))}")
+    return chosen
 
 
 def emulated(run: Run, folder: Path, disturbance: Disturbance, settings: Sequence[str]) -> RunResult:
@@ -141,10 +152,7 @@ def main() -> None:
     parser.add_argument("--book", type=Path, required=True, help="a long text")
     parser.add_argument("--logs", type=Path, default=Path("runs/disturbed"), help="gets the report of each run")
     given = parser.parse_args()
-    named = {"/".join(map(str, run)): run for run in all_runs()}
-    chosen = {title: run for pattern in given.runs for title, run in named.items() if fnmatch(title, pattern)}
-    if not chosen:
-        parser.error("no run has such a name; try adam/outage/101")
+    chosen = chosen_runs(all_runs(), given.runs, parser)
     torch.set_num_threads(1)
     results: dict[tuple[str, str], dict[int, Result]] = defaultdict(dict)
     failed = {}

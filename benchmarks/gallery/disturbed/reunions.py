@@ -1,4 +1,4 @@
-"""Real swarms of four sites with other classes, whose network is cut or of which one returns near the end.
+"""Real swarms of four sites with other classes. Their network is cut, or one site returns near the end.
 
     python -m benchmarks.gallery.disturbed.reunions --fashion FOLDER [adam/halves/101 'sgd/*' ...]
 
@@ -13,7 +13,6 @@ import math
 import shutil
 import sys
 from collections.abc import Iterator
-from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -23,7 +22,7 @@ import torch
 
 from benchmarks.gallery.__main__ import SEEDS
 from benchmarks.gallery.data import Sources
-from benchmarks.gallery.disturbed.__main__ import CASES, emulated
+from benchmarks.gallery.disturbed.__main__ import CASES, chosen_runs, emulated
 from benchmarks.gallery.disturbed.cases import MAIN, VARIANTS
 from benchmarks.gallery.disturbed.events import EPOCHS, Disturbance, Entry
 from benchmarks.gallery.misses import report_misses
@@ -35,7 +34,7 @@ SITES, ROWS = ("0", "1", "2", "3"), 3200
 LARGE, SMALL = ("1",), ("3",)  # they have three and two classes, or 30 and 19 % of the rows
 NINE_TENTHS = 9 * EPOCHS // 10
 MAIN_LIMIT, FURTHER_LIMIT = 0.02, 0.03
-SLOWER = 300  # than the fast side, which must get far ahead within seconds
+SLOWER = 20  # the factor of the slow side's steps during a cut
 SETTINGS = (
     f"peers.count={len(SITES)}",
     "rounds.deadline_s=0.5",  # a site that is alone waits so long in each round
@@ -50,16 +49,15 @@ def _listed(sites: tuple[str, ...]) -> Entry:
     return {"name": "listed", "peers": list(sites)}
 
 
-def _cut(fast: tuple[str, ...], first: int, slow_last: int, fast_last: int) -> tuple[Entry, ...]:
-    """Return a cut at the epoch `first`. The other sites slow down at `slow_last`, until the fast ones return."""
+def _cut(fast: tuple[str, ...], first: int, last: int) -> tuple[Entry, ...]:
+    """Return a cut from the epoch `first` until the `fast` sites reach `last`. The others are slower during it."""
     slow = tuple(site for site in SITES if site not in fast)
     slowed, usual = ({"name": "slow-down", "factor": factor, "who": _listed(slow)} for factor in (SLOWER, 1))
     return (
         {"at_epoch": first, "site": slow[0], "event": {"name": "partition", "who": _listed(fast)}},
-        {"at_epoch": slow_last, "site": slow[0], "event": slowed},
-        {"at_epoch": fast_last, "site": fast[0], "event": {"name": "heal"}},
-        {"at_epoch": fast_last, "site": fast[0], "event": usual},
-        {"at_epoch": slow_last + 1, "site": slow[0], "event": usual},  # the cut may have ended before they slowed down
+        {"at_epoch": first, "site": slow[0], "event": slowed},
+        {"at_epoch": last, "site": fast[0], "event": {"name": "heal"}},
+        {"at_epoch": last, "site": fast[0], "event": usual},
     )
 
 
@@ -70,13 +68,13 @@ def _stopped(sites: tuple[str, ...]) -> tuple[Entry, ...]:
 
 EVENTS: dict[str, tuple[Entry, ...]] = {
     "none": (),
-    "fast-site": _cut(SMALL, 3, 8, 25),
-    "finishes-alone": _cut(SMALL, 3, 10, EPOCHS),
-    "halves": _cut(SITES[2:], 3, 8, 25),
+    "fast-site": _cut(SMALL, 3, 25),
+    "finishes-alone": _cut(SMALL, 3, EPOCHS),
+    "halves": _cut(SITES[2:], 3, 25),
     "stopped": _stopped(LARGE),
     "small-site-stopped": _stopped(SMALL),
     "late-join": ({"at_epoch": NINE_TENTHS, "event": {"name": "join", "who": _listed(LARGE)}},),
-    "two-cuts": (*_cut(SITES[2:], 3, 6, 15), *_cut(SITES[1::2], 16, 18, 28)),
+    "two-cuts": (*_cut(SITES[2:], 3, 15), *_cut(SITES[1::2], 16, 28)),
 }
 
 
@@ -127,10 +125,7 @@ def main() -> None:
     parser.add_argument("--fashion", type=Path, required=True, help="folder with the files of Fashion-MNIST")
     parser.add_argument("--logs", type=Path, default=Path("runs/reunions"), help="gets the report of each run")
     given = parser.parse_args()
-    named = {"/".join(map(str, run)): run for run in all_runs()}
-    chosen = {title: run for pattern in given.runs for title, run in named.items() if fnmatch(title, pattern)}
-    if not chosen:
-        parser.error("no run has such a name; try adam/halves/101")
+    chosen = chosen_runs(all_runs(), given.runs, parser)
     torch.set_num_threads(1)
     print(HEAD)
     missed = {}
