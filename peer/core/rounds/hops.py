@@ -93,7 +93,7 @@ class HopCore(ExchangeCore):
         self._site = site
         self._meter = meter
         self._passed_over: PeerId | None = None
-        self._catch_up: CatchUp | None = None  # for which the present gathering has begun
+        self._catch_up: CatchUp | None = None  # that the present gathering serves
         self._served_in = -1  # the last gossip step whose local sum was offered to another member
         self._informed: set[PeerId] = set()  # the linked peers that get reports of work
         self._sums = LocalSums()

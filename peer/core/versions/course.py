@@ -47,7 +47,7 @@ class Course(msgspec.Struct, frozen=True, array_like=True):
 
     attempt: Annotated[Stamp, Source.PUBLIC] = b""  # as in `ScriptRun`
     call: Annotated[Call | None, Source.PUBLIC] = None  # that its position follows
-    declined: Annotated[Count, Source.PUBLIC] = 0  # the round of a call for which it could not go back
+    declined: Annotated[Count, Source.PUBLIC] = 0  # the round of a call that it could not follow
     is_moving: Annotated[bool, Source.PUBLIC] = False  # it has yet to train at the position of `call`
     is_finished: Annotated[bool, Source.PUBLIC] = False  # it has its final model, and never trains again
     repeated_epochs: Annotated[Steps, Source.PUBLIC] = 0.0  # in all, because `repeats` has only the newest ones

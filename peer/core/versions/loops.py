@@ -53,7 +53,7 @@ class Loops:
         return {peer for peer in self.online if _round_of(self.course_of(peer).call) == _round_of(call)}
 
     def callers(self, call: Call) -> set[PeerId]:
-        """Return the sites that a call stands for."""
+        """Return the sites that a call names."""
         return {peer for peer in self.shares if mark_of(peer) in call.sites}
 
     @cached_property

@@ -20,7 +20,7 @@ class OutageWatch:
     """Turns the sites that each round lacks into outages. Sites are marks, with their shares of all rows."""
 
     def __init__(self) -> None:
-        self._since: dict[int, float] = {}  # the epoch from which each site lacks
+        self._since: dict[int, float] = {}  # the first epoch that has lacked each site
         self._of_minority: set[int] = set()  # the sites that have lacked while most rows did
 
     def noted(

@@ -100,7 +100,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Restart(Enum):
-    """The state from which a script starts again in order to go back."""
+    """The state that a script loads in order to go back."""
 
     NONE = "none"
     FROM_WAYPOINT = "waypoint"

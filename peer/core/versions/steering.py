@@ -48,7 +48,7 @@ class Steering:
 
     def __init__(self, saved: Course) -> None:
         self.course = saved
-        self.placed: Position | None = None  # until the script has reported that it is there
+        self.placed: Position | None = None  # until the script has reported that position
         self._last: LocalLoop | None = None
         self._must_compare = False  # the script may be behind, and no position of the others was known since
         self._catch_up: CatchUp | None = None  # for that comparison
@@ -79,7 +79,7 @@ class Steering:
         return self._directed(self._with_own(loops), call, loop, now)
 
     def awaited(self, loops: Loops, now: float) -> set[PeerId]:
-        """Return the sites for which the next round must wait."""
+        """Return the sites that the next round must wait for."""
         call, loops = self.course.call, self._with_own(loops)
         if call is None or self._called_at is None or self.course.is_moving or now > self._called_at + RESTART_S:
             return set()
@@ -254,9 +254,9 @@ def _placed(own: Position, loops: Loops, round: int, steps: float, line: Positio
 
 
 def _reachable(goal: Position, loop: LocalLoop) -> float | None:
-    """Return the steps at which a script can continue, if they are close to `goal`.
+    """Return the steps closest to `goal` that a script can reach, or None if they are too far from it.
 
-    It begins anew only for a goal near the start, because a skip leaves out lines such as `if epoch == 2`.
+    It restarts at step 0 only for a goal near the start, because a skip leaves out lines such as `if epoch == 2`.
     """
     length = max(goal.length, loop.steps)
     if loop.waypoint is not None and loop.waypoint <= goal.steps + max(FAR * length, NEAR_ROUNDS * goal.pace):

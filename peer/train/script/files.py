@@ -3,7 +3,7 @@
     state   the script's number of steps, optimizer and schedule; one entry for each process that has a shard
     end     how far the script has ended (`ScriptEndRecord`)
     encores an empty file, if a restarted script has failed before its first step (`Guidance.wants_encores`)
-    waypoint-N  an earlier `state` after N steps, to which the script can go back (`Directions`)
+    waypoint-N  an earlier `state` after N steps, which the script loads to go back (`Directions`)
     run     the name of this attempt, if an earlier one has trained the model (`peer.core.versions.runs`)
     layout  the names and shapes of the exchanged tensors, and the local buffers of losses, for `export`
 
