@@ -65,7 +65,8 @@ class Steering:
         if loops.starting & loops.online:
             self._saw_start_at = now
         call = self._leading_call(self._with_own(loops), now)
-        if self._must_compare and not self._is_settling(call):
+        has_new_number = self._catch_up is not None and self._catch_up.keeps_model and not self._is_returning
+        if self._must_compare and (has_new_number or not self._is_settling(call)):
             line = self._with_own(loops).line_of(call)
             if (own_call := self._own_call(loops, loop, line)) is not None:
                 held = _at_own_steps(loops, loop, line)
@@ -154,17 +155,21 @@ class Steering:
         """Follow another call than before, or none."""
         line = loops.line_of(call, is_settling=True)
         self._compares_until, self._stands_alone = loop.round + 1, False
-        if call is None or line is None or not loop.steps:
+        was_returning = self._is_returning
+        if call is None or line is None or not (loop.steps or was_returning):
             self._follow(call, None, loop, now)
             return
         own, round = _own_position(loops, loop, line), max(loop.round, line.round)
         goal = line.at(round).steps_for(own.pass_steps)
         placed = _placed(own, loops, round, goal, line)
-        steps, was_returning = _reachable(placed, loop), self._is_returning
-        if loop.steps - goal <= NEAR_ROUNDS * placed.pace:
+        is_near = loop.steps - goal <= NEAR_ROUNDS * placed.pace
+        if is_near and not was_returning:
             self._follow(call, None if own.has_ended else replace(placed, steps=max(goal, loop.steps)), loop, now)
-            self._repeated_for = call if was_returning else None
-        elif steps is not None and self._with_own(loops).can_go_back(loops.own_id, line, call.round):
+            return
+        steps = _reachable(placed, loop)
+        if is_near:
+            steps = max(goal, loop.steps or steps or 0)  # a script has no steps while it restarts
+        if steps is not None and (is_near or self._with_own(loops).can_go_back(loops.own_id, line, call.round)):
             last = self._withdraw_repeat().last if was_returning else loop.steps / own.epoch_steps
             self._follow(call, replace(placed, steps=steps), loop, now)
             self._repeated_for = call
@@ -173,7 +178,7 @@ class Steering:
             self.course = replace(self.course, declined=call.round)
 
     def _follow(self, call: Call | None, placed: Position | None, loop: LocalLoop, now: float) -> None:
-        self._num_returns = loop.num_returns
+        self._num_returns, self._repeated_for = loop.num_returns, None
         self.placed, self._called_at = placed, None if call is None else now
         self.course = replace(self.course, call=call, is_moving=True)
         self.course = replace(self.course, is_moving=call is not None and (loop.is_starting or self.is_outdated(loop)))

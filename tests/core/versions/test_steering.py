@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
+from peer.core.rounds.attendance import CatchUp
 from peer.core.versions.course import Course
 from peer.core.versions.position import Restart
 from peer.core.versions.steering import LocalLoop, Steering
@@ -37,15 +38,33 @@ def test_a_script_without_a_waypoint_declines():
     assert (steering.course.declined, steering.course.repeats) == (call.round, ())
 
 
-def test_two_calls_before_one_restart_count_as_one_repeat():
+def test_a_caller_that_takes_a_higher_round_calls_again():
+    steering, (loops, call) = Steering(Course()), called_by("de", sites="cde", has_kept=True)
+    behind = AT_EPOCH_80._replace(steps=200)
+    steering.directions(loops, behind, 0.0)
+    assert steering.course.call == call
+    later = behind._replace(round=ROUND + 13, catch_up=CatchUp(ROUND + 12, True, frozenset("d"), frozenset("c")))
+    steering.directions(loops, later, 1.0)
+    assert (steering.course.call, steering.placed.steps) == (replace(call, round=later.round), 200)
+
+
+@pytest.mark.parametrize(
+    ("loop", "restart"),
+    [
+        (AT_EPOCH_80, Restart.FROM_WAYPOINT),
+        (AT_EPOCH_80._replace(steps=0, num_returns=1, is_starting=True), Restart.NONE),
+    ],
+    ids=["before the restart", "during it"],
+)
+def test_two_calls_count_as_one_repeat(loop, restart):
     steering, (loops, call) = Steering(Course()), called_by("ab")
     steering.directions(loops, AT_EPOCH_80, 0.0)
-    later = replace(call, round=ROUND + 1)  # a site of that side has seen a higher round
+    later = replace(call, round=ROUND + 5)  # a site of that side has seen a higher round
     loops = dataclasses.replace(
         loops,
         courses={**loops.courses, "b": Course(call=later), "e": steering.course},
         positions={**loops.positions, "b": replace(BEHIND, round=later.round)},
     )
-    directions = steering.directions(loops, AT_EPOCH_80, 1.0)
-    assert (directions.restart, directions.retraces) == (Restart.FROM_WAYPOINT, True)
+    directions = steering.directions(loops, loop, 1.0)
+    assert (directions.restart, directions.retraces) == (restart, True)
     assert (steering.course.call, steering.course.repeated_epochs, len(steering.course.repeats)) == (later, 60, 1)
