@@ -15,8 +15,8 @@ from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
 from peer.core.rounds.attendance import Attendance
 from peer.core.versions.course import Course, Outage
-from peer.core.versions.loops import FIFTH, NEAR_ROUNDS, Loops, is_far
-from peer.core.versions.outages import OutageWatch, most_important
+from peer.core.versions.loops import FIFTH, NEAR_ROUNDS, Loops
+from peer.core.versions.outages import OutageWatch, is_past, most_important
 from peer.core.versions.position import Directions, Position
 from peer.core.versions.posts import mark_of
 from peer.core.versions.runs import are_in_one_run, run_of
@@ -191,19 +191,12 @@ class ScriptGuide:
             share = loops.shares.get(loops.own_id, 0.0)
             outages = most_important([*outages, Outage(mark_of(loops.own_id), share, max(0.0, epoch - skipped), epoch)])
         self._missed_epochs = own.missed_epochs
-        ended = {mark_of(peer): share for peer, share in loops.shares.items() if self._is_past(loops, peer, own)}
-        ended.pop(mark_of(loops.own_id), None)
+        has_lockstep = traits_of(self.swarm.protocol.name).is_asynchronous
+        past = {peer for peer, one in loops.positions.items() if is_past(one, own, has_lockstep=has_lockstep)}
+        ended = {mark_of(peer): loops.shares[peer] for peer in past & loops.shares.keys() - {loops.own_id}}
         least = NEAR_ROUNDS * own.pace / own.epoch_steps or 1.0
         outages = self._watch.noted(outages, self._marked(loops, lacking), ended, epoch, least)
         self.steering.course = replace(course, outages=outages)
-
-    def _is_past(self, loops: Loops, peer: PeerId, own: Position) -> bool:
-        """Return whether a site's loop has ended, or waits far ahead of this one (`peer.core.lockstep`)."""
-        other = loops.positions.get(peer)
-        if other is None:
-            return False
-        waits = traits_of(self.swarm.protocol.name).is_asynchronous and other.follows and other.follows_rows
-        return other.has_ended or (waits and is_far(other.steps_for(own.pass_steps) - own.steps, own))
 
     def _keeps_waypoint(self, loops: Loops, lacking: Set[PeerId] | None, now: float) -> bool | None:
         if not loops.most_repeats or lacking is None or self.steering.placed is not None:

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from peer.core.versions.course import MAX_OUTAGES, Outage
-from peer.core.versions.loops import FAR, FIFTH
+from peer.core.versions.loops import FAR, FIFTH, is_far
+from peer.core.versions.position import Position
 
 LAST_PART = 1 / 3  # of a run; the model forgets a site that has missed most of it
 MINORITY = 0.5 + 1e-9  # a side that lacks more of the rows is no witness, because the other side has trained on
@@ -49,6 +50,12 @@ class OutageWatch:
         lasting = {outage.site for outage in found if outage.last is None}
         new = (site for site, since in sorted(self._since.items()) if site not in lasting and epoch > since + least)
         return most_important([*found, *(Outage(site, lacking[site], self._since[site]) for site in new)])
+
+
+def is_past(other: Position, own: Position, *, has_lockstep: bool) -> bool:
+    """Return whether another loop has ended, or waits far ahead of the local one (`peer.core.lockstep`)."""
+    waits = has_lockstep and other.follows and other.follows_rows
+    return other.has_ended or (waits and is_far(other.steps_for(own.pass_steps) - own.steps, own))
 
 
 def most_important(outages: list[Outage]) -> tuple[Outage, ...]:

@@ -102,6 +102,19 @@ def test_model_older_than_max_age_is_left_out() -> None:
     assert [len(mix.slots) for mix in net["a"].mixes] == [1, 1, 0, 0]
 
 
+@pytest.mark.parametrize(("max_wait_s", "late"), [(1.0, {B}), (0.0, set())])
+def test_an_older_model_is_late_only_if_rounds_wait_for_all(max_wait_s, late) -> None:
+    net = Net("ab", deadline_s=1.0, max_wait_s=max_wait_s, weighs_sides=True)
+    net.train_all()
+    net.run()
+    assert not net["a"].core.attendance.late
+    net["a"].train(net.now)
+    net.run()
+    net.advance(10.0)
+    assert [len(mix.slots) for mix in net["a"].mixes] == [1, 1]
+    assert net["a"].core.attendance.late == late
+
+
 @pytest.mark.parametrize("comes", [True, False])
 def test_a_round_with_nothing_to_mix_waits_for_what_is_on_its_way(comes: bool) -> None:
     receiver, large = neighbour_of(A, deadline_s=5.0, max_model_bytes=10**9), manifest("a", size_bytes=10**6)

@@ -3,7 +3,8 @@
 import pytest
 
 from peer.core.versions.course import MAX_OUTAGES, Outage
-from peer.core.versions.outages import OutageWatch, has_harmed_end, most_important, spans_by_site
+from peer.core.versions.outages import OutageWatch, has_harmed_end, is_past, most_important, spans_by_site
+from tests.core.versions.test_loops import AHEAD, BEHIND
 
 
 def watched(absent_by_epoch, ended=None):
@@ -19,6 +20,12 @@ def test_an_outage_lasts_from_the_first_missed_round_until_the_return():
     assert watched(lost) == (Outage(1, 0.25, 3),)
     assert watched([*lost, {}]) == (Outage(1, 0.25, 3, 8),)
     assert watched([*lost, {}, *[{1: 0.25}] * 4]) == (Outage(1, 0.25, 3, 8), Outage(1, 0.25, 9))
+
+
+def test_a_loop_that_waits_far_ahead_is_past_the_local_epoch():
+    assert is_past(AHEAD, BEHIND, has_lockstep=True)
+    assert not is_past(AHEAD, BEHIND, has_lockstep=False), "it keeps training"
+    assert not is_past(BEHIND, BEHIND, has_lockstep=True)
 
 
 def test_a_short_gap_is_no_outage():
