@@ -18,6 +18,9 @@ data or members need no reset. The tolerance τ is the sites' mean of ½ / held-
 few rows cannot tell the two apart. On a complete graph all sites decide alike. The votes travel in the model's buffer
 `VOTES`.
 
+The two sides of a cut choose different `best` models, and no common model beats those on their own rows. So each side
+starts again from the mix that ends the cut.
+
 A model without that buffer can keep only m, at the rate clip(`WARM_UP`/k, 1/`method.mean_rounds`, 1). With unlike
 sites, z swings between their classes from round to round, and m does not.
 
@@ -84,6 +87,9 @@ class KeptModel(Stage):
 
     def after_round(self, st: Store, ctx: Ctx) -> None:
         if votes := _votes_in(ctx.space):
+            if _was_chosen_apart(st, ctx):
+                st["x"][:, votes] = 0.0
+                _begin_best(st)
             _keep_best(st, ctx, votes)
         elif self.features.running_mean:
             _keep_mean(st, self.features.running_mean.value)
@@ -104,6 +110,11 @@ def _begin_best(st: Store) -> None:
         st[name] = x_BD.new_zeros(len(x_BD), dtype=torch.int64)
     st[EXCESS] = x_BD.new_zeros(len(x_BD))
     st[HAS_WON] = x_BD.new_zeros(len(x_BD), dtype=torch.bool)
+
+
+def _was_chosen_apart(st: Store, ctx: Ctx) -> bool:
+    """Return whether sites return in this mix that have had no vote on `best`. Only a daemon reports that."""
+    return len(ctx.sites) == 1 and int(st[LOSING][0]) + EVERY < ctx.sites[0].rounds_apart
 
 
 def resume(st: Store) -> None:

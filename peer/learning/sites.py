@@ -163,6 +163,13 @@ class Sites:
         theirs, ours = (list(map(self.rows_of, side)) for side in (others - own_side, own_side))
         return lead_in_rows(self.rule, theirs, ours)
 
+    def share_of(self, sites: Set[PeerId]) -> float:
+        """Return how much some online members would count in a mix of all."""
+        members = sorted(self.others() | {self._node.membership.own_id})
+        weights = self.rule.mean_weights(map(self.rows_of, members)) if self.rule else ()
+        shares = dict(zip(members, weights or [1 / len(members)] * len(members), strict=True))
+        return math.fsum(shares.get(peer, 0.0) for peer in sites)
+
     def rows_of(self, peer: PeerId) -> int:
         """Return the size of a site that may be offline, or 0 if it is unknown."""
         state = self._node.state

@@ -11,9 +11,9 @@ from peer.config.disclosure import Disclosure
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
+from peer.core.rounds.returns import FIFTH
 from peer.core.sources import Source
 from peer.core.versions.history import is_history_due
-from peer.core.versions.loops import FIFTH
 from peer.learning.shell import LearningLoop
 from peer.status.site_figures import loss_of
 from peer.store.content_index import BEST_MODEL

@@ -14,8 +14,9 @@ from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
 from peer.core.rounds.attendance import Attendance
+from peer.core.rounds.returns import FIFTH
 from peer.core.versions.course import Course, Outage
-from peer.core.versions.loops import FIFTH, NEAR_ROUNDS, Loops
+from peer.core.versions.loops import NEAR_ROUNDS, Loops
 from peer.core.versions.outages import OutageWatch, is_past, most_important
 from peer.core.versions.position import Directions, Position
 from peer.core.versions.posts import mark_of

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from peer.core.messages import PeerId
+from peer.core.rounds.returns import FIFTH
 from peer.core.versions.course import Call, Course
 from peer.core.versions.position import COMMON_PASS, Position, swarm_position
 from peer.core.versions.posts import mark_of
 
-FIFTH = 0.2 - 1e-9  # of all rows; five equal sites must each have it, in spite of rounding
 HALF = 0.5 - 1e-9
 NEAR_ROUNDS = 2  # no script restarts for so few
 FAR = 0.1  # of a run; a site that lacks fewer steps skips them

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from peer.core.rounds.returns import FIFTH
 from peer.core.versions.course import MAX_OUTAGES, Outage
-from peer.core.versions.loops import FAR, FIFTH, is_far
+from peer.core.versions.loops import FAR, is_far
 from peer.core.versions.position import Position
 
 LAST_PART = 1 / 3  # of a run; the model forgets a site that has missed most of it

@@ -19,8 +19,9 @@ from msgspec.structs import replace
 
 from peer.core.messages import PeerId
 from peer.core.rounds.attendance import CatchUp
+from peer.core.rounds.returns import FIFTH
 from peer.core.versions.course import MAX_CALLERS, MAX_REPEATS, Call, Course, Repeat
-from peer.core.versions.loops import FAR, FIFTH, NEAR_ROUNDS, Loops, is_far
+from peer.core.versions.loops import FAR, NEAR_ROUNDS, Loops, is_far
 from peer.core.versions.position import MAX_STEPS, Directions, Position, Restart
 from peer.core.versions.posts import mark_of
 

@@ -35,6 +35,7 @@ from peer.core.progress import ProgressMonitor
 from peer.core.rounds.attendance import Attendance
 from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import Phase
+from peer.core.rounds.returns import Returns
 from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import RoundReady
 from peer.learning.protocols.round_exchange import RoundExchange
@@ -93,6 +94,7 @@ class RoundLearning:
         self._parts = parts
         self._options = options
         self._readiness = Readiness(node, supervisor, self._note_restart)
+        self._returns = Returns(sites.share_of)
         self._time = RoundTime()  # of the current gossip step
         self._is_saved = False  # the current gossip step has written a checkpoint
 
@@ -249,7 +251,9 @@ class RoundLearning:
         trained = self.progress.trained
         if trained is not None and trained.samples is not None:  # the sizes change from round to round
             site = self.sites.in_round(trained.samples, {slot.peer: slot.manifest.samples for slot in ready.slots})
-        site = msgspec.structs.replace(site, has_return=self.sites.has_return(self.round))
+        mates = exchange.core.attendance.mates
+        rounds_apart = 0 if ready.has_more_hops else self._returns.note_mix(mates, self.sites.others())
+        site = msgspec.structs.replace(site, has_return=self.sites.has_return(self.round), rounds_apart=rounds_apart)
         mix = requests.Mix(
             ready.gossip_step, ready.next_gossip_step, degree, slots, site, ready.has_more_hops, ready.keeps_model
         )

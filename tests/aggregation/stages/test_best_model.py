@@ -6,6 +6,7 @@ import torch
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
+from aggregation.sites import Weighting
 from aggregation.stages import best_model
 from aggregation.stages.best_model import EVERY, PATIENCE, VOTES
 from aggregation.store import ITERATE, Store
@@ -31,17 +32,27 @@ class Sites:
         losses = (models[:, :, 0] - self.optima[:, None]).square().double()
         return torch.cat([losses, losses.new_full((len(losses), 1), self.rows)], dim=1)
 
-    def run(self, rounds, drift=0.01):
+    def run(self, rounds, drift=0.01, sites=()):
         count = len(self.optima)
         for t in range(self.round, self.round + rounds):
             STAGE.before_steps(self.st)
             self.st["x"][:, 0] += drift
             self.st["x"] = (self.weights @ self.st["x"]).repeat(count, 1)
             ts, rng = torch.full((count,), t), rows_rng(1, "test", range(count), [t] * count)
-            STAGE.after_round(self.st, Ctx(t=ts, now=ts, lr=ts, neighbours=ts, space=SPACE, rng=rng, eval=self))
+            ctx = Ctx(t=ts, now=ts, lr=ts, neighbours=ts, space=SPACE, rng=rng, eval=self, sites=sites)
+            STAGE.after_round(self.st, ctx)
             self.farthest = max(self.farthest, float(self.st[ITERATE][0, 0]))
         self.round += rounds
         return self.st["x"][:, 0].tolist()
+
+
+@pytest.mark.parametrize(("rounds_apart", "is_dropped"), [(100, True), (10, False)])
+def test_a_best_model_is_dropped_if_the_sites_that_return_have_had_no_vote_on_it(rounds_apart, is_dropped):
+    site = Sites([0.5], [1.0])
+    (best,) = site.run(90)
+    assert best == pytest.approx(0.5, abs=0.03)
+    (kept,) = site.run(1, drift=5.0, sites=(Weighting(rounds_apart=rounds_apart),))
+    assert kept == (float(site.st[ITERATE][0, 0]) if is_dropped else best)
 
 
 def test_all_sites_keep_the_model_with_the_least_weighted_loss():
