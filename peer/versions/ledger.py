@@ -13,7 +13,7 @@ import msgspec
 from peer.config.peer_file import PeerFile
 from peer.core.messages import Count, PeerId, decoded_in_threads
 from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Version, VersionLog
-from peer.core.versions.outages import has_harmed_end
+from peer.core.versions.outages import are_harmful
 from peer.core.versions.posts import mark_of
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
@@ -183,7 +183,7 @@ class SavedVersions:
         outages = outage_note(courses, length, _names_by_mark(version))
         notes = flaw_notes(flaws, had_outage=bool(outages))
         is_poor = self.flaw(version) or notes != flaw_notes(flaws)
-        is_cause = is_poor or has_harmed_end((outage for course in courses for outage in course.outages), length)
+        is_cause = is_poor or are_harmful((outage for course in courses for outage in course.outages), length)
         return (*notes, outages) if outages and is_cause else notes
 
     def notes_on_bans(self, version: Version) -> list[str]:

@@ -79,13 +79,17 @@ def spans_by_site(outages: Iterable[Outage], length: float) -> dict[int, list[Sp
     return {site: spans for site, spans in found.items() if _covered(spans, 0.0) > FAR * length}
 
 
-def has_harmed_end(outages: Iterable[Outage], length: float) -> bool:
-    """Return whether a fifth of the rows has missed most of the run's last third."""
+def are_harmful(outages: Iterable[Outage], length: float) -> bool:
+    """Return whether a fifth of the rows has missed most of the run, or most of its last third."""
     outages = list(outages)
     shares = {outage.site: outage.share for outage in outages}
-    start = (1 - LAST_PART) * length
-    spans = spans_by_site(outages, length)
-    return math.fsum(shares[site] for site in spans if 2 * _covered(spans[site], start) > length - start) >= FIFTH
+    starts = 0.0, (1 - LAST_PART) * length
+    missing = (
+        site
+        for site, spans in spans_by_site(outages, length).items()
+        if any(2 * _covered(spans, start) > length - start for start in starts)
+    )
+    return math.fsum(shares[site] for site in missing) >= FIFTH
 
 
 def _covered(spans: Iterable[Span], start: float) -> float:

@@ -1,9 +1,9 @@
-"""The epochs in which a model has lacked a site, and whether they have harmed the end of the run."""
+"""The epochs in which a model has lacked a site, and whether they have harmed the run."""
 
 import pytest
 
 from peer.core.versions.course import MAX_OUTAGES, Outage
-from peer.core.versions.outages import OutageWatch, has_harmed_end, is_past, most_important, spans_by_site
+from peer.core.versions.outages import OutageWatch, are_harmful, is_past, most_important, spans_by_site
 from tests.core.versions.test_loops import AHEAD, BEHIND
 
 
@@ -61,8 +61,9 @@ def test_reports_are_joined_and_a_tenth_of_the_run_is_ignored():
         ([Outage(1, 0.19, 0)], False),
         ([Outage(1, 0.1, 0), Outage(2, 0.1, 0)], True),
         ([Outage(1, 0.1, 0), Outage(1, 0.1, 1)], False),
-        ([Outage(1, 0.5, 0, 24)], False),
+        ([Outage(1, 0.5, 10, 24)], False),
+        ([Outage(1, 0.5, 4, 22)], True),
     ],
 )
-def test_the_end_is_harmed_if_a_fifth_has_missed_most_of_the_last_third(outages, is_harmed):
-    assert has_harmed_end(outages, 30) == is_harmed
+def test_outages_harm_if_a_fifth_has_missed_most_of_the_run_or_of_its_last_third(outages, is_harmed):
+    assert are_harmful(outages, 30) == is_harmed
