@@ -174,7 +174,7 @@ class SavedVersions:
         return notes + self.notes_on_bans(version) + (self._notes_on_newer(version) if version == self.current else [])
 
     def _script_notes(self, version: Version) -> tuple[str, ...]:
-        """Name the outages if they can explain a poor result, or have hit the end of the run."""
+        """Name the outages if they can explain a poor result, or have harmed the run."""
         figures = self.figures(version)
         sites = [one for one in version.contributors if one.peer in figures]
         flaws = [(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites]
