@@ -54,7 +54,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     max_momentum: float = 1.0  # with more, a round would move the model further than the steps of all sites together
     has_veto: bool = False  # a member's script rules out the momentum
     has_return: bool = False  # a site is back after an outage, and momentum would repeat its large first change
-    rounds_apart: int = 0  # above 0: a fifth of the rows returns in this mix, after so many rounds
+    rounds_apart: int = 0  # the rounds without a fifth of the rows, if those return in this mix
     others_rate: float | None = None  # the learning rate of the other sites' scripts, if they report it
     pacing: Pacing = Pacing()
 
