@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from peer.status.device import Notice
 from peer.status.failures import Activity, Failure
@@ -28,6 +29,7 @@ class Notices:
     """
 
     def __init__(self, wall_s: Callable[[], float] = time.time) -> None:
+        self.remedies: Mapping[str, str] = {}  # by topic; they replace `do` while a notice has another cause
         self._wall_s = wall_s
         self._lock = threading.Lock()
         self._notices: dict[str, Notice] = {}
@@ -48,7 +50,7 @@ class Notices:
             self._notices[topic] = Notice(
                 topic=topic, says=says, do=do, since_s=self._wall_s(), is_blocking=is_blocking
             )
-        log.warning("notice", topic=topic, says=says, do=do)
+        log.warning("notice", topic=topic, says=says, do=self.remedies.get(topic, do))
 
     def end(self, topic: str) -> None:
         """Remove the notice of `topic`, if there is one."""
@@ -85,7 +87,7 @@ class Notices:
                 self._quarantined.pop(topic, None)
                 self.end(topic)
         with self._lock:
-            return tuple(self._notices.values())
+            return tuple(replace(one, do=self.remedies.get(one.topic, one.do)) for one in self._notices.values())
 
     def find_quarantined(self, folder: Path) -> None:
         """Add a notice for each damaged file that an earlier run has set aside in `folder`."""

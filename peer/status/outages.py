@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from peer.core.versions.course import Course
+from peer.core.versions.course import Course, Outage
 from peer.core.versions.outages import spans_by_site
 from peer.quoting import listed
 
 UNKNOWN = "a lost site"
 NEW_RUN = "To train again with all sites, stop them, and start each with `murmuration run DIR --new-run -- COMMAND`."
+MORE_ROUNDS = "To train again, bring all sites online. A founder then adds rounds: `murmuration swarm set {} NUMBER`."
 
 
 def repeat_notes(courses: Mapping[str, Course], names: Mapping[int, str]) -> list[str]:
@@ -25,15 +26,23 @@ def repeat_notes(courses: Mapping[str, Course], names: Mapping[int, str]) -> lis
     ]
 
 
-def outage_note(courses: Iterable[Course], length: float, names: Mapping[int, str]) -> str:
+def outage_note(outages: Iterable[Outage], length: float, names: Mapping[int, str]) -> str:
     """Return the sentences about the long outages in a run of `length` epochs, or ""."""
-    outages = [outage for course in courses for outage in course.outages]
     sites: dict[str, list[str]] = {}
     for site, spans in spans_by_site(outages, length).items():
         epochs = listed([f"{_epoch(first)} to {_epoch(last)}" for first, last in spans])
         sites.setdefault(epochs, []).append(names.get(site, UNKNOWN))
     parts = sorted(f"{listed(sorted(set(at)))} in the epochs {epochs}" for epochs, at in sites.items())
     return f"Of {_epoch(length)} epochs, training has lacked {'; '.join(parts)}. {NEW_RUN}" if parts else ""
+
+
+def missed_rounds_note(outages: Iterable[Outage], length: int, names: Mapping[int, str], *, is_last: bool) -> str:
+    """Return the same for the `length` rounds before a task's version. `is_last`: `rounds.total` has ended them."""
+    spans = spans_by_site(outages, length)
+    missed = {site: sum(last - first for first, last in spans[site]) for site in spans}
+    parts = sorted(f"{names.get(site, UNKNOWN)} in {rounds:.0f}" for site, rounds in missed.items())
+    remedy = MORE_ROUNDS.format("rounds.total" if is_last else "rounds.version_patience")
+    return f"Training has lacked {listed(parts)} of the last {length} rounds. {remedy}" if parts else ""
 
 
 def _epoch(number: float) -> str:

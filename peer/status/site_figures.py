@@ -128,8 +128,9 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     is_far_worse: Annotated[bool, Source.LOCAL_MODEL] = False  # than the site's last model, before or after mixing
     script_flaw: Annotated[Word, Source.LOCAL_MODEL] = ""  # a key of `SCRIPT_FLAWS`
     missed_epochs: Annotated[float, Source.PUBLIC] = 0.0  # that its script has skipped in this run
-    course: Annotated[Course | None, Source.SIZE] = None  # of its script, if that has had outages or repeats
-    epochs: Annotated[Steps, Source.PUBLIC] = 0.0  # the length of that run
+    course: Annotated[Course | None, Source.SIZE] = None  # of its training, if that has had outages or repeats
+    epochs: Annotated[Steps, Source.PUBLIC] = 0.0  # the length of a script's run
+    rounds: Annotated[Count, Source.PUBLIC] = 0  # of another task since the last version; its `course` counts these
 
     @property
     def main(self) -> SetFigures | None:

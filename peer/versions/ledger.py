@@ -18,7 +18,7 @@ from peer.core.versions.posts import mark_of
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
-from peer.status.outages import outage_note, repeat_notes
+from peer.status.outages import missed_rounds_note, outage_note, repeat_notes
 from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import (
     MISSING_IDEAS,
@@ -178,13 +178,17 @@ class SavedVersions:
         figures = self.figures(version)
         sites = [one for one in version.contributors if one.peer in figures]
         flaws = [(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites]
-        courses = [one.course for one in figures.values() if one.course]
-        length = median_high([one.epochs for one in figures.values() if one.course] or [0.0])
-        outages = outage_note(courses, length, _names_by_mark(version))
-        notes = flaw_notes(flaws, had_outage=bool(outages))
+        outages = [outage for one in figures.values() if one.course for outage in one.course.outages]
+        epochs = median_high([one.epochs for one in figures.values() if one.course] or [0.0])
+        rounds = median_high([one.rounds for one in figures.values() if one.course] or [0])
+        names = _names_by_mark(version)
+        if rounds:
+            remark = missed_rounds_note(outages, rounds, names, is_last=version.is_last_round)
+        else:
+            remark = outage_note(outages, epochs, names)
+        notes = flaw_notes(flaws, had_outage=bool(remark))
         is_poor = self.flaw(version) or notes != flaw_notes(flaws)
-        is_cause = is_poor or are_harmful((outage for course in courses for outage in course.outages), length)
-        return (*notes, outages) if outages and is_cause else notes
+        return (*notes, remark) if remark and (is_poor or are_harmful(outages, rounds or epochs)) else notes
 
     def notes_on_bans(self, version: Version) -> list[str]:
         """Name the banned members that have taught a version, and the bans that no version has followed yet."""

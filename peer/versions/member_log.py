@@ -1,14 +1,16 @@
-"""Records joins, outages and new data in the ledger, for the learning curve of the report."""
+"""Records joins, outages and new data in the ledger, for the report's learning curve and for versions."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import trio
 
 from peer.core.messages import PeerId
-from peer.core.versions.posts import SiteState
+from peer.core.versions.course import Outage
+from peer.core.versions.outages import OutageWatch
+from peer.core.versions.posts import SiteState, mark_of
 from peer.core.versions.survey import Survey
 from peer.learning.absences import MIN_MISSED, Absence, Absences
 from peer.versions.files import VersionFiles
@@ -81,6 +83,21 @@ class MemberLog:
             return "restart"
         before = self._data.get(peer, site)
         return "new data" if before.data != site.data and before.objections == site.objections else None
+
+
+def outages_in(events: Sequence[MemberEvent], shares: Mapping[PeerId, float], rounds: range) -> tuple[Outage, ...]:
+    """Return the outages of the sites with `shares` in these `rounds`, counted from the first one."""
+    watch = OutageWatch()
+    outages: tuple[Outage, ...] = ()
+    absent: dict[int, float] = {}
+    for event in sorted(events, key=lambda event: event.round):
+        if event.peer in shares:
+            at, site = min(max(0, event.round - rounds.start), len(rounds)), mark_of(event.peer)
+            outages = watch.noted(outages, absent, {}, at, MIN_MISSED)
+            absent.pop(site, None)
+            absent |= {site: shares[event.peer]} if event.kind == "offline" else {}
+            outages = watch.noted(outages, absent, {}, at, MIN_MISSED)
+    return watch.noted(outages, absent, {}, len(rounds), MIN_MISSED)
 
 
 def _without_early_returns(events: Sequence[MemberEvent], absences: Absences) -> list[MemberEvent]:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
+from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import SwarmFile, canonical
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import WeightLossCause
@@ -47,6 +48,7 @@ from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import figures_in
+from peer.versions.member_log import outages_in
 from peer.versions.posts import (
     APPROVAL,
     CANDIDATES,
@@ -278,13 +280,22 @@ class VersionMerge:
             raise InvalidModelError("a candidate does not fit this device's model, so it is not evaluated")
 
     def _with_course(self, figures: SiteFigures) -> SiteFigures:
-        """Add the outages and repeats of the local script."""
+        """Add the outages and repeats of the local script, or the outages in the ledger."""
+        if self._swarm.task.name != SCRIPT_TASK:
+            return self._with_outages(figures)
         course, position = self._board.own.course, self._board.own.position
         if course is None or position is None or course.attempt != position.attempt:
             return figures
         epochs = position.at(self._learning.round).steps / position.epoch_steps
         shown = Course(repeats=course.repeats, outages=course.outages)
         return replace(figures, course=shown, epochs=epochs) if shown != Course() else figures
+
+    def _with_outages(self, figures: SiteFigures) -> SiteFigures:
+        survey = self._board.survey()
+        rounds = range(max((one.round for one in survey.log.versions.values()), default=0), self._learning.round)
+        if outages := outages_in(self._files.ledger.events, survey.weights(survey.sites), rounds):
+            return self._board.policy.redact(replace(figures, course=Course(outages=outages), rounds=len(rounds)))
+        return figures
 
     async def _keep_open(self, choice: OpenChoice | None) -> dict[str, OpenChoice]:
         """Keep the fetched candidates for lost sites, and return the post about them."""

@@ -6,15 +6,19 @@ import trio
 
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
+from peer.core.rounds.influence import WeightLossCause
 from peer.core.sources import Source
 from peer.core.versions.course import Course
+from peer.core.versions.outages import interruptions
 from peer.core.versions.position import Directions, Position
 from peer.core.versions.posts import mark_of
 from peer.learning.shell import LearningLoop
+from peer.monitoring.weight_notices import TOPICS
 from peer.node.node import Node
 from peer.quoting import short_id
-from peer.status.outages import repeat_notes
+from peer.status.outages import outage_note, repeat_notes
 from peer.status.waiting import Waiting
+from peer.train.client.notices import FAR_WORSE
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.course import ScriptGuide, courses_in_run, positions_in_run
 from peer.versions.posts import COURSE, LOOK_S, POSITION, PostBoard
@@ -74,6 +78,19 @@ class PositionRelay:
         }
         self._comparison.update(own, others, trio.current_time())
 
+    async def name_outages(self) -> None:
+        """Give the notices that an outage explains the remark on it, in place of their remedy."""
+        survey, own_id = self._board.survey(), self._board.own_id
+        own = self._guide.position if self._guide else None
+        epochs = own.steps / own.epoch_steps if own else 0.0
+        courses = courses_in_run(survey, own_id, has_versions=self._has_versions)
+        outages = [one for one in interruptions(courses, self._of_run()) if one.first < epochs]
+        lasting = [one for one in outages if one.site == mark_of(own_id) and one.last is None]
+        causes = {FAR_WORSE.name: outages, TOPICS[WeightLossCause.ENDED]: lasting}
+        names = self._names_by_mark() if outages else {}
+        notes = {topic: outage_note(found, epochs, names) for topic, found in causes.items()}
+        self._node.notices.remedies = {topic: note for topic, note in notes.items() if note}
+
     def missed_epochs(self) -> dict[PeerId, float]:
         """Return the members that have missed any epochs of this run."""
         return {peer: one.missed_epochs for peer, one in self._of_run().items() if one.missed_epochs}
@@ -83,7 +100,7 @@ class PositionRelay:
         survey = self._board.survey()
         courses = courses_in_run(survey, self._board.own_id, has_versions=self._has_versions)
         repeating = {self._name(peer): course for peer, course in courses.items() if course.repeats}
-        return repeat_notes(repeating, {mark_of(peer): self._name(peer) for peer in survey.posts}) if repeating else []
+        return repeat_notes(repeating, self._names_by_mark()) if repeating else []
 
     def _open_guide(self) -> ScriptGuide | None:
         """Return None while no script has joined. A changed script gets a new guide."""
@@ -113,6 +130,9 @@ class PositionRelay:
 
     def _of_run(self) -> dict[PeerId, Position]:
         return positions_in_run(self._board.survey(), self._board.own_id, has_versions=self._has_versions)
+
+    def _names_by_mark(self) -> dict[int, str]:
+        return {mark_of(peer): self._name(peer) for peer in self._board.survey().posts}
 
     def _name(self, peer: PeerId) -> str:
         return self._board.survey().name_of(peer) or short_id(peer)

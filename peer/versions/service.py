@@ -110,6 +110,7 @@ class VersionService:
             nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._position.compare_trained, self._board.changed, PUBLISHING)
+            nursery.start_soon(self._retries.repeat, self._position.name_outages, self._board.changed, PUBLISHING)
             nursery.start_soon(self._retries.repeat, self._compare_buffers, self._board.changed, PUBLISHING)
             await self._until_on()
             for step in (

@@ -5,9 +5,11 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from peer.core.versions.course import Outage
+from peer.core.versions.posts import mark_of
 from peer.learning.absences import Absences
-from peer.versions.ledger import Ledger
-from peer.versions.member_log import MemberLog
+from peer.versions.ledger import Ledger, MemberEvent
+from peer.versions.member_log import MemberLog, outages_in
 from peer.versions.report.plots import online_spans
 from tests.core.versions.test_planning import survey_of
 
@@ -64,3 +66,22 @@ async def test_an_outage_that_ends_between_two_mixes_of_a_round_is_recorded_once
         await log.note(survey_of({"A": "improving", "B": "improving"}), mix // 2, absences)
     events = [(event.round, event.kind) for event in files.ledger.events if event.peer == "B"]
     assert events == [(0, "joined"), (5, "offline"), (10, "online")]
+
+
+@pytest.mark.parametrize(
+    ("offline", "online", "outages"),
+    [
+        ({"B": 110}, {"B": 130}, [("B", 10, 30)]),
+        ({"B": 110}, {}, [("B", 10, None)]),
+        ({"B": 20}, {"B": 130}, [("B", 0, 30)]),
+        ({"B": 20}, {"B": 90}, []),  # before the last version
+        ({"banned": 110}, {}, []),
+        ({"B": 110, "C": 110}, {"B": 130, "C": 131}, [("B", 10, 30), ("C", 10, 31)]),
+        ({"B": 110, "C": 110, "D": 111}, {"B": 130, "C": 131, "D": 135}, []),  # this device was cut off
+    ],
+)
+def test_events_give_the_outages_since_the_last_version(offline, online, outages):
+    kinds = {"joined": dict.fromkeys("ABCD", 0), "offline": offline, "online": online}
+    events = [MemberEvent(0, round, peer, kind) for kind, rounds in kinds.items() for peer, round in rounds.items()]
+    found = outages_in(events, dict.fromkeys("ABCD", 0.25), range(100, 140))
+    assert set(found) == {Outage(mark_of(peer), 0.25, first, last) for peer, first, last in outages}

@@ -7,10 +7,12 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from peer.core.messages import PeerId
 from peer.core.rounds.returns import FIFTH
-from peer.core.versions.course import MAX_OUTAGES, Outage
+from peer.core.versions.course import MAX_OUTAGES, Course, Outage
 from peer.core.versions.loops import FAR, is_far
 from peer.core.versions.position import Position
+from peer.core.versions.posts import mark_of
 
 LAST_PART = 1 / 3  # of a run; the model forgets a site that has missed most of it
 MINORITY = 0.5 + 1e-9  # a side that lacks more of the rows is no witness, because the other side has trained on
@@ -57,6 +59,18 @@ def is_past(other: Position, own: Position, *, has_lockstep: bool) -> bool:
     """Return whether another loop has ended, or waits far ahead of the local one (`peer.core.lockstep`)."""
     waits = has_lockstep and other.follows and other.follows_rows
     return other.has_ended or (waits and is_far(other.steps_for(own.pass_steps) - own.steps, own))
+
+
+def interruptions(courses: Mapping[PeerId, Course], positions: Mapping[PeerId, Position]) -> list[Outage]:
+    """Return the members' outages, except those that begin at the end of a shorter loop."""
+    ends = {mark_of(peer): one for peer, one in positions.items() if one.has_ended}
+    return [
+        outage
+        for peer, line in positions.items()
+        for outage in courses.get(peer, Course()).outages
+        if outage.site not in ends
+        or is_far(ends[outage.site].steps_for(line.pass_steps) - outage.first * line.epoch_steps, line)
+    ]
 
 
 def most_important(outages: list[Outage]) -> tuple[Outage, ...]:

@@ -1,9 +1,11 @@
 """The epochs in which a model has lacked a site, and whether they have harmed the run."""
 
 import pytest
+from msgspec.structs import replace
 
-from peer.core.versions.course import MAX_OUTAGES, Outage
-from peer.core.versions.outages import OutageWatch, are_harmful, is_past, most_important, spans_by_site
+from peer.core.versions.course import MAX_OUTAGES, Course, Outage
+from peer.core.versions.outages import OutageWatch, are_harmful, interruptions, is_past, most_important, spans_by_site
+from peer.core.versions.posts import mark_of
 from tests.core.versions.test_loops import AHEAD, BEHIND
 
 
@@ -20,6 +22,21 @@ def test_an_outage_lasts_from_the_first_missed_round_until_the_return():
     assert watched(lost) == (Outage(1, 0.25, 3),)
     assert watched([*lost, {}]) == (Outage(1, 0.25, 3, 8),)
     assert watched([*lost, {}, *[{1: 0.25}] * 4]) == (Outage(1, 0.25, 3, 8), Outage(1, 0.25, 9))
+
+
+@pytest.mark.parametrize(
+    ("ended", "is_interruption"),
+    [
+        ({"steps": 1000.0}, True),
+        ({"steps": 400.0}, False),
+        ({"steps": 400.0, "pass_steps": 4, "epoch_steps": 4, "follows_rows": False}, False),
+    ],
+    ids=["finished alone", "fewer epochs", "shorter epochs"],
+)
+def test_the_end_of_a_shorter_loop_is_no_interruption(ended, is_interruption):
+    outage = Outage(mark_of("b"), 0.5, 41.0)
+    positions = {"a": AHEAD, "b": replace(AHEAD, has_ended=True, **ended)}
+    assert interruptions({"a": Course(outages=(outage,))}, positions) == [outage] * is_interruption
 
 
 def test_a_loop_that_waits_far_ahead_is_past_the_local_epoch():
