@@ -124,6 +124,11 @@ class Site(VersionedDevice):
     def missed_epochs(self):
         return EPOCHS - len(set(self.trained))
 
+    @property
+    def is_going_back(self):
+        course = self.versions and self.versions._board.own.course
+        return bool(course and course.repeats and course.is_moving)
+
     def main(self, process, clock):
         process.pause(LOADING_S)
         model = torch.nn.Linear(EPOCHS, len(self.plan.rows), bias=False)
@@ -185,7 +190,8 @@ def _cut(network, sites, hit, *, is_cut):
                 (network.cut if is_cut else network.mend)(one.name, other.name)
 
 
-async def _happen(event, sites, network):
+async def happen(event, sites):
+    network = sites[0].network
     hit = [sites[index] for index in event.sites]
     rest = [site for site in sites if site.index not in event.sites]
     await until(lambda: event.first <= max(site.epoch for site in rest) < event.last, sites)
@@ -199,7 +205,7 @@ async def _happen(event, sites, network):
         site.kill(0.0) if event.kind == "kill" else site.scope.cancel()
     if event.last == LOST:
         return
-    await until(lambda: max(site.epoch for site in sites) >= event.last, sites)
+    await until(lambda: max(site.epoch for site in sites if not site.is_off) >= event.last, sites)
     for site in sites:
         site.is_held, site.is_off = True, False
     if slow:
@@ -237,7 +243,7 @@ async def run(plan, folder, during=None):
             for site in sites:
                 nursery.start_soon(site.run)
             for event in plan.faults:
-                await _happen(event, sites, network)
+                await happen(event, sites)
             if during is not None:
                 await during(sites)
             await until(lambda: _has_one_version(survivors), sites)

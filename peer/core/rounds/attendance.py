@@ -122,7 +122,7 @@ class Attendance:
         mates = self._stopped_with(own_step, steps, others) if was_stopped else frozenset(self.mates)
         lead = self._lead(others, mates)
         if lead > 0 or (was_stopped and (lead == 0 or not mates)):
-            return CatchUp(latest, False, frozenset(self.mates), others)
+            return CatchUp(latest, False, mates, others)
         if self._config.total_rounds:
             self.left_out |= ahead - self.mates
             return None

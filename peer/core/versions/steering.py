@@ -6,7 +6,7 @@
     it is ahead of a call that is backed (`loops.py`) ▶ it goes back, or declines
 
 After a call, each site does one round, and then waits until all others have answered and restarted. The call has then
-*settled*.
+*settled*. They do not wait for a site that is offline. So a site compares itself again whenever it has skipped rounds.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Steering:
         self._catch_up: CatchUp | None = None  # for that comparison
         self._called_at: float | None = None  # while a call settles
         self._compares_until = -1  # a round
-        self._repeated_for: Call | None = None
+        self._repeated_for = _call_of_open_repeat(saved)
         self._num_returns = 0  # before the present call; no script goes back twice for one
         self._saw_start_at = -math.inf  # of another site
         self._stands_alone = False  # this site keeps its position, even if its call is not backed
@@ -66,15 +66,16 @@ class Steering:
         if loops.starting & loops.online:
             self._saw_start_at = now
         call = self._leading_call(self._with_own(loops), now)
-        has_new_number = self._catch_up is not None and self._catch_up.keeps_model and not self._is_returning
-        if self._must_compare and (has_new_number or not self._is_settling(call)):
+        if self._must_compare and (self._catch_up is not None or not self._is_settling(call)):
             line = self._with_own(loops).line_of(call)
-            if (own_call := self._own_call(loops, loop, line)) is not None:
-                held = _at_own_steps(loops, loop, line)
+            held, was_returning = self._held(loops, loop, line), self._is_returning
+            own_call = held and self._own_call(loops, held, loop.round, line)
+            if own_call is not None:
                 if line is not None and loop.round + NEAR_ROUNDS < line.round and not own_call.has_kept:
-                    return Directions(held)  # the device has yet to take the swarm's round
+                    return Directions(held, retraces=was_returning)  # the device has yet to take the swarm's round
                 call, self._stands_alone = own_call, own_call.has_kept
                 self._follow(call, held, loop, now)
+                self._repeated_for = call if was_returning else None
             self._must_compare = own_call is None and (line is None or loop.round + NEAR_ROUNDS < line.round)
         if call != self.course.call and not (call and call.round == self.course.declined):
             self._answer(call, loops, loop, now)
@@ -134,23 +135,31 @@ class Steering:
                 return call
         return None
 
-    def _own_call(self, loops: Loops, loop: LocalLoop, line: Position | None) -> Call | None:
-        """Return the call of a site that does not skip to `line`."""
-        catch_up, own = self._catch_up, loops.positions.get(loops.own_id)
-        if self.course.is_finished or (own is not None and own.has_ended) or (line or own) is None:
+    def _held(self, loops: Loops, loop: LocalLoop, line: Position | None) -> Position | None:
+        """Return the position of a loop that has steps left and skips none. A moving script is where it was placed."""
+        own = loops.positions.get(loops.own_id)
+        if self.course.is_finished or (line or own) is None:
             return None
+        if self.course.is_moving and self.placed is not None:
+            return _placed(self.placed, loops, loop.round, self.placed.steps, line)
+        if own is not None and own.has_ended:
+            return None
+        return _placed(_own_position(loops, loop, line), loops, loop.round, loop.steps, line)
+
+    def _own_call(self, loops: Loops, held: Position, round: int, line: Position | None) -> Call | None:
+        """Return the call of a site that stays at `held` in `round`, and does not skip to `line`."""
+        catch_up = self._catch_up
         sites = {loops.own_id, *((catch_up and catch_up.mates) or ())}
-        held = _at_own_steps(loops, loop, line)
-        goal = None if line is None else line.at(max(loop.round, line.round))
+        goal = None if line is None else line.at(max(round, line.round))
         lag = math.inf if goal is None else goal.steps - held.steps_for(goal.pass_steps)
-        if catch_up is not None and catch_up.keeps_model:
-            return _call(loop.round, sites, has_kept=True) if goal is None or lag > goal.pace / 2 else None
+        if catch_up is not None and catch_up.keeps_model and not self._is_returning:
+            return _call(round, sites, has_kept=True) if goal is None or lag > goal.pace / 2 else None
         if goal is None or not is_far(lag, goal) or (catch_up is not None and catch_up.mates is None):
             return None
         waiting = (call for call in loops.calls if not (call.has_kept or loops.is_backed(call)))
         sites = sites.union(*(loops.followers(call) for call in waiting))
         may_join = sites | (loops.starting & loops.online) if loops.share_of(sites) < FIFTH else sites
-        return _call(loop.round, sites) if loops.would_go_back(may_join, held, loop.round) else None
+        return _call(round, sites) if loops.would_go_back(may_join, held, round) else None
 
     def _answer(self, call: Call | None, loops: Loops, loop: LocalLoop, now: float) -> None:
         """Follow another call than before, or none."""
@@ -234,6 +243,12 @@ def _call(round: int, sites: set[PeerId], *, has_kept: bool = False) -> Call:
     return Call(max(1, round), frozenset(sorted(map(mark_of, sites))[:MAX_CALLERS]), has_kept)
 
 
+def _call_of_open_repeat(saved: Course) -> Call | None:
+    """Return the call that the script was going back for when the daemon stopped."""
+    is_open = saved.is_moving and saved.call and saved.repeats and saved.repeats[-1].sites == saved.call.sites
+    return saved.call if is_open else None
+
+
 def _own_position(loops: Loops, loop: LocalLoop, line: Position | None) -> Position:
     """Return the local post. A script without one borrows the shape of `line`."""
     if (own := loops.positions.get(loops.own_id)) is not None:
@@ -244,10 +259,6 @@ def _own_position(loops: Loops, loop: LocalLoop, line: Position | None) -> Posit
     epoch_steps = pass_steps if line.has_whole_passes else line.epoch_steps
     sized = replace(line, pass_steps=pass_steps, epoch_steps=epoch_steps, length=min(line.length * scale, MAX_STEPS))
     return replace(sized, pace=0.0, missed_epochs=0.0, has_ended=False, trained=None)
-
-
-def _at_own_steps(loops: Loops, loop: LocalLoop, line: Position | None) -> Position:
-    return _placed(_own_position(loops, loop, line), loops, loop.round, loop.steps, line)
 
 
 def _placed(own: Position, loops: Loops, round: int, steps: float, line: Position | None = None) -> Position:

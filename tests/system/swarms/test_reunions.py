@@ -50,6 +50,24 @@ def test_the_swarm_goes_back_after_each_of_two_stops():
     assert NEW_RUN not in result.status
 
 
+@pytest.mark.parametrize(
+    ("rows", "event", "after_s"),
+    [(TWO, Event("stop", (1,), 0, 18), 0.0), (TWO * 2, Event("kill", (2, 3), 0, EPOCHS), 2.0)],
+    ids=["before the script has ended", "two sites while their scripts load"],
+)
+def test_a_daemon_that_stops_while_its_script_goes_back_still_repeats_the_epochs(rows, event, after_s):
+    async def interrupt(sites):
+        await script_worlds.until(lambda: sites[-1].is_going_back, sites)
+        await trio.sleep(after_s)
+        sites[-1].trained.clear()
+        await script_worlds.happen(event, sites)
+
+    result = played(plan_of(1, rows, [Event("cut", event.sites, 3, 18)]), interrupt)
+    assert set(result.sites[-1].trained) >= set(range(9, EPOCHS))
+    assert "Missed epochs" not in result.status
+    assert NEW_RUN not in result.status
+
+
 @pytest.mark.parametrize("repeats", [0.0, 0.5])
 def test_a_swarm_repeats_no_more_than_its_bound_and_then_names_the_outage(repeats):
     result = played(plan_of(1, TWO, [Event("stop", (1,), 3, 18)], rounds__repeats=repeats))
