@@ -20,6 +20,7 @@ from topology.traits import Trait
 # B nodes, K slots, D and W entries of the model, S parts
 
 MASS = "push-sum.p"
+STABLE_WEIGHT = 0.5  # several steps can reach their optimum, and over twice that way ends further from it than it began
 
 
 class PushSum(Algorithm, Component):
@@ -37,7 +38,8 @@ class PushSum(Algorithm, Component):
     and all x tend to Σ z / n. So shares that did not arrive are refunded to the sender. Without refunds Σ p would
     decay, and the mean would drift. The rule of channel z must be `linear`, because a robust rule creates and destroys
     mass. The swarm's weights are not used. A node that receives nothing keeps x. A local step moves x by Δ/p, so a peer
-    that sends more than it receives takes larger steps.
+    that sends more than it receives takes larger steps. The paper has one step in a round. Several steps move x by at
+    most 2Δ, because more can diverge. So the steps of a node with p < 1/2 then count less in the mean.
     Channels: z [B, D] and pw [B, 1], MASS. Cost: that of the rule, and one model per receiver.
     Source: [Assran, Loizou, Ballas & Rabbat 2019, Stochastic Gradient Push for Distributed Deep Learning];
     [Kempe, Dobra & Gehrke 2003, Gossip-Based Computation of Aggregate Information].
@@ -61,9 +63,10 @@ class PushSum(Algorithm, Component):
 
     def local_done(self, st: Store, x0: Tensor, H: Tensor, ctx: Ctx) -> None:
         """Apply the local steps to the mass z, which scales their effect on x by 1/p."""
-        x_BD = st["x"]
+        x_BD, p_B1 = st["x"], st[MASS]
+        p_B1 = p_B1.clamp_min(STABLE_WEIGHT).where(H[:, None].to(p_B1.device) > 1, p_B1)
         for span in ctx.space.trained:  # steps of running statistics must not be scaled
-            x_BD[:, span] = x0[:, span] + (x_BD[:, span] - x0[:, span]) / st[MASS]
+            x_BD[:, span] = x0[:, span] + (x_BD[:, span] - x0[:, span]) / p_B1
 
     def outbox(self, st: Store, ctx: Ctx, k_out: Tensor) -> dict[str, Tensor]:
         """Give away k of k + 1 shares, and return one share. x does not change."""

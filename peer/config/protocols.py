@@ -259,7 +259,7 @@ class Pushes:
         is_paced: bool = True
         """Whether a peer sends only one share for each that it receives or gets refunded, with a credit of two rounds.
         Not used if a sampler draws the receivers. true: somewhat less traffic. false: a peer that only sends may keep a
-        thousandth of its mass, so its steps count a thousandfold."""
+        thousandth of its mass, so a single step counts a thousandfold."""
         cancel_after_s: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 60.0
         """Seconds until an unconfirmed share is recalled. Larger: lost mass is missing for longer."""
 

@@ -144,6 +144,16 @@ def test_local_steps_count_alike_in_the_mean_whatever_the_weight():
     torch.testing.assert_close(mass(store)[0], z - 0.1 * g.sum(0))
 
 
+@pytest.mark.parametrize("weight", [1 / 4, 1 / 32])
+def test_rounds_of_several_steps_converge_with_a_small_weight(weight):
+    store = start(1)
+    store["push-sum.p"].fill_(weight)
+    first = store["x"].norm()
+    for _ in range(20):
+        METHOD.train(store, lambda x, h: (x.clone(), x.sum(1)), torch.tensor([10]), context(1))
+    assert store["x"].norm() < 1e-3 * first
+
+
 def test_channels_are_refunded_in_either_order():
     shares = {"z": torch.full((3, WIDTH), 0.3, dtype=torch.float64), "pw": torch.tensor([[0.2], [0.0], [0.1]]).double()}
     shares["z"][1] = 0.0
