@@ -9,7 +9,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from peer.core.rounds.gaps import Gaps, StepCounts
+from peer.core.rounds.gaps import Gaps
+from peer.core.rounds.step_counts import StepCounts
 from peer.core.versions.choice import best_candidate, contributors, version_entry
 from peer.core.versions.failures import REPEATED, FailedStarts, FailureCount, Withdrawal
 from peer.core.versions.log import Provisional, ProvisionalId, SignedEvaluation, Version, VersionLog
@@ -95,7 +96,7 @@ class World:
             self.round = 0 if len(survey.training) + given_up >= len(self.sites) else None
             return
         steps = {name: self.sites[name].steps for name in survey.training}
-        trainers = self.counts.trainers(steps.keys(), steps, is_first=not self.round)
+        trainers = self.counts.trainers(steps.keys(), self.round, steps)
         if self.gaps.note(trainers, survey.gone, ends_round=True):
             self.whole = WholeModel(self.log.epoch, b"data", self.round, WHOLE)
         self.round = min(ROUNDS, self.round + 1)

@@ -1,26 +1,10 @@
-"""Finds the sites whose steps are in a round, and the *gaps*: rounds that lack a site which has trained before."""
+"""Finds the *gaps*: rounds that lack a site which has trained before."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Set
 
 from peer.core.messages import PeerId
-
-
-class StepCounts:
-    """Learns from the steps in manifests whose loops have ended."""
-
-    def __init__(self) -> None:
-        self._steps: dict[PeerId, int] = {}
-        self._ended: set[PeerId] = set()
-
-    def trainers(self, present: Set[PeerId], steps: Mapping[PeerId, int], *, is_first: bool) -> Set[PeerId] | None:
-        """Return the `present` sites that train, or None if that is unknown. `steps` are those of new snapshots."""
-        is_known = is_first or steps.keys() <= self._steps.keys()
-        ended = {peer for peer, number in steps.items() if number == self._steps.get(peer, 0)}
-        self._ended = self._ended - steps.keys() | ended
-        self._steps |= steps
-        return present - self._ended if is_known else None
 
 
 class Gaps:

@@ -6,9 +6,9 @@ from collections.abc import Set
 
 from peer.core.messages import LocalRate, PeerId
 from peer.core.rounds.exchange import ExchangeCore
-from peer.core.rounds.gaps import StepCounts
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.snapshots import MixSlot, RoundReady
+from peer.core.rounds.step_counts import StepCounts
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import Gather
 from peer.learning.trainer_supervisor import LearningProgress
@@ -43,7 +43,7 @@ class Attendance:
         steps |= {slot.peer: slot.manifest.steps for slot in ready.slots if _is_of_round(slot, ready)}
         self._met |= steps.keys()
         present = exchange.sites.rows().keys() - _absent(core, ready)
-        trainers = self._counts.trainers(present, steps, is_first=not ready.gossip_step)
+        trainers = self._counts.trainers(present, ready.gossip_step, steps)
         if trainers is not None and exchange.sites.before_mix is not None:
             has_steps = not trainers.isdisjoint(self._met)  # distant sites only seem to train
             await exchange.sites.before_mix(trainers if has_steps else set(), not ready.has_more_hops)

@@ -16,13 +16,12 @@ If the model is sent in pieces, each piece needs these rounds.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 import structlog
 import trio
 
-from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.step_counts import StepCounts
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import Gate, Observer, RoundResult
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -35,14 +34,6 @@ WAIT_LOOK_S = 0.1  # between two checks whether the scripts that go back have st
 LOOK_S = 1.0  # between two checks whether the neighbours have changed
 
 log = structlog.get_logger()
-
-
-class _Seen(NamedTuple):
-    """A neighbour's newest snapshot. `trains` is None after its first one, also after an outage."""
-
-    round: int
-    steps: int
-    trains: bool | None
 
 
 class ScriptEnd(Observer):
@@ -71,7 +62,7 @@ class ScriptEnd(Observer):
         self._sees_all_steps = sees_all_steps
         self._all_steps = -1  # in the newest mix
         self._is_final = is_final
-        self._seen: dict[PeerId, _Seen] = {}
+        self._counts = StepCounts()
         self._last_step: int | None = None  # the last gossip step without local steps
         self._num_quiet = 0  # consecutive such gossip steps in which no neighbour trained
         self._is_done = False
@@ -139,21 +130,15 @@ class ScriptEnd(Observer):
 
     def has_ended_early(self) -> bool:
         """Return whether the newest round had no local steps, although a neighbour still trains."""
-        return self._last_step is not None and any(seen.trains for seen in self._seen.values())
+        return self._last_step is not None and self._counts.has_trainers
 
     def _note_neighbours(self, core: ExchangeCore) -> None:
         if not self._has_partners:
-            self._seen = {peer: seen for peer, seen in self._seen.items() if peer in core.neighbours}
+            self._counts.keep_only(core.neighbours)
         for peer in core.neighbours:
             if (manifest := core.last_checked(peer)) is not None:
-                round, steps = manifest.round // core.config.gossip_steps, manifest.steps
-                before = self._seen.get(peer)
-                if before is None or before.round != round:
-                    is_known = before is not None and round - before.round <= core.config.max_age_rounds + 1
-                    self._seen[peer] = _Seen(round, steps, steps != before.steps if before and is_known else None)
-
-    def _trains(self, peer: PeerId) -> bool | None:
-        return self._seen[peer].trains if peer in self._seen else None
+                round = manifest.round // core.config.gossip_steps
+                self._counts.note(peer, round, manifest.steps, max_gap=core.config.max_age_rounds + 1)
 
     def _note_agreement(self, core: ExchangeCore) -> None:
         progress = self._supervisor.progress
@@ -161,7 +146,7 @@ class ScriptEnd(Observer):
         if self._sees_all_steps:
             self._is_done = has_sent_all and not self._needs_last_round
             return
-        is_quiet = all(self._trains(peer) is False for peer in core.senders)
+        is_quiet = all(self._counts.trains(peer) is False for peer in core.senders)
         self._num_quiet = self._num_quiet + 1 if is_quiet else 0
         agrees = is_quiet and progress.mixed is not None and progress.mixed.disagreement < CONSENSUS_DISTANCE
         agrees = agrees and (has_sent_all or progress.num_pieces == 1)
@@ -173,6 +158,6 @@ class ScriptEnd(Observer):
             return core.is_awaited()
         if self._has_partners:
             return True
-        if training := [step for peer, step in newest.items() if self._trains(peer)]:
+        if training := [step for peer, step in newest.items() if self._counts.trains(peer)]:
             return max(training) >= core.gossip_step
         return all(step >= last_step for step in newest.values()) or max(newest.values()) >= core.gossip_step

@@ -2,7 +2,7 @@
 
 import pytest
 
-from peer.core.rounds.gaps import Gaps, StepCounts
+from peer.core.rounds.gaps import Gaps
 
 
 @pytest.mark.parametrize(
@@ -20,9 +20,3 @@ def test_a_model_is_kept_only_before_a_gap(rounds, kept, length):
     gaps = Gaps()
     assert [at for at, sites in enumerate(rounds) if gaps.note(set(sites), set(), ends_round=True)] == kept
     assert gaps.length == length
-
-
-def test_a_restarted_device_takes_no_ended_site_for_a_training_one():
-    counts = StepCounts()
-    assert counts.trainers(set("AB"), {"A": 90, "B": 40}, is_first=False) is None
-    assert counts.trainers(set("AB"), {"A": 99, "B": 40}, is_first=False) == {"A"}
