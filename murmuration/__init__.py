@@ -186,7 +186,7 @@ def all_gather(name: str, value: Any) -> list[Any]:
     return values.all_gather(name, value)
 
 
-def pooled_mean_std(name: str, x: Any) -> tuple[Any, Any]:
+def pooled_mean_std(name: str, x: Any, *, axis: int | tuple[int, ...] = 0) -> tuple[Any, Any]:
     """Return the mean and the standard deviation of each column of `x`, over the rows of all starting sites.
 
         mean, std = murmuration.pooled_mean_std("inputs", x)
@@ -195,12 +195,15 @@ def pooled_mean_std(name: str, x: Any) -> tuple[Any, Any]:
     `x` is a tensor, an array, a data frame or a list. Both results have its type, and the shape of one row. Integers
     give floats. Missing values are ignored, and a constant or empty column has the deviation 1.
 
+    `x` may also be an iterator or a `DataLoader` that yields such batches. `axis` has the axes of the mean, and must
+    include 0. Further ones get the length 1, so `axis=(0, 2, 3)` gives a scale for each channel of images.
+
     The site sends the count, mean and variance of each column. The result is fixed as in `all_gather`.
     """
     check_packages(FOR_TRAINING)
     from peer.train.script.pooling import moments
 
-    return moments.pooled_mean_std(name, x)
+    return moments.pooled_mean_std(name, x, axis)
 
 
 def pooled_categories(name: str, values: Iterable[Any]) -> list[Any]:

@@ -1,8 +1,11 @@
 """The types and the arithmetic of pooled values, and their export. A list of requests replaces the daemon."""
 
 import re
+import tracemalloc
 from collections import Counter
+from functools import partial
 
+import msgspec
 import numpy as np
 import pandas as pd
 import pytest
@@ -11,9 +14,9 @@ import torch
 from murmuration import MurmurationError, all_gather, pooled_categories, pooled_mean_std
 from peer.core.pooling.results import combined, input_stamp, next_result
 from peer.store.pooled import PoolRecord
-from peer.train.client.pool_socket import PoolAnswer
+from peer.train.client.pool_socket import POOL_VARIABLE, PoolAnswer
 from peer.train.export.pooled import write_pooled
-from peer.train.script.pooling import exchange
+from peer.train.script.pooling import columns, exchange
 from peer.train.team.running import run_user_file
 from tests.wording import mentions
 
@@ -23,6 +26,7 @@ ROWS = [[1.0, 0.1, np.nan], [np.nan, 0.1, np.nan], [5.0, 0.1, np.nan]]
 @pytest.fixture(autouse=True)
 def _no_earlier_calls(monkeypatch):
     monkeypatch.setattr(exchange, "_local_calls", [])
+    monkeypatch.setattr(exchange, "_inputs", {})
 
 
 @pytest.fixture
@@ -84,10 +88,60 @@ def test_the_scale_of_two_sites_is_that_of_all_rows(requests):
     assert exchange.request_of_site(requests[:2]).value == combined("pooled_mean_std", [r.value for r in requests[:2]])
 
 
+@pytest.mark.parametrize("axis", [0, (0, 2, 3), (0, -1), (3, 2, 1, 0)])
+@pytest.mark.parametrize("block_cells", [7, 100, 10_000])
+@pytest.mark.parametrize("in_batches", [False, True])
+def test_blocks_and_batches_give_the_scale_of_all_values(monkeypatch, axis, block_cells, in_batches):
+    monkeypatch.setattr(columns, "BLOCK_CELLS", block_cells)
+    x = np.random.default_rng(0).normal(1e6, 1, (11, 3, 4, 5))
+    x[:4, 0] = np.nan
+    given = torch.utils.data.DataLoader(x, batch_size=4) if in_batches else x
+    mean, std = pooled_mean_std("x", given, axis=axis)
+    assert isinstance(mean, torch.Tensor if in_batches else np.ndarray)
+    assert mean.shape == std.shape == x.mean(axis, keepdims=True).shape[1:]
+    np.testing.assert_allclose(mean, np.nanmean(x, axis, keepdims=True)[0], rtol=1e-14)
+    np.testing.assert_allclose(std, np.nanstd(x, axis, keepdims=True)[0], rtol=1e-8)
+
+
+@pytest.mark.parametrize(("shape", "axis"), [((4_000_000,), 0), ((1, 2, 2000, 1000), (0, 2, 3))])
+def test_the_memory_does_not_grow_with_the_data(monkeypatch, shape, axis):
+    monkeypatch.setattr(columns, "BLOCK_CELLS", 10_000)
+    x = np.ones(shape, np.uint8)
+    pooled_mean_std("imports", [1])
+    tracemalloc.start()
+    try:
+        pooled_mean_std("x", x, axis=axis)
+        assert tracemalloc.get_traced_memory()[1] < x.nbytes / 4
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("function", [all_gather, pooled_categories, pooled_mean_std])
+def test_a_name_for_other_data_warns_without_a_daemon_and_fails_with_one(monkeypatch, function):
+    first = function("x", [1, 2])
+    with pytest.warns(UserWarning, match="another name") as caught:
+        assert function("x", [1]) != first
+    assert caught[0].filename == __file__
+    monkeypatch.setenv(POOL_VARIABLE, "socket")
+    monkeypatch.setattr(exchange, "request_result", lambda _, one: PoolAnswer(combined(one.call.function, [one.value])))
+    for _ in range(2):
+        with pytest.raises(MurmurationError, match="another name"):
+            function("x", [1])
+    assert function("x", [1, 2]) == first
+
+
+def test_a_script_may_repeat_a_failed_call_with_other_data(monkeypatch):
+    monkeypatch.setenv(POOL_VARIABLE, "socket")
+    monkeypatch.setattr(exchange, "request_result", lambda *_: PoolAnswer(msgspec.msgpack.encode(["cat"])))
+    with pytest.raises(MurmurationError, match="dog"):
+        pooled_categories("x", ["cat", "dog"])
+    assert pooled_categories("x", ["cat"]) == ["cat"]
+
+
 def test_columns_in_another_order_do_not_fit(requests):
     names = [f"column ä {number}" for number in range(30)]
-    for columns in (names, [*names[:-2], names[-1], names[-2]]):
-        pooled_mean_std("x", pd.DataFrame(np.ones((2, 30)), columns=columns))
+    for order in (names, [*names[:-2], names[-1], names[-2]]):
+        pooled_mean_std("x", pd.DataFrame(np.ones((2, 30)), columns=order))
     assert not requests[0].call.fits(requests[1].call)
 
 
@@ -121,7 +175,7 @@ def test_values_keep_their_types():
     tensors = [torch.ones(2, 3).bfloat16().T, torch.tensor(True), torch.empty(0, 2), torch.arange(6)[::2]]
     value = {1: [None, 0.5, "a", np.arange(6, dtype=np.int16).reshape(2, 3).T, np.array(["a"])], ("b", 2): tensors}
     assert repr(all_gather("x", value)) == repr([value])
-    assert all_gather("x", Counter(np.array([7, 7]))) == [{7: 2}]
+    assert all_gather("counts", Counter(np.array([7, 7]))) == [{7: 2}]
 
 
 @pytest.mark.parametrize(
@@ -132,6 +186,7 @@ def test_values_keep_their_types():
         (all_gather, "x", np.array([{}]), "cannot be sent"),
         (all_gather, "x", 2**70, "all_gather"),
         (all_gather, "x", torch.zeros(1).expand(10**12), "limit is 16 MB"),
+        (all_gather, "x", {"a": [torch.zeros(10**6)] * 10**5}, "limit is 16 MB"),
         (all_gather, "x", ["a" * 10**6] * 17, "limit is 16 MB"),
         (pooled_categories, "x", [1, "a"], "texts and numbers"),
         (pooled_categories, "x", [("a", "b")], "tuple"),
@@ -139,6 +194,13 @@ def test_values_keep_their_types():
         (pooled_mean_std, "x", pd.DataFrame({"town": ["Ulm"]}), "only numbers"),
         (pooled_mean_std, "x", pd.DataFrame({"day": pd.to_datetime(["2020-01-01", None])}), "only numbers"),
         (pooled_mean_std, "x", 3, "no rows"),
+        (pooled_mean_std, "x", torch.zeros(1).expand(10**6, 10**6), "limit is 16 MB"),
+        (pooled_mean_std, "x", iter([]), "no batches"),
+        (pooled_mean_std, "x", iter([(torch.ones(2), torch.ones(2))]), "no tuple … labels"),
+        (pooled_mean_std, "x", iter([np.ones((2, 3)), np.ones((2, 1))]), "one batch … another"),
+        (partial(pooled_mean_std, axis=1), "x", np.ones((2, 3)), "must include 0"),
+        (partial(pooled_mean_std, axis=(0, 2)), "x", np.ones((2, 3)), "axes 0 to 1"),
+        (partial(pooled_mean_std, axis=(0, 1)), "x", pd.DataFrame({"age": [1]}), "leave out"),
     ],
 )
 def test_wrong_input_is_rejected_before_it_is_sent(requests, function, name, value, words):

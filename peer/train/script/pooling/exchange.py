@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import warnings
 import zlib
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
@@ -22,7 +23,10 @@ from peer.train.script.observer.interpreter import running_modules
 from peer.train.script.process import is_distributed
 from peer.train.team.running import MODULE
 
+REUSED = "the script has used this name for other data, and a swarm has one result for a name; choose another name"
+
 _local_calls: list[PoolCall] = []  # the last one that had no daemon
+_inputs: dict[str, bytes] = {}  # by name, the `input_stamp` of the first call that has not failed
 
 
 @contextlib.contextmanager
@@ -31,9 +35,12 @@ def calling(function: PoolFunction, name: str) -> Iterator[PoolCall]:
     if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= MAX_NAME_BYTES):
         raise TrainerError(f"murmuration.{function}: the first argument is a name of 1 to {MAX_NAME_BYTES} bytes")
     call = PoolCall(function, str(name))
+    is_first = call.name not in _inputs
     try:
         yield call
     except (TrainerError, OverflowError, UnicodeError, RecursionError) as error:  # the others: of the encoding
+        if is_first:
+            _inputs.pop(call.name, None)
         raise TrainerError(f"murmuration.{call}: {error}") from None
 
 
@@ -73,10 +80,14 @@ def _shortened(form: str) -> str:
 
 
 def _answer(request: PoolRequest) -> PoolAnswer:
+    stamp = input_stamp(request.call.function, request.value)
+    is_reused = _inputs.setdefault(request.call.name, stamp) != stamp
     if path := os.environ.get(POOL_VARIABLE):
-        return request_result(path, request)
+        return PoolAnswer(error=REUSED) if is_reused else request_result(path, request)
     if any(name.startswith(MODULE) for name in running_modules()):
         return PoolAnswer(error="only a training script can pool values; use constants in a task's Python file")
+    if is_reused:  # the local result is right
+        warnings.warn(f"murmuration.{request.call} will fail in a swarm: {REUSED}", stacklevel=5)
     _local_calls[:] = [request.call]
     return PoolAnswer(combined(request.call.function, [request.value]))
 

@@ -20,12 +20,22 @@ FORMS = {dict: "a dictionary", tuple: "a list", str: "a text", Ext: "an array", 
 def all_gather(name: str, value: object) -> list[Any]:
     """Return the value of each site. Raises `TrainerError`."""
     with calling("all_gather", name) as call:
+        check_size(_array_bytes(value))
         shapes: set[tuple[int, ...]] = set()
         plain = _plain(value, shapes)
         kind = FORMS.get(type(plain), "a number")
         form = f"{kind} of the shape {' and '.join(map(str, sorted(shapes)))}" if shapes else kind
         result = result_of(call, encode(plain), form=form, content=f"the whole value, {kind or None}")
         return [decode(one, ext_hook=_array_in) for one in decode(result, type=list[bytes])]
+
+
+def _array_bytes(value: object) -> int:
+    """Return the bytes of all arrays in `value`, without copying any."""
+    if isinstance(value, Mapping | list | tuple):
+        return sum(map(_array_bytes, value.values() if isinstance(value, Mapping) else value))
+    if isinstance(value, torch.Tensor):
+        return value.numel() * value.element_size() if value.layout == torch.strided else 0
+    return value.nbytes if isinstance(value, np.ndarray) else 0
 
 
 def _plain(value: Any, shapes: set[tuple[int, ...]]) -> object:
@@ -47,12 +57,10 @@ def _plain(value: Any, shapes: set[tuple[int, ...]]) -> object:
 
 def _extension(value: object) -> Ext:
     if isinstance(value, torch.Tensor) and value.layout == torch.strided and not value.is_quantized:
-        check_size(value.numel() * value.element_size())
         flat = torch.empty(value.numel(), dtype=value.dtype, device="cpu").copy_(value.detach().reshape(-1))
         kind = str(value.dtype).removeprefix("torch.")
         return Ext(TENSOR, encode((kind, tuple(value.shape), flat.view(torch.uint8).numpy().tobytes())))
     if isinstance(value, np.ndarray) and value.dtype.kind in ARRAY_KINDS and not np.ma.is_masked(value):
-        check_size(value.nbytes)
         return Ext(ARRAY, encode((value.dtype.str, value.shape, value.tobytes())))
     raise TrainerError(
         f"this {type(value).__name__} cannot be sent; "
