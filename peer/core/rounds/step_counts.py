@@ -31,13 +31,15 @@ class StepCounts:
         if before is None or round - before.round > max_gap:
             self._newest[peer] = _Count(round, steps, None)
         elif before.round != round:
-            self._newest[peer] = _Count(round, steps, steps != before.steps)
+            has_grown = steps != before.steps
+            may_have_ended = has_grown and round > before.round + 1  # in a round whose snapshot has not come
+            self._newest[peer] = _Count(round, steps, None if may_have_ended else has_grown)
 
     def keep_only(self, peers: Collection[PeerId]) -> None:
         self._newest = {peer: count for peer, count in self._newest.items() if peer in peers}
 
     def trains(self, peer: PeerId) -> bool | None:
-        """Return None until there are two snapshots to compare."""
+        """Return whether a site has trained in its newest round, or None if that is unknown."""
         return self._newest[peer].trains if peer in self._newest else None
 
     def trainers(self, present: Set[PeerId], round: int, steps: Mapping[PeerId, int]) -> Set[PeerId] | None:

@@ -16,9 +16,17 @@ def test_a_snapshot_that_is_read_twice_ends_no_loop():
     assert counts.trains("A")
 
 
+def test_steps_in_one_of_several_rounds_do_not_show_a_running_loop():
+    """Otherwise ended sites could each wait for the next round of another one."""
+    counts = StepCounts()
+    counts.note("A", 18, 46)
+    counts.note("A", 21, 50)
+    assert counts.trains("A") is None
+
+
 def test_steps_from_before_an_outage_say_nothing():
     counts = StepCounts()
-    counts.note("A", 1, 10)
+    counts.note("A", 1, 90)
     counts.note("A", 9, 90, max_gap=2)
     assert counts.trains("A") is None
     counts.note("A", 10, 90, max_gap=2)
