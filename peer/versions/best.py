@@ -25,6 +25,7 @@ from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY, HISTORY_SHARE, VersionFiles
 
 WRITTEN_BYTES_PER_S = 1e6  # a large model is written less often, to spare the disk and the trainer
+RELEARNING = 25  # rounds; a running mean of eight then has under 4 % of the models without a site
 
 
 class BestModel:
@@ -43,6 +44,8 @@ class BestModel:
         self._loss = math.inf  # of `stored`
         self._lacking: Mapping[PeerId, float] = {}
         self._lacked: Mapping[PeerId, float] = {}  # by `stored`
+        self._lacking_since: dict[PeerId, int] = {}
+        self._relearning = range(0)  # the rounds whose models are not kept
         self._next_write_at = -math.inf
         self._history_round: int | None = None
         self._history_at = trio.current_time()
@@ -71,8 +74,15 @@ class BestModel:
     async def note_lacking(self, lacking: Mapping[PeerId, float]) -> None:
         """Note the sites that the rounds lack, with their shares. If a fifth has returned, drop a model without them.
 
-        Such a model fits the local rows better than any later one.
+        Such a model fits the local rows better than any later one. So do the next ones, until they have relearned
+        those sites. That takes as many rounds as they have missed, and at most `RELEARNING`.
         """
+        round, since = self._learning.round, self._lacking_since
+        returned = self._lacking.keys() - lacking.keys()
+        if math.fsum(self._lacking[peer] for peer in returned) >= FIFTH:
+            num_missed = round - min(since[peer] for peer in returned)
+            self._relearning = range(round, max(self._relearning.stop, round + min(num_missed, RELEARNING)))
+        self._lacking_since = {peer: since.get(peer, round) for peer in lacking}
         if math.fsum(share for peer, share in self._lacked.items() if peer not in lacking) >= FIFTH:
             self.stored, self._loss, self._lacked = None, math.inf, {}
             await self._files.release(BEST_MODEL)
@@ -107,7 +117,8 @@ class BestModel:
             if self.stored is not None and self.stored.volatile:  # it may stay the best one, so it must survive a crash
                 self.stored = await self._files.fetch(self.stored.digest, (), BEST_MODEL, 0)
             return loss
-        if trio.current_time() < self._next_write_at and not is_unmeasured:
+        is_early = trio.current_time() < self._next_write_at or self._learning.round in self._relearning
+        if is_early and not is_unmeasured:
             return loss
         stored = await self.write_newest(_name_of(self.period), BEST_MODEL)
         self._next_write_at = trio.current_time() + stored.root.size_bytes / WRITTEN_BYTES_PER_S

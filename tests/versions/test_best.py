@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from peer.versions.best import BestModel
+from peer.versions.best import RELEARNING, BestModel
 from tests.train.script.sites import new_swarm
 
 
@@ -34,16 +34,22 @@ async def best_after(*rounds):
 @pytest.mark.parametrize(
     ("before", "after", "round"),
     [
-        ({"b": 0.2}, {}, 2),
-        ({"b": 0.1, "c": 0.1}, {}, 2),
+        ({"b": 0.2}, {}, 3),
+        ({"b": 0.1, "c": 0.1}, {}, 3),
         ({"b": 0.19}, {}, 1),
         ({"b": 0.2}, {"b": 0.2}, 1),
         ({"b": 0.1, "c": 0.1}, {"c": 0.1}, 1),
     ],
 )
 async def test_a_better_model_is_dropped_when_a_fifth_returns(before, after, round):
-    assert await best_after((before, 0.9), (after, 0.8)) == round
+    assert await best_after((before, 0.9), (after, 0.8), (after, 0.7)) == round
 
 
 async def test_a_model_from_before_the_outage_stays():
     assert await best_after(({}, 0.9), ({"b": 0.5}, 0.8), ({}, 0.8)) == 1
+
+
+@pytest.mark.parametrize(("missed", "skipped"), [(3, 3), (40, RELEARNING)])
+async def test_no_model_is_kept_while_a_returned_site_is_relearned(missed, skipped):
+    falling = [({}, 0.8 - number / 100) for number in range(30)]
+    assert await best_after(*[({"b": 0.3}, 0.9)] * missed, *falling) == missed + skipped + 1

@@ -65,12 +65,24 @@ def source_of(survey: Survey, member: PeerId) -> PeerId | None:
 
 
 def best_candidate(survey: Survey, models: Sequence[bytes]) -> bytes:
-    """Return the candidate with the lowest loss. The earlier one wins a tie."""
+    """Return the candidate with the lowest loss. The earlier one wins a tie.
+
+    A median ignores how much one site loses. So a candidate that clearly harms a site must also win clearly. A hostile
+    site can then prevent only a small gain.
+    """
     best, *others = models
     for model in others:
-        if _typical_gain(survey, _paired_losses(survey, best, model)) > 0:
+        losses, signed = _paired_losses(survey, best, model), survey.counted_evaluations(model)
+        gain = _typical_gain(survey, losses)
+        harms = any(is_clearly_worse(new, old, signed[peer].rows) for peer, (old, new) in losses.items())
+        if gain > 0 and (not (survey.is_robust and harms) or _is_clear_gain(gain, losses)):
             best = model
     return best
+
+
+def _is_clear_gain(gain: float, losses: dict[PeerId, tuple[float, float]]) -> bool:
+    level = statistics.median(second for _, second in losses.values())
+    return is_clearly_worse(level + gain, level)
 
 
 def is_outweighed(survey: Survey, version: Version) -> bool:
@@ -106,8 +118,7 @@ def is_parent_better(survey: Survey, candidate: Version, parent: Version) -> boo
     newcomers = candidate.learned_from - parent.learned_from
     if not newcomers:
         return gain > 0
-    level = statistics.median(old for _, old in losses.values())
-    return newcomers <= losses.keys() and is_clearly_worse(level + gain, level)
+    return newcomers <= losses.keys() and _is_clear_gain(gain, losses)
 
 
 def with_model_of(parent: Version, candidate: Version) -> Version:

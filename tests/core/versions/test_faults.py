@@ -157,6 +157,19 @@ def test_liar_does_not_choose_the_candidate_under_a_robust_rule():
     assert best_candidate(with_losses(robust("ABCD"), **losses), (NEWEST, BEST)) == NEWEST
 
 
+@pytest.mark.parametrize(
+    ("losses", "winner"),
+    [
+        ({"A": (0.17, 0.163), "B": (0.372, 0.274), "C": (0.16, 0.981)}, NEWEST),
+        ({"A": (0.17, 0.163), "B": (0.372, 0.274), "C": (0.16, 0.17)}, BEST),
+        ({"A": (0.5, 0.4), "B": (0.5, 0.4), "C": (0.0, 1e6)}, BEST),
+    ],
+    ids=["forgotten site", "no harm", "liar against a clear gain"],
+)
+def test_a_median_needs_a_clear_gain_to_harm_a_site(losses, winner):
+    assert best_candidate(with_losses(robust("ABC"), **losses), (NEWEST, BEST)) == winner
+
+
 def test_voters_reject_unapproved_models_invented_rollbacks_and_their_removal():
     survey = robust("ABCD")
     log = survey.log
