@@ -73,6 +73,7 @@ class ScriptGuide:
             self.steering.placed = self._position
         self._lacked_rows_at = -math.inf
         self._ended_at: float | None = None
+        self._lost: set[PeerId] = set()  # since then
 
     @property
     def position(self) -> Position | None:
@@ -100,7 +101,7 @@ class ScriptGuide:
         loops, now = self._loops(), trio.current_time()
         if self._script.has_loop_ended:
             return self._before_last_lines(loops, now)
-        self._ended_at = None
+        self._ended_at, self._lost = None, set()
         awaited = self.steering.awaited(loops, now)
         return Waiting(Wait.REPEATS, names_of(self._board.survey(), awaited)) if awaited else Waiting()
 
@@ -209,12 +210,15 @@ class ScriptGuide:
         return False if now > self._lacked_rows_at + CALL_S else None
 
     def _before_last_lines(self, loops: Loops, now: float) -> Waiting:
+        """A site that has returned is still awaited until its loop ends, because it may yet call the others back."""
         survey = self._board.survey()
         if self.steering.course.is_finished or not edition_of(self.swarm.method).repeats_epochs:
             return Waiting()
         self._ended_at = now if self._ended_at is None else self._ended_at
         lacking = self._lacking(loops)
         absent = loops.shares.keys() - loops.online if lacking is None else lacking
+        self._lost |= absent
+        absent = absent | (self._lost & loops.positions.keys() & loops.shares.keys())
         done = {peer for peer, site in survey.sites.items() if site.stage == "done"}
         awaited = {peer for peer in absent - done - failing_members(survey) if not _has_loop_ended(loops, peer)}
         share = math.fsum(self._marked(loops, awaited).values())

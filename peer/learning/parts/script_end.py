@@ -158,6 +158,7 @@ class ScriptEnd(Observer):
             return core.is_awaited()
         if self._has_partners:
             return True
-        if training := [step for peer, step in newest.items() if self._counts.trains(peer)]:
-            return max(training) >= core.gossip_step
+        trains = {peer: self._counts.trains(peer) for peer in newest}
+        if any(trains.values()):  # the steps of a sum also grow if its sender has ended, and waits for this device
+            return max(step for peer, step in newest.items() if trains[peer] is not False) >= core.gossip_step
         return all(step >= last_step for step in newest.values()) or max(newest.values()) >= core.gossip_step

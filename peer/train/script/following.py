@@ -62,7 +62,7 @@ class Following:
     def begin(self, round: int) -> None:
         """Prepare the steps of `round`."""
         cursor, place, swarm = self._cursor, self._cursor.place, self.directions.position
-        place.has_company |= round == 0 if swarm is None else not self._is_too_late_for(swarm)
+        place.has_company |= round == 0 if swarm is None else not self._is_too_late_for(swarm, round)
         self._missed_before = place.missed if self.directions.retraces else None
         if self._is_after_gap(round) or self.directions.compares:
             self._gap_at = self._began_at
@@ -118,9 +118,10 @@ class Following:
     def note_end(self) -> None:
         self.on_post(replace(self._position(self._cursor.place.steps), pace=0.0, parts=0, has_ended=True))
 
-    def _is_too_late_for(self, swarm: Position) -> bool:
+    def _is_too_late_for(self, swarm: Position, round: int) -> bool:
         """Return whether a script that has never trained takes all its steps, because a skip would leave too few."""
-        return swarm.has_ended or (swarm.is_nearly_over and not self.directions.may_repeat)
+        swarm = swarm.at(max(round, swarm.round))
+        return swarm.has_ended or 0 < swarm.length <= swarm.steps or (swarm.is_nearly_over and not self.directions.may_repeat)
 
     def _is_after_gap(self, round: int) -> bool:
         now, usual_s = self._learner.clock(), self._round_s

@@ -90,6 +90,15 @@ def test_a_survivor_waits_before_its_last_lines_and_then_gets_a_version(rows, ed
     assert result.epochs_in_model(0) == EPOCHS
 
 
+def test_the_last_lines_wait_for_the_call_of_sites_that_have_just_returned():
+    worlds.play_seed(127, WITH_SCRIPTS)
+
+
+def test_two_sites_that_join_after_the_end_take_all_their_steps():
+    result = played(script_worlds.drawn(177))
+    assert [site.missed_epochs for site in result.sites] == [0] * 4
+
+
 def test_the_order_to_finish_ends_the_wait():
     async def finish(sites):
         founder = sites[0]
