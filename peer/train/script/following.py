@@ -121,7 +121,8 @@ class Following:
     def _is_too_late_for(self, swarm: Position, round: int) -> bool:
         """Return whether a script that has never trained takes all its steps, because a skip would leave too few."""
         swarm = swarm.at(max(round, swarm.round))
-        return swarm.has_ended or 0 < swarm.length <= swarm.steps or (swarm.is_nearly_over and not self.directions.may_repeat)
+        is_over = swarm.has_ended or 0 < swarm.length <= swarm.steps
+        return is_over or (swarm.is_nearly_over and not self.directions.may_repeat)
 
     def _is_after_gap(self, round: int) -> bool:
         now, usual_s = self._learner.clock(), self._round_s
