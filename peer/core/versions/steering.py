@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from peer.core.messages import PeerId
 from peer.core.rounds.attendance import CatchUp
-from peer.core.rounds.returns import FIFTH
 from peer.core.versions.course import MAX_CALLERS, MAX_REPEATS, Call, Course, Repeat
 from peer.core.versions.loops import FAR, NEAR_ROUNDS, Loops, is_far
 from peer.core.versions.position import MAX_STEPS, Directions, Position, Restart
@@ -57,14 +56,14 @@ class Steering:
         self._compares_until = -1  # a round
         self._repeated_for = _call_of_open_repeat(saved)
         self._num_returns = 0  # before the present call; no script goes back twice for one
-        self._saw_start_at = -math.inf  # of another site
+        self._newly_started: dict[PeerId, float] = {}  # other sites that may yet call, and until when
         self._stands_alone = False  # this site keeps its position, even if its call is not backed
 
     def directions(self, loops: Loops, loop: LocalLoop, now: float) -> Directions:
         """Update the decisions, and return them. Call this before each request, and after each change of the posts."""
         self._note(loop, now)
-        if loops.starting & loops.online:
-            self._saw_start_at = now
+        self._newly_started |= dict.fromkeys(loops.starting & loops.online, now + CALL_S)
+        self._newly_started = {peer: until for peer, until in self._newly_started.items() if now < until}
         call = self._leading_call(self._with_own(loops), now)
         if self._must_compare and (self._catch_up is not None or not self._is_settling(call)):
             line = self._with_own(loops).line_of(call)
@@ -126,7 +125,7 @@ class Steering:
     def _leading_call(self, loops: Loops, now: float) -> Call | None:
         """A call that lacks rows stays while other sites are starting, because they may be behind too."""
         own = self.course.call
-        may_grow = self._called_at is not None and now < min(self._called_at + RESTART_S, self._saw_start_at + CALL_S)
+        may_grow = self._newly_started and self._called_at is not None and now < self._called_at + RESTART_S
         for call in loops.calls:
             if own is not None and call.round == own.round:
                 if self._stands_alone or may_grow or loops.is_backed(call):
@@ -158,7 +157,7 @@ class Steering:
             return None
         waiting = (call for call in loops.calls if not (call.has_kept or loops.is_backed(call)))
         sites = sites.union(*(loops.followers(call) for call in waiting))
-        may_join = sites | (loops.starting & loops.online) if loops.share_of(sites) < FIFTH else sites
+        may_join = sites | self._newly_started.keys()
         return _call(round, sites) if loops.would_go_back(may_join, held, round) else None
 
     def _answer(self, call: Call | None, loops: Loops, loop: LocalLoop, now: float) -> None:

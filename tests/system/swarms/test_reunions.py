@@ -94,6 +94,10 @@ def test_the_last_lines_wait_for_the_call_of_sites_that_have_just_returned():
     worlds.play_seed(127, WITH_SCRIPTS)
 
 
+def test_a_small_site_waits_for_the_call_of_one_that_has_started_with_it():
+    worlds.play_seed(227, WITH_SCRIPTS)
+
+
 def test_two_sites_that_join_after_the_end_take_all_their_steps():
     result = played(script_worlds.drawn(177))
     assert [site.missed_epochs for site in result.sites] == [0] * 4
