@@ -52,6 +52,7 @@ class Steering:
         self._last: LocalLoop | None = None
         self._must_compare = False  # the script may be behind, and no position of the others was known since
         self._catch_up: CatchUp | None = None  # for that comparison
+        self._has_skipped = False  # rounds, since the last comparison
         self._called_at: float | None = None  # while a call settles
         self._compares_until = -1  # a round
         self._repeated_for = _call_of_open_repeat(saved)
@@ -65,7 +66,7 @@ class Steering:
         self._newly_started |= dict.fromkeys(loops.starting & loops.online, now + CALL_S)
         self._newly_started = {peer: until for peer, until in self._newly_started.items() if now < until}
         call = self._leading_call(self._with_own(loops), now)
-        if self._must_compare and (self._catch_up is not None or not self._is_settling(call)):
+        if self._must_compare and (self._has_skipped or not self._is_settling(call)):
             line = self._with_own(loops).line_of(call)
             held, was_returning = self._held(loops, loop, line), self._is_returning
             own_call = held and self._own_call(loops, held, loop.round, line)
@@ -108,12 +109,12 @@ class Steering:
         last, self._last = self._last, loop
         if last is None and self.course.is_moving:
             self._called_at = now
-        if last is None or last.num_starts != loop.num_starts or loop.round > last.round + 1:
-            self._must_compare = True
+        if not self._must_compare:
+            self._catch_up, self._has_skipped = None, False
         if loop.catch_up is not None and (last is None or loop.catch_up is not last.catch_up):
-            self._catch_up, self._must_compare, self._stands_alone = loop.catch_up, True, False
-        elif not self._must_compare:
-            self._catch_up = None
+            self._catch_up, self._has_skipped, self._stands_alone = loop.catch_up, True, False
+        self._has_skipped |= last is not None and loop.round > last.round + 1
+        self._must_compare |= self._has_skipped or last is None or last.num_starts != loop.num_starts
         if loop.is_finished and not self.course.is_finished:
             self.course, self.placed = replace(self.course, is_finished=True, is_moving=False), None
         if self.course.is_moving and not (loop.is_starting or self.is_outdated(loop)):
