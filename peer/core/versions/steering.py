@@ -69,7 +69,7 @@ class Steering:
         if self._must_compare and (self._has_skipped or not self._is_settling(call)):
             line = self._with_own(loops).line_of(call)
             held, was_returning = self._held(loops, loop, line), self._is_returning
-            own_call = held and self._own_call(loops, held, loop.round, line)
+            own_call = None if held is None else self._own_call(loops, held, loop.round, line)
             if own_call is not None:
                 if line is not None and loop.round + NEAR_ROUNDS < line.round and not own_call.has_kept:
                     return Directions(held, retraces=was_returning)  # the device has yet to take the swarm's round
