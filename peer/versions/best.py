@@ -75,7 +75,7 @@ class BestModel:
         """Note the sites that the rounds lack, with their shares. If a fifth has returned, drop a model without them.
 
         Such a model fits the local rows better than any later one. So do the next ones, until they have relearned
-        those sites. That takes as many rounds as they have missed, and at most `RELEARNING`.
+        those sites. That pause equals their absence, up to `RELEARNING` rounds.
         """
         round, since = self._learning.round, self._lacking_since
         returned = self._lacking.keys() - lacking.keys()
