@@ -452,6 +452,8 @@ static void add_change(double *restrict sum, double mass, const float *after, co
     for (int64_t i = 0; i < width; i++) sum[i] += mass * ((double)after[i] - before[i]);
 }
 
+static const float STABLE_WEIGHT = 0.5f; /* as in aggregation/algorithms/push_sum.py */
+
 static void train(player *p, const bench *k, int32_t peer, int32_t round, int32_t row, int32_t steps) {
     if (!steps) return;
     const int64_t *share = p->shares + p->first_share[peer];
@@ -480,8 +482,10 @@ static void train(player *p, const bench *k, int32_t peer, int32_t round, int32_
         sum += add_step(p, k, x, v, N, count, is_unscaled ? 1 : rate);
         for (int64_t i = 0; v != x && i < p->stride; i += LANES) AT(x + i) += (is_unscaled ? rate : 1) * AT(v + i);
     }
-    for (int64_t i = 0; p->masses && i < p->stride; i += LANES) /* the steps move the mass, not the model */
-        AT(x + i) = AT(model + i) + (AT(x + i) - AT(model + i)) / p->masses[row];
+    if (p->masses) { /* the steps move the mass, not the model */
+        float mass = steps > 1 && p->masses[row] < STABLE_WEIGHT ? STABLE_WEIGHT : p->masses[row];
+        for (int64_t i = 0; i < p->stride; i += LANES) AT(x + i) = AT(model + i) + (AT(x + i) - AT(model + i)) / mass;
+    }
     double size = norm(x, p->stride);
     if (isfinite(size)) { /* else the model stays as it was */
         if (p->masses) add_change(p->trained, p->masses[row], x, model, p->stride);
