@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import msgspec
@@ -80,12 +80,12 @@ class Trained(Selector, Component):
     Source: [Houlsby et al. 2019, Parameter-Efficient Transfer Learning for NLP].
     """
 
-    def space(self, model: nn.Module) -> ParamSpace:
-
+    def space(self, model: nn.Module, changing: Collection[str] = ()) -> ParamSpace:
+        """`changing` names the buffers of frozen layers that are exchanged too, such as "running_mean"."""
         frozen: dict[str, Tensor] = {name: t for name, t in model.named_parameters() if is_frozen(t)}
         for prefix, layer in frozen_layers(model):
             for name, buffer in layer.named_buffers(recurse=False):
-                if buffer.is_floating_point() and buffer.layout == torch.strided:  # others stay local
+                if buffer.is_floating_point() and buffer.layout == torch.strided and name not in changing:
                     frozen[f"{prefix}.{name}".lstrip(".")] = buffer
 
         def kind(name: str, tensor: Tensor, guess: Kind) -> Kind | None:

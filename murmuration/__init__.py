@@ -90,7 +90,7 @@ def join(
     batch_size: int | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
-    statistics: Literal["shared", "local"] = "shared",
+    statistics: Literal["shared", "frozen", "local"] = "shared",
 ) -> ScriptSession:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
 
@@ -112,9 +112,14 @@ def join(
         with swarm.shared():
             score = validate(model)
 
+    `swarm.score` is the mean of all sites' `evaluate`. Give it to `ReduceLROnPlateau`, so that all sites decide alike.
+
     `average` is a moving average of the weights (EMA), or a list of them. It is a copy of the model or of one of its
     modules, such as torch's AveragedModel, or it has `shadow_params`. The script updates it as usual. After each mix,
     in `shared` and at the end, it has the average of the swarm's models instead of the local ones.
+
+    With `statistics="frozen"`, batch normalisation works at sites with unlike data. After three rounds, all sites train
+    with the averaged running statistics, and clip their gradients to the usual norm from before.
 
     With `statistics="local"`, batch normalisation keeps this site's running statistics, also in `shared` and at the
     end. That suits sites with other cameras or sensors. Versions and exports have the averaged statistics.
@@ -228,7 +233,7 @@ def callback(
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
-    statistics: Literal["shared", "local"] = "shared",
+    statistics: Literal["shared", "frozen", "local"] = "shared",
 ) -> Any:
     """Return a callback that makes the `Trainer` of transformers train in the swarm.
 
@@ -258,7 +263,7 @@ def lightning_callback(
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
-    statistics: Literal["shared", "local"] = "shared",
+    statistics: Literal["shared", "frozen", "local"] = "shared",
 ) -> Any:
     """Return a callback that makes the `Trainer` of Lightning train in the swarm.
 

@@ -35,6 +35,8 @@ class Edition:
     turns_follow_sizes: bool = False  # a script takes more steps while a larger piece is being sent
     compresses_squares: bool = False  # in the change of a piece
     repeats_epochs: bool = False  # scripts go back for sites that are far behind, and wait for lost ones at the end
+    loop_gives_epochs: bool = False  # `swarm.epochs` shows the length of an epoch, whatever the site's size
+    mixes_frozen_statistics: bool = False  # of a script's frozen norm layers, which `model.train()` lets change
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
     tasks_without_values: tuple[str, ...] = ()  # by name, because a swarm's id must not depend on installed plug-ins
@@ -78,7 +80,9 @@ _FIRST = Edition(
     tasks_without_values=("table",),
 )
 
-EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: replace(_FIRST, repeats_epochs=True)}
+_SECOND = replace(_FIRST, repeats_epochs=True, loop_gives_epochs=True, mixes_frozen_statistics=True)
+
+EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: _SECOND}
 
 
 def edition_of(method: MethodSettings) -> Edition:

@@ -50,14 +50,25 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
     "far worse": ScriptFlaw(
         "far worse",
         "it is far worse than the site's own model",
-        f"Train longer, or {SHORTER_ROUNDS}. If the sites' inputs differ, remove any BatchNorm, because its "
-        "statistics suit no site. Also check that the sites' labels agree.",
+        f"Train longer, or {SHORTER_ROUNDS}. If the sites' inputs differ, BatchNorm needs "
+        'statistics="frozen". Also check that the sites\' labels agree.',
         may_be_outage=True,
     ),
     "statistics": ScriptFlaw(
         "",
         "the export is far worse than the script's final model, because it has the averaged statistics of BatchNorm",
         "Use the model that the script has saved there.",
+    ),
+    "unlike statistics": ScriptFlaw(
+        "",
+        "the statistics of BatchNorm differ lastingly from the averages that the model has",
+        'This can spoil the export. Pass statistics="frozen" to murmuration.join or its callback, at all sites.',
+    ),
+    "unmixed statistics": ScriptFlaw(
+        "",
+        "the script changes the statistics of frozen layers, which the export lacks, so it has another score",
+        "Call eval() on those layers after each model.train(), or mix their statistics in a new swarm: "
+        "`murmuration swarm new NEW_DIR --from DIR --newest-edition`.",
     ),
     "unjudged": ScriptFlaw(
         "", "the script had ended, so it could not judge this version", "Test the export on the rows there."

@@ -18,7 +18,7 @@ from peer.core.rounds.returns import FIFTH
 from peer.core.versions.course import Course, Outage
 from peer.core.versions.loops import NEAR_ROUNDS, Loops
 from peer.core.versions.outages import OutageWatch, is_past, most_important
-from peer.core.versions.position import Directions, Position
+from peer.core.versions.position import Directions, Position, typical_epoch
 from peer.core.versions.posts import mark_of
 from peer.core.versions.runs import are_in_one_run, run_of
 from peer.core.versions.steering import CALL_S, LocalLoop, Steering
@@ -85,6 +85,7 @@ class ScriptGuide:
         self._take_report()
         before, loops, now = self.steering.course, self._loops(), trio.current_time()
         directions = self.steering.directions(loops, self._loop(), now)
+        directions = replace(directions, typical_epoch=typical_epoch(loops.positions.values()))
         lacking = self._lacking(loops)
         if lacking is not None:
             self._note_outages(loops, lacking)

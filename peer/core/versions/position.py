@@ -17,6 +17,7 @@ from peer.core.sources import Source
 from peer.core.versions.log import Stamp
 
 MAX_STEPS, MAX_SCHEDULERS = 10**10, 8
+MAX_NORMS = 4
 COMMON_PASS = 1000  # the steps of a pass when sites are compared
 NEARLY_OVER = 5 / 6
 DRIFT = 0.02  # a post without a pace may lag by this share of the steps
@@ -37,6 +38,13 @@ class Trained(NamedTuple):
 
     entries: Count
     checksum: Count  # of their names
+
+
+class UsualNorm(NamedTuple):
+    """The norm to which a script with frozen statistics clips the gradient of one optimizer."""
+
+    entries: Count  # of its trained parameters
+    norm: Annotated[float, msgspec.Meta(gt=0, le=1e39)]  # any finite float32
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
@@ -65,6 +73,10 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     trained: Annotated[Trained | None, Source.PUBLIC] = None  # in the round before
     length: Annotated[Steps, Source.SIZE] = 0.0  # the steps of the loop, as far as the script has stated them
     follows: Annotated[bool, Source.PUBLIC] = False  # the loop can continue at another position
+    usual_norms: Annotated[
+        tuple[UsualNorm, ...], msgspec.Meta(max_length=MAX_NORMS), Source.TRAINING_ERROR
+    ] = ()  # since the statistics are frozen
+    has_own_epochs: Annotated[bool, Source.PUBLIC] = False  # `pass_steps` is the loop's real epoch, whatever its rows
 
     @property
     def is_nearly_over(self) -> bool:
@@ -117,6 +129,7 @@ class Directions(msgspec.Struct, frozen=True):
     retraces: bool = False  # it has gone back, so it has taken the steps before that position
     keeps_waypoint: bool | None = None  # True: write one, unless it exists; False: delete it
     may_repeat: bool = False  # the swarm goes back for a large site that joins late
+    typical_epoch: int = 0  # in steps; 0: each site's epoch is a pass over its rows
 
 
 def swarm_position(posts: Iterable[Position]) -> Position | None:
@@ -126,3 +139,9 @@ def swarm_position(posts: Iterable[Position]) -> Position | None:
     latest = max((one.round for one in found), default=0)
     found.sort(key=lambda one: (one.at(latest).steps_for(COMMON_PASS), one.round))
     return found[len(found) // 2] if found else None
+
+
+def typical_epoch(posts: Iterable[Position]) -> int:
+    """Return the mean length of a random step's epoch, or 0 if no loop has its own epochs."""
+    lengths = [one.pass_steps for one in posts if one.has_own_epochs]
+    return sum(one * one for one in lengths) // max(1, sum(lengths))

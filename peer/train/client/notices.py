@@ -49,11 +49,9 @@ LATER_JOIN = Topic(
 )
 LOCAL_AVERAGE = Topic("moving average", "Pass it to murmuration.join as `average=...`, so that it follows the swarm.")
 SECOND_ITERATE = Topic("optimizer", "Use an optimizer without one, such as AdamW with a schedule.")
-UNLIKE_STATISTICS = Topic(
-    "statistics",
-    "This can spoil the export. Remove BatchNorm, or replace it by GroupNorm. If the sites differ only in their "
-    'cameras or sensors, statistics="local" in murmuration.join gives each a model for its own data.',
-)
+UNLIKE_STATISTICS = Topic("statistics", SCRIPT_FLAWS["unlike statistics"].remedy)
+UNMIXED_STATISTICS = Topic("unmixed statistics", SCRIPT_FLAWS["unmixed statistics"].remedy)
+NOT_FROZEN = Topic("frozen statistics", "Remove that argument, or replace BatchNorm by GroupNorm if the model has any.")
 RISKY_MOMENTUM = Topic(
     "momentum",
     "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",

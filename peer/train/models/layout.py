@@ -7,8 +7,9 @@ these parts. With `method.layout = "canonical"`, selectors and members see only 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import chain, islice
 
 import torch
@@ -16,11 +17,13 @@ from torch import Tensor, nn
 
 from aggregation.codecs.exact_tensors import is_huge, with_exact_tensors
 from aggregation.param_space import ParamSpace, Segment, is_frozen
+from aggregation.selectors import Trained
 from aggregation.selectors import registry as selectors
 from peer.config.editions import edition_of
 from peer.config.features import HALF
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
+from peer.train.models.frozen_statistics import STATISTICS
 from peer.train.models.losses import loss_buffers
 
 WRAPPED = (
@@ -75,9 +78,18 @@ def tied_names(model: nn.Module) -> tuple[tuple[str, str], ...]:
     return tuple((name, original) for name, original in pairs if name != original)
 
 
-def space_of(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter] = ()) -> ParamSpace:
-    """Return the layout of the tensors that `model` exchanges. The frozen parameters `thawing` count as trained."""
-    space = _selected(model, method, thawing)
+def space_of(
+    model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter] = (), *, is_script: bool = False
+) -> ParamSpace:
+    """Return the layout of the tensors that `model` exchanges. The frozen parameters `thawing` count as trained.
+
+    Our own steps hold frozen layers still, but a script may let their statistics change.
+    """
+    selector = selectors.build(method.selector.name, method.selector.params)
+    select = selector.space
+    if is_script and edition_of(method).mixes_frozen_statistics and type(selector) is Trained:
+        select = partial(selector.space, changing=STATISTICS)
+    space = _selected(model, method, thawing, select)
     return with_exact_tensors(space) if method.exact_tensors else space
 
 
@@ -91,12 +103,13 @@ def with_huge_tensors(model: nn.Module, method: MethodSettings, space: ParamSpac
     return with_exact_tensors(ParamSpace(segments, space.base))
 
 
-def _selected(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter]) -> ParamSpace:
-    selector = selectors.build(method.selector.name, method.selector.params)
+def _selected(
+    model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter], select: Callable[[nn.Module], ParamSpace]
+) -> ParamSpace:
     with _trainable(thawing):
         if method.layout != "canonical":
-            return selector.space(model)
-        space = selector.space(unwrapped(model))
+            return select(model)
+        space = select(unwrapped(model))
     written = written_names(model)
     segments: list[Segment] = []
     of_losses = loss_buffers(unwrapped(model)) if edition_of(method).separates_buffers else {}

@@ -65,6 +65,8 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     local: tuple[str, ...] = ()  # the buffers that stay at the site
     losses: bytes = b""  # a safetensors file with those of losses; empty before version 0.10.0
     frozen: tuple[TensorSpec, ...] | None = None  # the parameters in `base`; None before version 0.10.0
+    unmixed: tuple[str, ...] = ()  # the statistics in `base` that the script changes
+    has_local_statistics: bool = False  # its final model has the site's own ones
 
     @property
     def space(self) -> ParamSpace:

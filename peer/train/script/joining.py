@@ -19,6 +19,7 @@ from peer.train.hardware.defaults import own_defaults
 from peer.train.models.layout import unwrapped
 from peer.train.models.watch import trained_parameters
 from peer.train.script.adapters import adapter_of
+from peer.train.script.freezing import ScriptFreezer
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.leader import LeaderSession
 from peer.train.script.moving_average import averages_of
@@ -55,8 +56,8 @@ def join_swarm(
         raise TrainerError(f"murmuration.join: `batch_size` is the number of samples in a step, not {batch_size!r}")
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
-    if statistics not in ("shared", "local"):
-        raise TrainerError(f'murmuration.join: `statistics` is "shared" or "local", not {statistics!r}')
+    if statistics not in ("shared", "frozen", "local"):
+        raise TrainerError(f'murmuration.join: `statistics` is "shared", "frozen" or "local", not {statistics!r}')
     averages = [] if average is None else averages_of(average, as_one_module(model))
     address = _address_of_leader(take_socket_path()) if is_distributed() else take_socket_path()
     if not address:
@@ -68,12 +69,13 @@ def join_swarm(
     model = as_one_module(model)
     state = LoopState(keep, averages, model=unwrapped(model), is_resumed=is_resumed)
     trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
+    freezer = ScriptFreezer(model) if statistics == "frozen" else None
     if is_distributed() and dist.get_rank() > 0:  # it ends when its connection to rank 0 does
-        _sessions.append(FollowerSession(FollowerRank(model, evaluate, state, unfreezes)))
+        _sessions.append(FollowerSession(FollowerRank(model, evaluate, state, unfreezes, freezer)))
         return _sessions[-1]
     connection = connect_to_daemon(address)
     end_with_daemon(connection)
-    site = LeaderRank(model, state, unfreezes) if is_distributed() else ScriptProcess(model, state)
+    site = LeaderRank(model, state, unfreezes, freezer) if is_distributed() else ScriptProcess(model, state, freezer)
     script = Script(
         site.model,
         samples,

@@ -359,6 +359,7 @@ class LeaderSession(ScriptSession):
     def _start_steps(self, command: protocol.Command) -> bool:
         """Give all processes of the script the model that the trainer has loaded. Return False if that fails."""
         learner = self._trainer.learner
+        self._trainer.freeze_if_due()
         if self._is_ahead:
             self._pending = command
             self._site.broadcast(RankCommand.CONTINUE)
@@ -508,7 +509,8 @@ class LeaderSession(ScriptSession):
         if self._rehearsal and position.has_ended:
             self._rehearsal.record(self._step_record(is_end=True))
         if self._saved and not self._script.is_client:  # a client's loop counts the swarm's rounds
-            self._channel.send(protocol.PositionReport(replace(position, attempt=self._saved.files.attempt)))
+            position = replace(position, attempt=self._saved.files.attempt, usual_norms=self._trainer.posted_norms)
+            self._channel.send(protocol.PositionReport(position))
 
 
 def _raise(error: BaseException) -> NoReturn:

@@ -46,7 +46,7 @@ def _continued_by(script: Script, config: TrainConfig, space: ParamSpace) -> Ite
     yield space.space_hash
     model = script.model
     if script.unfreezes and any(one.requires_grad for one in model.parameters()):
-        yield with_huge_tensors(model, config, space_of(model, config)).space_hash
+        yield with_huge_tensors(model, config, space_of(model, config, is_script=True)).space_hash
 
 
 def _remedy(config: TrainConfig, script: Script, space: ParamSpace) -> str:

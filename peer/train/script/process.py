@@ -16,6 +16,7 @@ from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import unwrapped
 from peer.train.models.modes import evaluating
 from peer.train.script.copies import SavedWeights
+from peer.train.script.freezing import Norms, ScriptFreezer
 from peer.train.script.observer.batches import SampleCounter
 from peer.train.script.observer.optimizers import ScriptOptimizers
 from peer.train.script.position.place import Guidance
@@ -46,14 +47,16 @@ class RankCommand(IntEnum):
     BEGIN_STEPS = 14  # as in `LoopState`
     ACCEPT_STEPS = 15
     RECOVER = 16  # clear the optimizers of NaN
+    FREEZE = 17  # receive the usual norms from rank 0, and freeze the statistics
 
 
 class ScriptProcess:
     """The process of a single-process script. The trainer reads and writes `model`."""
 
-    def __init__(self, model: nn.Module, state: LoopState) -> None:
+    def __init__(self, model: nn.Module, state: LoopState, freezer: ScriptFreezer | None = None) -> None:
         self.model = unwrap_model(model)
         self.state = state
+        self.freezer = freezer
         self.optimizers = ScriptOptimizers(self.model, state.parts)
         self.counter = SampleCounter(model)
         self.second_gradient: SecondGradient | None = None
@@ -80,6 +83,11 @@ class ScriptProcess:
     def sharpen(self, ball: Ball | None) -> None:
         """Give the optimizers of all processes the gradient of SAM from now on, or with None the usual one."""
         self.second_gradient = sharpened(self._trained, self.second_gradient, ball)
+
+    def freeze(self, norms: Norms) -> None:
+        """Freeze the statistics in all processes, and clip their gradients to `norms`."""
+        if self.freezer:
+            self.freezer.freeze(norms)
 
     def showing(self, load: Callable[[], None]) -> AbstractContextManager[None]:
         """Let the script see the weights that `load` writes into `model`, and then its own again."""
@@ -113,6 +121,8 @@ class ScriptProcess:
     def broadcast(self, command: RankCommand) -> None:
         """Make all processes of the script run a command."""
         run_locally(command, self.state, self.optimizers)
+        if self.freezer and command is RankCommand.OVER:
+            self.freezer.release()
 
 
 def run_locally(command: RankCommand, state: LoopState, optimizers: ScriptOptimizers) -> bool:

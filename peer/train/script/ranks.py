@@ -22,6 +22,7 @@ from peer.train.models.replica import replica_of
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.copies import SavedWeights
+from peer.train.script.freezing import Norms, ScriptFreezer
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.master_weights import MasterWeights
 from peer.train.script.observer.batches import SampleCounter
@@ -46,8 +47,10 @@ T = TypeVar("T")
 class LeaderRank(ScriptProcess):
     """Rank 0 of a multi-process script. Its trainer uses a CPU replica of the model, because no rank has all shards."""
 
-    def __init__(self, model: nn.Module, state: LoopState, unfreezes: bool | None) -> None:
-        super().__init__(model, state)
+    def __init__(
+        self, model: nn.Module, state: LoopState, unfreezes: bool | None, freezer: ScriptFreezer | None = None
+    ) -> None:
+        super().__init__(model, state, freezer)
         self.counter = SampleCounter(model, dist.get_world_size())
         self._group = _Group(model, unfreezes)
         live, changing = self._group.tensors(), self._group.changing_names()
@@ -80,6 +83,11 @@ class LeaderRank(ScriptProcess):
         super().sharpen(ball)
         self._group.send(RankCommand.SHARPEN)
         self._group.spread(ball)
+
+    def freeze(self, norms: Norms) -> None:
+        super().freeze(norms)
+        self._group.send(RankCommand.FREEZE)
+        self._group.spread(norms)
 
     def evaluated(self, evaluate: Evaluate) -> Evaluate:
 
@@ -158,8 +166,16 @@ class LeaderRank(ScriptProcess):
 class FollowerRank:
     """Any rank other than 0."""
 
-    def __init__(self, model: nn.Module, evaluate: Evaluate | None, state: LoopState, unfreezes: bool | None) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        evaluate: Evaluate | None,
+        state: LoopState,
+        unfreezes: bool | None,
+        freezer: ScriptFreezer | None = None,
+    ) -> None:
         self.state = state
+        self._freezer = freezer
         self._group = _Group(model, unfreezes)
         self._optimizers = ScriptOptimizers(self._group.model, state.parts)
         self._masters = MasterWeights(model)
@@ -188,6 +204,10 @@ class FollowerRank:
             elif command is RankCommand.SHARPEN:
                 ball = self._group.spread(None)
                 self._second_gradient = sharpened(self._group.model, self._second_gradient, ball)
+            elif command is RankCommand.FREEZE:
+                norms: Norms = self._group.spread(())
+                if self._freezer:
+                    self._freezer.freeze(norms)
             elif command is RankCommand.LOAD:
                 self._group.scatter({})
             elif command is RankCommand.VERIFY:
@@ -203,6 +223,8 @@ class FollowerRank:
                     self._masters.follow()
                     self.state.round = round
                     self.state.is_fitted = is_fitted
+                if self._freezer and command is RankCommand.OVER:
+                    self._freezer.release()
                 return command
 
 

@@ -6,6 +6,7 @@ import contextlib
 import sys
 from collections.abc import Callable
 from functools import partial
+from typing import cast
 
 from msgspec.structs import replace
 from torch import nn
@@ -16,6 +17,7 @@ from peer.train.client.requests import TrainerOpened
 from peer.train.failures import describe_error
 from peer.train.script.files import ScriptFiles, ScriptLayout, copy_layout, script_hash
 from peer.train.script.local_buffers import loss_file
+from peer.train.script.loop import ScriptLoop
 from peer.train.script.process import ScriptProcess
 from peer.train.script.trainer import ScriptTrainer
 from peer.train.trainer.checkpoint import heartbeats
@@ -35,6 +37,7 @@ class SavedLoop:
         keeps_layers = any(isinstance(part, nn.Module) for part in site.state.parts)
         self._layout = replace(trainer.layout, keeps_layers=keeps_layers)
         self._loss_file = partial(loss_file, trainer.learner.model, trainer.learner.space)
+        self._statistics = cast(ScriptLoop, trainer.learner.oracle).statistics
         try:
             files.name_attempt(is_trained=bool(opened.steps or opened.round))
             files.write_layout(self._layout)
@@ -82,6 +85,7 @@ class SavedLoop:
         with heartbeats(self._heartbeat, "saving"):
             states = self._site.dump_states() if with_state and revision != self._revision else []
             layout = replace(self._layout, losses=self._loss_file()) if with_state else self._layout
+        layout = replace(layout, unmixed=self._statistics.unmixed)
         return partial(self._write, states, revision, layout, end)
 
     def _write(self, states: list[bytes], revision: int, layout: ScriptLayout, end: ScriptEndRecord) -> None:

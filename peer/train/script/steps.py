@@ -253,7 +253,7 @@ class ScriptSteps(LocalSteps):
             return None
         learner = self._learner
         model = learner.model
-        space = with_huge_tensors(model, learner.config, space_of(model, learner.config))
+        space = with_huge_tensors(model, learner.config, space_of(model, learner.config, is_script=True))
         saving = CheckpointWriter(learner.config, space.space_hash, on_progress=ignore, on_notice=learner.on_notice)
         snapshot = saving.newest()
         if snapshot is None:

@@ -59,6 +59,7 @@ from peer.train.models.losses import loss_buffers, saved_loss_buffers
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.script.files import ScriptLayout
+from peer.train.script.freezing import Norms
 from peer.train.script.local_buffers import local_buffers, loss_file
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.model_change import check_same_model
@@ -66,6 +67,7 @@ from peer.train.script.parts.background import Background
 from peer.train.script.parts.checkpoints import CheckpointPlan
 from peer.train.script.parts.divergence import Divergence
 from peer.train.script.parts.early_end import EarlyEnd
+from peer.train.script.parts.freeze_plan import FreezePlan
 from peer.train.script.parts.lean_checkpoints import LeanCheckpoints
 from peer.train.script.parts.median_statistics import MedianStatistics
 from peer.train.script.parts.open_state import OpenState
@@ -127,7 +129,7 @@ class ScriptTrainer:
         config = plan_of(config, ScriptFacts(space.width, script.is_client)).config
         setup = self._setup(config, space, on_notice)
         tune_process(space, is_ours=False)
-        process = process or ScriptProcess(script.model, LoopState())
+        self._process = process = process or ScriptProcess(script.model, LoopState())
         process.note_exchanged(setup.space)
         kind = trainer_kind(config)
         self.trainer = Trainer(
@@ -143,6 +145,7 @@ class ScriptTrainer:
                 CheckpointPlan,
                 LeanCheckpoints,
                 partial(OpenState, process=process, has_later_lines=not script.is_client),
+                partial(FreezePlan, process=process),
                 *self._own_parts(),
             ],
             on_progress=on_progress,
@@ -167,7 +170,7 @@ class ScriptTrainer:
         model, unfreezes = self._script.model, self._script.unfreezes
         if unfreezes is None and config.layout == "written":
             unfreezes = False
-        return space_of(model, config, unfreezable_parameters(model, unfreezes))
+        return space_of(model, config, unfreezable_parameters(model, unfreezes), is_script=True)
 
     def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:
         model = self._script.model
@@ -192,7 +195,8 @@ class ScriptTrainer:
         return kind(learner, self._script, process, length, on_checkpoint)
 
     def _own_parts(self) -> list[NewPart]:
-        return [partial(StartCheck, script=self._script), StatisticsWatch, RiskWatch, ResultCheck]
+        statistics = partial(StatisticsWatch, process=self._process)
+        return [partial(StartCheck, script=self._script), statistics, RiskWatch, ResultCheck]
 
     @own_defaults()
     def open(self) -> TrainerOpened:
@@ -236,6 +240,8 @@ class ScriptTrainer:
             local=tuple(local_buffers(model, space)),
             losses=loss_file(model, space),
             frozen=described(model, space).tensors[len(space.segments) :],
+            unmixed=self._loop.statistics.unmixed,
+            has_local_statistics=self._loop.statistics.is_used,
         )
 
     @property
@@ -319,6 +325,15 @@ class ScriptTrainer:
         if self._steps.runs_ahead:
             self._background.start(request, self._answer)
         return self._background.has(request)
+
+    def freeze_if_due(self) -> None:
+        """Call this before the script's steps of a round. It applies `statistics="frozen"`."""
+        swarm = self.following.directions.position
+        self.trainer.part(FreezePlan).freeze_if_due(swarm.usual_norms if swarm else ())
+
+    @property
+    def posted_norms(self) -> Norms:
+        return self.trainer.part(FreezePlan).posted_norms
 
     def note_running(self) -> None:
         """Note that the script's loop continues now, because all its processes have the model."""

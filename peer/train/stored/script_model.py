@@ -47,6 +47,7 @@ class ScriptWeights(LocalTask):
         self._knows_losses = bool(layout.losses)
         self._losses = safetensors.torch.load(layout.losses) if layout.losses and not layout.arrays else {}
         self._lacking = [name for name in layout.local if name not in self._losses]
+        self._unmixed, self._has_local_statistics = layout.unmixed, layout.has_local_statistics
 
     @property
     def buffer_note(self) -> str:
@@ -62,6 +63,16 @@ class ScriptWeights(LocalTask):
             notes.append(f"The export lacks these buffers, which each site's script makes itself: {names}.")
         if self._lacking and not self._knows_losses:
             notes.append("Load it with strict=False. Exports have those of a loss after the script's next start.")
+        if self._unmixed:
+            names = listed(self._unmixed, MAX_NAMED)
+            notes.append(
+                f"The export lacks these statistics of frozen layers, which the script has changed: {names}. "
+                "So it does not have the version's score."
+            )
+        if self._has_local_statistics:
+            notes.append(
+                'The script has statistics="local", but the export and its score have the averaged statistics.'
+            )
         return " ".join(notes)
 
     def model(self) -> nn.Module:

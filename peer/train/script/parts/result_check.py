@@ -73,6 +73,9 @@ class ResultCheck(Part):
         if figures is None or is_brief:
             return ModelFigures(figures)
         flaw = self._flaw(path, math.nan if figures.main is None else figures.main.value)
+        if self._loop.statistics.unmixed and flaw in ("", "unjudged"):
+            flaw = "unmixed statistics"
+        flaw = flaw or ("unlike statistics" if self._loop.statistics.are_unlike else "")
         figures = replace(figures, script_flaw=flaw, missed_epochs=self._steps.following.missed_epochs)
         return ModelFigures(self._learner.config.disclosure.redact(figures))
 
