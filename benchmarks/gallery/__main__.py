@@ -78,7 +78,7 @@ def misses(name: str, swarm: Figures, fedavg: Figures, one_place: Figures) -> di
     for model, own, other in zip(Figures._fields, swarm, fedavg, strict=True):
         if own and other and not is_within_limit(case.score, own, other):
             missed[f"{name}: {model}"] = shortfall(case.score, own, other)
-    if case.split == "cameras" and swarm.last < one_place.last - POINTS_TO_ONE_PLACE:
+    if case.statistics == "local" and swarm.last < one_place.last - POINTS_TO_ONE_PLACE:
         missed[f"{name}: last, beside one place"] = one_place.last - swarm.last
     return missed
 

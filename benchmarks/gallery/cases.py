@@ -6,7 +6,7 @@ import importlib
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
 
@@ -29,6 +29,7 @@ class Case(NamedTuple):
     width: int
     batch_size: int = 32
     upload_mbit_s: float = 0.0  # a slow line lets rounds grow
+    statistics: Literal["shared", "frozen", "local"] = "shared"
 
     @property
     def module(self) -> ModuleType:
@@ -41,7 +42,7 @@ class Case(NamedTuple):
         for number, (inputs, targets) in enumerate(divided(data.train, self.rows, self.sites, self.split)):
             held = round(VALIDATED * len(inputs))
             rows, validation = (inputs[held:], targets[held:]), (inputs[:held], targets[:held])
-            options = (self.rounds, self.batch_size, self.width, self.split == "cameras")
+            options = (self.rounds, self.batch_size, self.width, self.statistics)
             sites.append(Site(folder, number, seed, rows, validation, *options))
         return sites
 
@@ -53,7 +54,7 @@ CASES = {
     "convnet": Case("convnet", "accuracy", clothes, 3000, "classes", sites=4, rounds=40, width=8),
     "resnet-alike": Case("resnet", "accuracy", clothes, 2000, "alike", sites=2, rounds=40, width=8),
     "resnet-slow-line": Case("resnet", "accuracy", clothes, 8000, "home", 4, 8, 8, batch_size=128, upload_mbit_s=0.5),
-    "resnet-cameras": Case("resnet", "accuracy", clothes, 2400, "cameras", sites=4, rounds=40, width=8),
+    "resnet-cameras": Case("resnet", "accuracy", clothes, 2400, "cameras", 4, 40, 8, statistics="local"),
     "language-alike": Case("language", "val_loss", letters, 1400, "alike", 2, 8, 64, batch_size=16),
     "language-parts": Case("language", "val_loss", letters, 450, "in order", 4, 40, 32, batch_size=8),
     "language-large": Case("language", "val_loss", letters, 320, "in order", 2, 8, 208, batch_size=8),
@@ -64,3 +65,4 @@ CASES = {
     "early-stopping": Case("early_stopping", "val_loss", clothes, 3000, "home", sites=4, rounds=40, width=256),
     "autoencoder": Case("autoencoder", "mse", clothes, 3000, "unequal", sites=2, rounds=40, width=128),
 }
+CASES |= {f"{name}-frozen": one._replace(statistics="frozen") for name, one in CASES.items() if one.script == "resnet"}

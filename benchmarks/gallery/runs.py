@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import math
 import os
 import resource
 import statistics
@@ -9,7 +11,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import safetensors.torch
 import torch
@@ -24,6 +26,7 @@ from benchmarks.launcher import MURMURATION
 HIGHER_IS_BETTER = ("accuracy", "dice")
 ROOT = Path(__file__).parents[2]
 LOG = "swarm.log"
+SAME_SCORE = 1e-3  # the relative error of a published figure
 
 
 class Figures(NamedTuple):
@@ -62,7 +65,19 @@ class Run:
         export = folder / "demo-output" / "model" / "model.safetensors"
         if not export.exists():
             raise SystemExit(f"the demo has failed:\n{(folder / LOG).read_text()[-2000:]}")
-        return self.figures(self._sites, safetensors.torch.load_file(export))
+        tensors = safetensors.torch.load_file(export)
+        self._check_scores(tensors, json.loads((export.parents[1] / "results.json").read_text())["version"])
+        return self.figures(self._sites, tensors)
+
+    def _check_scores(self, export: dict[str, Tensor], version: dict[str, Any]) -> None:
+        """Raise `SystemExit` unless a fresh model with the export has the score that each site has reported."""
+        model = self._sites[0].new_model(self._case.module.network)
+        model.load_state_dict(export, strict=False)
+        for row in version["sites"]:
+            if row["value"] is not None:  # the GAN has no `evaluate`
+                score = getattr(self._case.module, self._case.score)(model, self._sites[int(row["name"])].validation)
+                if not math.isclose(score, row["value"], rel_tol=SAME_SCORE):
+                    raise SystemExit(f"site {row['name']} has reported {row['value']}, but the export has {score}")
 
     def command(self, words: Sequence[str], settings: Sequence[str]) -> int:
         """Run a command of murmuration with the case's script, in the sites' folder. Return its exit code."""

@@ -6,7 +6,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +26,7 @@ class Site(NamedTuple):
     epochs: int
     batch_size: int
     width: int
-    has_own_statistics: bool
+    statistics: Literal["shared", "frozen", "local"]
     stops_at: float = math.inf  # the epoch before which a disturbed script leaves its loop
 
     @classmethod

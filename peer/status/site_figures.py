@@ -131,6 +131,7 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     course: Annotated[Course | None, Source.SIZE] = None  # of its training, if that has had outages or repeats
     epochs: Annotated[Steps, Source.PUBLIC] = 0.0  # the length of a script's run
     rounds: Annotated[Count, Source.PUBLIC] = 0  # of another task since the last version; its `course` counts these
+    statistics_flaw: Annotated[Word, Source.LOCAL_MODEL] = ""  # a further key of `SCRIPT_FLAWS`, about BatchNorm
 
     @property
     def main(self) -> SetFigures | None:

@@ -189,6 +189,9 @@ class LocalTask(ABC):
     suits_bfloat16: ClassVar[bool] = False
     """Whether `train.precision = "auto"` may choose bfloat16, which has only two to three decimal digits."""
 
+    freezes_statistics = False
+    """Whether norm layers use the averaged statistics after a few rounds (`peer.train.models.frozen_statistics`)."""
+
     is_conventional: ClassVar[bool] = False
     """Whether the outputs are logits or amounts, and samples come first. If not, `peer.train.conventions` finds out."""
 

@@ -178,6 +178,7 @@ class SavedVersions:
         figures = self.figures(version)
         sites = [one for one in version.contributors if one.peer in figures]
         flaws = [(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites]
+        flaws += [(one.name or short_id(one.peer), figures[one.peer].statistics_flaw) for one in sites]
         outages = [outage for one in figures.values() if one.course for outage in one.course.outages]
         epochs = median_high([one.epochs for one in figures.values() if one.course] or [0.0])
         rounds = median_high([one.rounds for one in figures.values() if one.course] or [0])

@@ -38,11 +38,7 @@ def train(site: Site) -> None:
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, site.epochs * site.epoch_steps)
     evaluate, best = partial(accuracy, rows=site.validation), -1.0
     with murmuration.join(
-        model,
-        site.samples,
-        evaluate,
-        keep=[optimizer, schedule],
-        statistics="local" if site.has_own_statistics else "shared",
+        model, site.samples, evaluate, keep=[optimizer, schedule], statistics=site.statistics
     ) as swarm:
         for _ in range(site.epochs):
             for images, labels in site.batches():

@@ -184,6 +184,7 @@ class SequentialCohort(Cohort):
         self._buffers.load(self._buffers.of(peer))
         oracle = self._oracle_of(self._shares[peer])
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
+        oracle.plan_freeze(st, int(ctx.t[0]))
         if self._personal is not None:
             oracle.after_gradient = self._personal.layers.new_round(self._personal.step, float(ctx.lr[0]))
         with all_seeded(ctx.rng(0, "training").initial_seed(), self._device):

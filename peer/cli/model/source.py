@@ -109,7 +109,8 @@ class ModelSource(NamedTuple):
             return stored
         stored = stored._replace(statistics="shared")
         choice = "shared" if Disclosure.for_swarm(self.swarm).why_hidden else self.peer.train.statistics
-        if choice == "auto" and stored.version is not None:  # one hash gives the same answers at all sites
+        if choice == "auto" and (stored.version is not None or stored.task.freezes_statistics):
+            # One hash gives the same answers at all sites, and a frozen model was trained with the averages.
             choice = "shared"
         if self.peer.data.path is None or choice == "shared":
             return stored

@@ -7,7 +7,6 @@ each site then clips its gradient to the usual norm from before.
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Iterable
 
@@ -67,13 +66,13 @@ def gradient_norm(parameters: Iterable[Tensor]) -> Tensor:
 
 
 def next_usual_norm(usual: Tensor | None, norm: Tensor, *, is_frozen: bool) -> Tensor:
-    """Return the usual norm after a step with `norm`. NaN means that it is unknown. No value leaves its device.
+    """Return the usual norm after a step with `norm`. 0 means that it is unknown. No value leaves its device.
 
     It follows the norms until the freeze. Later it changes only if it is unknown.
     """
-    usual = torch.full_like(norm, math.nan) if usual is None else usual.to(norm.device)
+    usual = torch.zeros_like(norm) if usual is None else usual.to(norm)
     followed = usual if is_frozen else torch.lerp(usual, norm, NEW_SHARE)
-    return torch.where(norm.isfinite() & (norm > 0), torch.where(usual.isnan(), norm, followed), usual)
+    return torch.where(norm.isfinite(), torch.where(usual > 0, followed, norm), usual)
 
 
 def excess_of(norm: Tensor, usual: Tensor) -> Tensor:

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from aggregation.neighbourhood import Evaluator
 from aggregation.param_space import ParamSpace
+from aggregation.store import Store
 from peer.config.disclosure import MIN_SUMMED
 from peer.errors import TrainerError
 from peer.evaluation.metrics import ACCURACY, COMMON, EvaluationResult, Sums
@@ -180,6 +181,9 @@ class GradientOracle(ABC):
     @abstractmethod
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:
         """Prepare the batches of the next round and return their number. The arguments are as in `Batches`."""
+
+    def plan_freeze(self, store: Store, round: int) -> None:  # noqa: B027  optional
+        """Call this before the steps of `round`. It applies a task's frozen statistics, whose state is in `store`."""
 
     @abstractmethod
     def accuracy(self, x: Tensor) -> Accuracy:

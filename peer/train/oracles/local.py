@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, Subset, default_collate
 
 from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers, hold_still
+from aggregation.store import Store
 from peer.config.disclosure import MIN_SUMMED
 from peer.core.sources import Source
 from peer.errors import TrainerError
@@ -50,6 +51,7 @@ from peer.train.failures import describe_error
 from peer.train.hardware import channels_last, max_pooling
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
 from peer.train.local_task import Answers, LocalStatistics, LocalTask, PersonBatches, size_of, targets_of
+from peer.train.models.frozen_statistics import FREE_ROUNDS, excess_of, next_usual_norm
 from peer.train.oracles import batch_norm
 from peer.train.oracles.base import (
     MAX_EVAL_SAMPLES,
@@ -68,6 +70,7 @@ from peer.train.out_of_memory import is_out_of_memory
 
 Found = TypeVar("Found")
 
+USUAL_NORM = "trainer.usual_norm"  # store key: the norm to which frozen statistics clip the gradient, [1]
 SHORT_ROUND = 10  # steps; a shorter round fits to a random part of the samples, and compares them only sometimes
 FITTED_IN_SHORT_ROUND = 256
 MAX_EVALUATED, MAX_EVALUATED_ENTRIES = 256, 1 << 18  # in one batch of plain tensors
@@ -101,6 +104,9 @@ class LocalOracle(GradientOracle):
         held_out: Any = sets.held_out
         self.num_held_out = len(held_out) if is_indexable(held_out) else None
         self._still = [layer for _, layer in frozen_layers(model)]
+        self._freezable = batch_norm.averaged_layers(model, space) if task.freezes_statistics else []
+        self._is_frozen = False  # the statistics of those layers
+        self._usual_norm: Tensor | None = None  # of their gradient, in the store, [1]
         team = sets.loader
         usual = config.batch_size if sets.is_stream else task.batch_size_for(config.batch_size, len(sets.train))
         self.batch_size = (team.batch_size if team is not None else None) or usual
@@ -157,6 +163,11 @@ class LocalOracle(GradientOracle):
         self._num_steps = len(batches)
         return self._num_steps
 
+    def plan_freeze(self, store: Store, round: int) -> None:
+        if self._freezable:
+            self._is_frozen = round >= FREE_ROUNDS
+            self._usual_norm = store.state(USUAL_NORM, store["x"][:, 0])
+
     @torch.no_grad()
     def _fit(self, x: Tensor) -> None:
         """Let the task fit buffers of the model `x` [D] to held-out samples, in place."""
@@ -204,6 +215,8 @@ class LocalOracle(GradientOracle):
                 self._model.train()
                 for layer in self._still:  # they keep the pretrained statistics, which are the same on every device
                     hold_still(layer)
+                for layer in self._freezable if self._is_frozen else ():
+                    layer.eval()
             return self._accumulate(self._fastest(self._batch), learns=learns)
 
         loss = self._within_memory(passed, self._batch)
@@ -214,6 +227,11 @@ class LocalOracle(GradientOracle):
     def _collect(self, x: Tensor, gradient: Tensor) -> None:
         if not self._binding.has(x, gradient):
             super()._collect(x, gradient)
+        if (usual := self._usual_norm) is not None:
+            norm = torch.linalg.vector_norm(gradient)
+            usual.copy_(next_usual_norm(usual[0], norm, is_frozen=self._is_frozen))
+            if self._is_frozen:
+                gradient /= excess_of(norm, usual[0].to(norm.device))
 
     @cached_property
     def _statistics(self) -> LocalStatistics | None:
@@ -336,7 +354,9 @@ class LocalOracle(GradientOracle):
 
     @property
     def has_own_statistics(self) -> bool:
-        return self._config.train.statistics != "shared" and bool(batch_norm.averaged_layers(self._model, self._space))
+        choice = self._config.train.statistics
+        is_shared = choice == "shared" or (choice == "auto" and self.task.freezes_statistics)
+        return not is_shared and bool(batch_norm.averaged_layers(self._model, self._space))
 
     def _fit_statistics(self) -> None:
         """Give the model the running statistics that suit the local data. `x` keeps the swarm's averages."""

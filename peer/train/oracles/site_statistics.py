@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
 from peer.train.models.frozen_statistics import STATISTICS, layers_with_statistics
+from peer.train.models.lasting_offset import LastingOffset
 from peer.train.models.layout import unwrapped
 
 
@@ -23,16 +24,10 @@ class SiteStatistics:
     """The statistics of `model` after its last local steps. With `is_used`, they replace the members' averages."""
 
     def __init__(self, model: nn.Module, space: ParamSpace, *, is_used: bool) -> None:
-        spans = {segment.name: segment.span for segment in space.segments}
-        self._spans = {
-            layer: [spans[f"{name}.{kind}".lstrip(".")] for kind in STATISTICS]
-            for name, layer in layers_with_statistics(model).items()
-            if all(f"{name}.{kind}".lstrip(".") in spans for kind in STATISTICS)
-        }
-        self.layers = list(self._spans)
+        self.offset = LastingOffset(model, space)
+        self.layers = self.offset.layers
         self.is_used = is_used and bool(self.layers)
         self.values: Tensor | None = None  # the means and the variances of each layer in turn, [S]
-        self.are_unlike = False  # they differ lastingly from the averages
         self.unmixed: tuple[str, ...] = ()  # the canonical names of those that change, but count as frozen weights
         plain = unwrapped(model)
         frozen = {layer for _, layer in frozen_layers(plain)} - set(self.layers) if space.base else set()
@@ -56,15 +51,10 @@ class SiteStatistics:
         if len(values) == sum(map(len, self._tensors())):
             self.values = values.clone()
 
-    def offsets(self, x: Tensor) -> Tensor:
-        """Return the distance of each local mean from that in the model `x` [D], in its standard deviations."""
+    def own_means(self) -> Tensor:
+        """Return the means among `values`."""
         assert self.values is not None
-        own_means = torch.split(self.values, [len(one) for one in self._tensors()])[::2]
-        offsets = [
-            (own - x[mean].cpu()) / (x[variance].cpu().clamp_min(0) + layer.eps).sqrt()
-            for own, (layer, (mean, variance)) in zip(own_means, self._spans.items(), strict=True)
-        ]
-        return torch.cat(offsets).nan_to_num(posinf=0, neginf=0)
+        return torch.cat(torch.split(self.values, [len(one) for one in self._tensors()])[::2])
 
     def apply(self) -> None:
         """Write them into the model, if the script has asked for that."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import torch
@@ -35,7 +34,7 @@ class ScriptFreezer:
     def norms(self) -> Norms:
         """The norms that are known."""
         known = (UsualNorm(entries, float(norm)) for entries, norm in self._usual.items())
-        return tuple(one for one in known if not math.isnan(one.norm))
+        return tuple(one for one in known if one.norm > 0)
 
     def freeze(self, norms: Norms) -> None:
         self._usual = {one.entries: torch.tensor(one.norm, dtype=torch.float32, device="cpu") for one in norms}

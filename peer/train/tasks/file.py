@@ -56,6 +56,7 @@ class FileTask(LocalTask):
         metric_name              the display name, such as "AUC"
         outputs                  "logits", "probabilities", "log-probabilities", "margins" or "amounts"; default: as
                                  found in a trial
+        statistics               "frozen" makes BatchNorm work at sites with unlike data
         classes                  names of the classes, a list
         tokenizer, processor     converts text or images to numbers; `murmuration export` includes it
     """
@@ -89,6 +90,8 @@ class FileTask(LocalTask):
         self.classes = tuple(map(str, getattr(self._module, "classes", ())))
         self.outputs = _declared_outputs(self._module) or config.outputs
         self.has_recorded_outputs = bool(config.outputs) and not _declared_outputs(self._module)
+        statistics = getattr(self._module, "statistics", None)  # the name may have another purpose
+        self.freezes_statistics = isinstance(statistics, str) and statistics == "frozen"
         self.labels = config.labels
         self.trains_on_logits = config.trains_on_logits
         metric = getattr(self._module, "metric", None)

@@ -27,6 +27,7 @@ from peer.train.trainer.parts.pieces import PieceCheck, StepsInPieces
 from peer.train.trainer.parts.pushes import PushRequests, push_format
 from peer.train.trainer.parts.slices import SlicedSteps, with_pauses
 from peer.train.trainer.parts.stream import StreamRequests, stream_format
+from peer.train.trainer.parts.unlike_statistics import UnlikeStatistics
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.setup import Setup
 from peer.train.trainer.snapshots import SnapshotFormat
@@ -64,7 +65,7 @@ def new_trainer(
         setup=setup,
         steps=partial(_local_steps, is_hurried=is_hurried),
         new_format=kind.new_format,
-        parts=kind.parts,
+        parts=(*kind.parts, UnlikeStatistics) if config.task.name == "file" else kind.parts,
         on_progress=with_pauses(on_progress),
         on_notice=on_notice,
     )

@@ -53,6 +53,7 @@ class OwnSteps(LocalSteps):
             return learner.turns.steps(fewer, gossip_step, config.total_rounds)
 
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
+        oracle.plan_freeze(store, int(ctx.t[0]))
         oracle.after_gradient = learner.personal.new_round(config.step, self.rate)
         method = replace(learner.method, step=step_on_device(learner))
         began = self.worked_s()

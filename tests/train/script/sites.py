@@ -38,11 +38,13 @@ def lower_thresholds(monkeypatch, **thresholds):
 class Site:
     """A script whose `loop` yields the loss after each optimizer step."""
 
-    def __init__(self, folder, swarm, script: Script, loop, checkpoint_every_s=3600.0, new_trainer=ScriptTrainer):
+    def __init__(
+        self, folder, swarm, script: Script, loop, checkpoint_every_s=3600.0, new_trainer=ScriptTrainer, freezer=None
+    ):
         self.model = script.model
         self.notices = []
         self.steps_by_round = []
-        self.process = ScriptProcess(script.model, LoopState())
+        self.process = ScriptProcess(script.model, LoopState(), freezer)
         self.loop = iter(loop)
         config = TrainConfig(
             **asdict(swarm.method),
@@ -64,6 +66,7 @@ class Site:
         """Do what `LeaderSession` does with a request for local steps."""
         trainer, steps = self.trainer, 0
         if trainer.begin(request):
+            trainer.freeze_if_due()
             for loss in self.loop:
                 steps += 1
                 if trainer.count(loss) and not (trainer.has_second_part(request) and trainer.begin(request)):

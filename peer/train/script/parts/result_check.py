@@ -73,9 +73,7 @@ class ResultCheck(Part):
         if figures is None or is_brief:
             return ModelFigures(figures)
         flaw = self._flaw(path, math.nan if figures.main is None else figures.main.value)
-        if self._loop.statistics.unmixed and flaw in ("", "unjudged"):
-            flaw = "unmixed statistics"
-        flaw = flaw or ("unlike statistics" if self._loop.statistics.are_unlike else "")
+        figures = replace(figures, statistics_flaw=self._statistics_flaw)
         figures = replace(figures, script_flaw=flaw, missed_epochs=self._steps.following.missed_epochs)
         return ModelFigures(self._learner.config.disclosure.redact(figures))
 
@@ -101,6 +99,13 @@ class ResultCheck(Part):
             return "far worse"
         own = self._trainer.part(VersionFigures).evaluate(path, True, None).figures
         return "far worse" if own and own.main and self._is_far_worse(own.main.value) else "statistics"
+
+    @property
+    def _statistics_flaw(self) -> str:
+        statistics = self._loop.statistics
+        if statistics.unmixed:
+            return "unmixed statistics"
+        return "unlike statistics" if statistics.offset.is_lasting else ""
 
     @property
     def _sign(self) -> int:
