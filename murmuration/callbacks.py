@@ -27,6 +27,8 @@ from peer.train.script.state import Stateful
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
+SCORE = "swarm_score"  # the metric with `swarm.score`; the sites send their scores only if the script monitors it
+
 
 class CallbackOptions(NamedTuple):
     """The arguments of both callbacks."""
@@ -57,6 +59,7 @@ class SwarmCallback:
     def __init__(self, options: CallbackOptions) -> None:
         self._options = options
         self._swarm: ScriptSession | None = None  # while the loop runs
+        self._session: ScriptSession | None = None  # also after the loop
         self._shared = ExitStack()  # open while the model has the swarm's weights
         self._validated_round: int | None = None
 
@@ -68,7 +71,7 @@ class SwarmCallback:
     def _join(self, model: nn.Module, loop: Loop) -> ScriptSession:
         options = self._options
         if self._swarm is None:  # a library may begin again, for example with a smaller batch
-            self._swarm = join_swarm(
+            self._swarm = self._session = join_swarm(
                 model,
                 _count_samples(loop.loader()) if options.samples is None else options.samples,
                 options.evaluate,
@@ -191,6 +194,12 @@ class TransformersSwarm(SwarmCallback):
         if control.should_evaluate or control.should_save:
             self._show_shared()
 
+    def on_log(self, args: Any, state: Any, _control: Any, *, logs: dict[str, float], **_: Any) -> None:
+        """Add the score to the metrics of an evaluation, before any callback judges them."""
+        is_monitored = (args.metric_for_best_model or "").removeprefix("eval_") == SCORE
+        if is_monitored and self._session is not None and any(name.startswith("eval_") for name in logs):
+            logs[f"eval_{SCORE}"] = state.log_history[-1][f"eval_{SCORE}"] = self._session.score
+
     def on_evaluate(self, args: Any, state: Any, control: Any, *, metrics: Mapping[str, float], **_: Any) -> None:
         """Save each best model, because the round may have no further evaluation."""
         if self._loads_best:
@@ -266,8 +275,18 @@ class LightningSwarm(SwarmCallback):
                 stopping.wait_count -= 1  # it will count this validation as a failure to improve
         self._show_shared()
 
-    def on_train_epoch_end(self, *_: Any) -> None:
+    def on_validation_epoch_end(self, trainer: Any, module: Any) -> None:
+        if not trainer.sanity_checking:
+            self._log_score(trainer, module)
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         self._show_shared()
+        self._log_score(trainer, module)
+
+    def _log_score(self, trainer: Any, module: Any) -> None:
+        monitored = [getattr(one, "monitor", None) for one in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
+        if SCORE in monitored and self._session is not None:
+            module.log(SCORE, self._session.score, sync_dist=True, reduce_fx="max")  # a mean of ranks would round it
 
     def on_save_checkpoint(self, *_: Any) -> None:
         self._show_shared()  # the checkpoint has the model's own tensors, which change in place

@@ -14,7 +14,7 @@ bound, so decoding never costs more than the size of the frame.
 
 from __future__ import annotations
 
-from typing import Annotated, NewType, TypeVar
+from typing import Annotated, NamedTuple, NewType, TypeVar
 
 import msgspec
 
@@ -28,6 +28,8 @@ MAX_ADDRESSES = 8
 MAX_RECORDS = 64  # per message, so a longer list needs several
 MAX_MISSING = 128  # members that a `SumOffer` or a `Side` names
 MAX_RATE = 1e9  # in a `LocalRate`
+MAX_SCORES, MAX_PLATEAUS = 2048, 8  # in `Scores`
+MAX_GROUPS = 256  # of parameters, in a `Plateau`
 MAX_TRANSFER_S = 1e6  # that an `Arrival` reports
 MAX_GRANTS = 4  # longest chain from the founder of a private swarm to a member
 
@@ -189,6 +191,30 @@ class LocalRate(Message, frozen=True):
 
     rate: Annotated[float, msgspec.Meta(ge=0, le=MAX_RATE)]
     momentum_from: Count = 0  # the sender has missed rounds, so no member uses momentum before this round
+
+
+class Plateau(NamedTuple):
+    """The state of a script's `ReduceLROnPlateau`. Sites prefer the state that is the largest in this order."""
+
+    steps: Count  # of the scheduler
+    rates: Annotated[tuple[Annotated[float, msgspec.Meta(ge=0, le=MAX_RATE)], ...], msgspec.Meta(max_length=MAX_GROUPS)]
+    best: float
+    num_bad: Count
+    cooldown: Count
+    number: Count  # among the script's plateau schedulers
+    position: Count  # of the loop
+    in_epochs: bool  # otherwise in steps, because all sites take the same ones
+
+
+class Scores(Message, frozen=True):
+    """The sites' scores of the model that `round` has begun with (`scores.py`). Unknown before version 0.10.0."""
+
+    round: Annotated[Count, Source.PUBLIC]
+    scores: Annotated[
+        tuple[tuple[Count, float], ...], msgspec.Meta(max_length=MAX_SCORES), Source.HELD_OUT_SCORE
+    ] = ()  # by the mark of each site
+    plateaus: Annotated[tuple[Plateau, ...], msgspec.Meta(max_length=MAX_PLATEAUS), Source.HELD_OUT_SCORE] = ()
+    is_question: Annotated[bool, Source.PUBLIC] = False  # the sender waits for the other scores
 
 
 class LoopProgress(Message, frozen=True):

@@ -18,6 +18,7 @@ from peer.core.messages import (
     OfferAck,
     Queued,
     Records,
+    Scores,
     Side,
     SumMessage,
     Working,
@@ -43,6 +44,7 @@ LinkMessage = (
     | Working
     | Side
     | LocalRate
+    | Scores
     | LoopProgress
     | SumMessage
     | PairMessage

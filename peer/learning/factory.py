@@ -47,7 +47,9 @@ from peer.learning.parts.overlap import Overlap
 from peer.learning.parts.pace import PacedExchange, PacedHops, Pacer
 from peer.learning.parts.partners import PartnerExchange
 from peer.learning.parts.pause import RoundPause
+from peer.learning.parts.rate_drift import RateDrift
 from peer.learning.parts.records import RoundLog, WeightRecord
+from peer.learning.parts.scores import ScoreSharing
 from peer.learning.parts.script_end import ScriptEnd
 from peer.learning.parts.stream import StreamExchange
 from peer.learning.protocols.events import MIN_EXCHANGES, EventSettings, PairRecord, PushRecord
@@ -77,6 +79,7 @@ from peer.store.snapshots import committed
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.event_requests import KeepExchanges
 from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
+from peer.train.client.script_executor import ScriptExecutor
 from peer.train.script_settings import size_limit, with_hops_for
 from topology.families.hops import HopPlan, Hops
 from topology.samplers import registry as samplers
@@ -295,6 +298,8 @@ class LearningFactory:
         writer = SnapshotWriter(self._node, supervisor, self._describe, partial(self._sign_snapshot, supervisor))
         monitor = round_monitor(swarm, self._common, is_secret=protocol.config.secret)
         partners = self._partners()
+        scores = self._score_sharing(supervisor)
+        final = FinalModel(supervisor, writer)
         options = RoundOptions(
             start_members=swarm.rounds.start_members,
             is_private=not Disclosure.for_swarm(swarm).data_may_steer,
@@ -304,15 +309,27 @@ class LearningFactory:
             self._node,
             supervisor,
             writer,
-            partial(self._exchange, protocol, supervisor, partners),
-            self._round_parts(protocol, FinalModel(supervisor, writer), monitor, has_partners=partners is not None),
+            partial(self._exchange, protocol, supervisor, partners, scores),
+            self._round_parts(protocol, final, monitor, scores, has_partners=partners is not None),
             options,
             monitor=monitor,
             sites=self._sites,
         )
 
+    def _score_sharing(self, supervisor: TrainerSupervisor) -> ScoreSharing | None:
+        script, may_share = self._executor, Disclosure.for_swarm(self._swarm).allows(Source.HELD_OUT_SCORE)
+        if not (isinstance(script, ScriptExecutor) and may_share):
+            return None
+        return ScoreSharing(script, supervisor.progress, is_trusting=is_trusting(self._swarm.method))
+
     def _round_parts(
-        self, protocol: Rounds, final: FinalModel, monitor: ProgressMonitor, *, has_partners: bool
+        self,
+        protocol: Rounds,
+        final: FinalModel,
+        monitor: ProgressMonitor,
+        scores: ScoreSharing | None,
+        *,
+        has_partners: bool,
     ) -> RoundParts:
         swarm = self._swarm
         config = protocol.config
@@ -330,11 +347,12 @@ class LearningFactory:
             is_final=lambda: app is not None and app.needs_no_more_mixing(),
         )
         weights = WeightRecord(supervisor.progress, script_end.has_ended_early)
-        observers = (weights, app, pause, script_end, RoundLog(supervisor.progress, self._on_round))
+        observers = [weights, scores, app, pause, script_end, RoundLog(supervisor.progress, self._on_round)]
         gather: Gather = Overlap(supervisor, needs_pieces=not config.overlap).gather
         may_share = Disclosure.for_swarm(swarm).allows(Source.HELD_OUT_SCORE)
         if swarm.task.name == SCRIPT_TASK and app is None and may_share and edition_of(swarm.method).remembers_sites:
             gather = Attendance(gather, supervisor.progress).gather
+            observers.append(RateDrift())
         starts_from_newest = self._peer.swarm.start_from == "newest"
         return RoundParts(
             beginning=NewestModel(supervisor, self._content.newest, adoption) if starts_from_newest else None,
@@ -351,7 +369,12 @@ class LearningFactory:
         return SecretMerge(final, group) if protocol.config.secret else group
 
     async def _exchange(
-        self, protocol: Rounds, supervisor: TrainerSupervisor, partners: RoundPartners | None, opened: TrainerOpened
+        self,
+        protocol: Rounds,
+        supervisor: TrainerSupervisor,
+        partners: RoundPartners | None,
+        scores: ScoreSharing | None,
+        opened: TrainerOpened,
     ) -> RoundExchange:
         node = self._node
         sized = with_hops_for(self._swarm, opened.width)
@@ -376,6 +399,8 @@ class LearningFactory:
         else:
             exchange = RoundExchange(node, core, self._sites, files)
         exchange.side_messages = get_args(GroupMessage)  # they may arrive before the local merge has begun
+        if scores is not None:
+            scores.attach(exchange, opened)
         return exchange
 
     def _plan_hops(self, hops: Hops | None, hosts: Mapping[PeerId, PeerId]) -> HopPlan[PeerId]:

@@ -50,6 +50,7 @@ class Sites:
         self.num_given_up = 0  # members whose scripts keep failing, so the first round does not wait for them
         self.before_mix: BeforeMix | None = None
         self._rates: dict[PeerId, float] = {}  # of the scripts that have reported one lately
+        self._new_rates: dict[PeerId, float] = {}
         self._momentum_from: dict[PeerId, int] = {}  # as in `LocalRate`
         self._node = node
         self._has_one_mean = has_one_mean
@@ -84,7 +85,12 @@ class Sites:
         if peer in self._rates:
             self._rates = dict(list(self._rates.items())[list(self._rates).index(peer) + 1 :])
         if peer in self._published_rows():
-            self._rates[peer] = rate
+            self._rates[peer] = self._new_rates[peer] = rate
+
+    def take_new_rates(self) -> dict[PeerId, float]:
+        """Return the learning rates that other scripts have reported since the last call."""
+        rates, self._new_rates = self._new_rates, {}
+        return rates
 
     def pause_momentum(self, peer: PeerId, until: int) -> None:
         """Record the round from which a site allows momentum again."""

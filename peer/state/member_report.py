@@ -68,6 +68,7 @@ KNOWS_SITES = "can:sites"  # a capability since 0.4.0: the member weighs sites, 
 KNOWS_HOPS = "can:0.5.0"  # a capability: the member has the graph `hops`
 UNDOES_BANNED = "can:0.6.0"  # a capability: after a ban, the member returns to an earlier version
 KNOWS_SIDES = "can:0.10.0"  # a capability: the member reads the message `Side`
+KNOWS_SCORES = KNOWS_SIDES  # the member reads the message `Scores`
 KEEPS_MODEL = "can:keep"  # a capability since 0.7.0: the member knows bans that keep the model
 KEPT = "kept"  # the prefix of the keys in `admitted` that mark such bans
 _OF_RELEASE = {"0.1.0": KNOWS_SETTINGS, "0.2.0": KNOWS_SETTINGS, "0.4.0": KNOWS_SITES}

@@ -42,11 +42,10 @@ class _Channel(DaemonChannel):
 
     def _poll(self):
         while self._process.inbox:
-            command = self._process.inbox.popleft()
-            if isinstance(command, protocol.Hurry):
-                self._is_hurried = True
-            else:
-                self._waiting.append(command)
+            self._take(self._process.inbox.popleft())
+
+    def _pause(self, most_s):
+        self._process.pause(most_s)
 
     def progress(self, stage, done=0, total=0):
         self._next_progress_at = 0.0  # the limit on heartbeats follows the real clock

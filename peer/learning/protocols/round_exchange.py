@@ -32,7 +32,9 @@ from peer.core.messages import (
     Offer,
     OfferAck,
     PeerId,
+    Scores,
     Side,
+    SumOffer,
     Working,
 )
 from peer.core.rounds.attendance import CatchUp
@@ -69,6 +71,14 @@ class SideShell(Protocol):
     def act(self, now: float) -> None: ...
 
 
+class ScoreSender(Protocol):
+    """Sends a script's scores with the snapshots."""
+
+    def before_offer(self, peer: PeerId, gossip_step: int) -> None: ...
+
+    def receive(self, message: Scores, sender: PeerId) -> None: ...
+
+
 class RoundExchange(CoreShell[ExchangeCore]):
     """Connects `core` to `node`, and to the learning loop. It exchanges with the neighbours in the graph.
 
@@ -81,6 +91,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self.files = files
         self.side: SideShell | None = None
         self.side_messages: tuple[type[Message], ...] = ()
+        self.scores: ScoreSender | None = None
         self.reported_at = -math.inf  # the time of the last `report_work`
         self.admitted = trio.Event()  # set and replaced when another member may have begun a round
         self._started: dict[PeerId, int] = {}  # the incarnation of each linked peer that has sent an offer
@@ -226,6 +237,9 @@ class RoundExchange(CoreShell[ExchangeCore]):
         if isinstance(message, LocalRate):
             self.sites.note_rate(sender, message.rate)
             self.sites.pause_momentum(sender, message.momentum_from)
+        elif isinstance(message, Scores):
+            if self.scores is not None:
+                self.scores.receive(message, sender)
         elif not isinstance(message, self.side_messages):
             self.core.receive_message(message, sender, now)
         elif self.side is not None:
@@ -258,6 +272,8 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def send(self, messages: Sequence[tuple[PeerId, Message]]) -> None:
         for peer, message in messages:
+            if self.scores is not None and isinstance(message, Offer | SumOffer):
+                self.scores.before_offer(peer, message.manifest.round)
             self.files.before_sending(peer, message)
             self.send_to(peer, message)
 

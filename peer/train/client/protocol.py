@@ -2,7 +2,7 @@
 
     frame = 4 bytes length (big-endian) + MessagePack;   at most MAX_FRAME_BYTES
 
-    daemon:  OpenTrainer | RunRequest | Release | Close   one at a time, by `id`; Hurry, EndTraining at any time
+    daemon:  OpenTrainer | RunRequest | Release | Close   one at a time, by `id`; the other commands at any time
     worker:  CommandProgress* WorkerNotice*               a script may also send ScriptNews
              then CommandDone | CommandFailed             with the `id` of the command
 
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 
 import msgspec
 
+from peer.core.scores import SwarmScore
 from peer.core.versions.buffers import BufferChecksum
 from peer.core.versions.position import Directions, Position
 from peer.errors import TrainerError
@@ -57,10 +58,17 @@ class RunRequest(Command, frozen=True, tag=True):
 
     request: KnownRequest
     directions: Directions = Directions()  # for a script
+    score: SwarmScore = SwarmScore()  # likewise
 
 
 class Hurry(Command, frozen=True, tag=True):
     """End the current or the next slice of local steps early. It has no answer."""
+
+
+class ScoreAnswer(Command, frozen=True, tag=True):
+    """Answers a script's `ScoreQuestion`."""
+
+    value: float
 
 
 class EndTraining(Command, frozen=True, tag=True):
@@ -77,7 +85,7 @@ class Close(Command, frozen=True, tag=True):
     """Save a checkpoint and exit. Only a script answers, because its exit code is its own."""
 
 
-AnyCommand = OpenTrainer | RunRequest | Hurry | EndTraining | Release | Close
+AnyCommand = OpenTrainer | RunRequest | Hurry | ScoreAnswer | EndTraining | Release | Close
 
 
 class WorkerMessage(msgspec.Struct, frozen=True, tag=True):
@@ -131,6 +139,12 @@ class ScriptRestart(WorkerMessage, frozen=True, tag=True):
     has_gone_back: bool = False
 
 
+class ScoreQuestion(WorkerMessage, frozen=True, tag=True):
+    """The script waits for the sites' mean score. `round` is that of its `SwarmScore`."""
+
+    round: int | None
+
+
 class CommandDone(WorkerMessage, frozen=True, tag=True):
     """The answer to command `id`. `result` is encoded separately."""
 
@@ -148,7 +162,7 @@ class CommandFailed(WorkerMessage, frozen=True, tag=True):
     is_unfit: bool = False  # the operator has to correct a local file
 
 
-ScriptNews = ScriptReport | PositionReport | BufferReport | ScriptRestart
+ScriptNews = ScriptReport | PositionReport | BufferReport | ScriptRestart | ScoreQuestion
 AnyReport = CommandProgress | WorkerNotice | ScriptNews | CommandDone | CommandFailed
 
 

@@ -23,7 +23,7 @@ import msgspec
 from aggregation.features import Features
 from aggregation.sites import Weighting
 from peer.core.layouts import ModelLayout
-from peer.core.messages import Digest, Manifest, PeerId
+from peer.core.messages import Digest, Manifest, PeerId, Plateau
 from peer.core.rounds.influence import ModelChange, ModelWeight
 from peer.core.rounds.snapshots import Summand
 from peer.evaluation.metrics import EvaluationResult
@@ -95,6 +95,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     is_alone: bool = False  # the model has learned only from this device's data, and other members can `Measure` it
     learning_rate: float | None = None  # of the last local steps; None: unknown
     script_rate: float | None = None  # that of a script's optimizer after this round's steps, for the other sites
+    plateaus: tuple[Plateau, ...] = ()  # of a script's schedulers that follow `swarm.score`, for the other sites
     gradients: GradientHealth = GradientHealth()
     samples: int | None = None  # the weight of a Flower client's model in this round; 0 if the client has failed
     features: Features | None = None  # of the next mix

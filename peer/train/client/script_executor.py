@@ -11,6 +11,7 @@ Otherwise the last lines run at once, and the process then answers until the dae
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -19,6 +20,7 @@ import trio
 from msgspec.structs import replace
 
 from peer.config.editions import edition_of
+from peer.core.scores import SwarmScore
 from peer.core.versions.buffers import BufferChecksum
 from peer.core.versions.position import Directions, Position
 from peer.errors import ConfigError, StoreError, TrainerError
@@ -47,6 +49,8 @@ class ScriptExecutor(ProcessExecutor):
         self.position: Position | None = None
         self.on_position: Callable[[], None] = lambda: None  # the loop has made a step at the swarm's position
         self.directions: Callable[[], Directions] = Directions
+        self.score: Callable[[], SwarmScore] = SwarmScore
+        self.on_score_question: Callable[[int | None], None] = lambda _: self.answer_score(math.nan)
         self.steps = 0  # of the loop after its newest round, also if a crash has undone some
         self.num_returns = 0  # how often the script has gone back
         self.constant_buffers: tuple[BufferChecksum, ...] | None = None
@@ -117,6 +121,11 @@ class ScriptExecutor(ProcessExecutor):
         """Return whether `release` must come before `over`. `has_judged`: no version needs this site's figures."""
         is_released = self._has_ended and self._serving is None
         return self._ends_process and not is_released and (has_judged or not self._config.has_versions)
+
+    def answer_score(self, value: float) -> None:
+        """End the wait that `on_score_question` has reported."""
+        if self._script is not None:
+            self._script.send(protocol.ScoreAnswer(0, value))
 
     async def open(self) -> TrainerOpened:
         await self._complete_release()
@@ -195,7 +204,7 @@ class ScriptExecutor(ProcessExecutor):
             script.send(protocol.EndTraining(0))
 
     def _command_for(self, worker: WorkerProcess, request: AnyRequest) -> protocol.RunRequest:
-        return replace(super()._command_for(worker, request), directions=self.directions())
+        return replace(super()._command_for(worker, request), directions=self.directions(), score=self.score())
 
     def _note_last_round(self) -> None:
         self._stopped_at = None if self.has_loop_ended else self._config.total_rounds
@@ -221,6 +230,8 @@ class ScriptExecutor(ProcessExecutor):
             self.on_position()
         elif isinstance(news, protocol.BufferReport):
             self.constant_buffers = news.constant
+        elif isinstance(news, protocol.ScoreQuestion):
+            self.on_score_question(news.round)
         elif isinstance(news, protocol.ScriptRestart):
             self.is_restarting = True
             if news.has_gone_back:

@@ -12,6 +12,7 @@ So the script needs only one thread, and the daemon sees the same protocol as fr
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from peer.config.protocols import traits_of
+from peer.core.sources import Source
 from peer.core.versions.position import Position, Restart
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.train.client import protocol
@@ -42,7 +44,7 @@ from peer.train.script.process import (
 from peer.train.script.rehearsal import RehearsedLoop, StepRecord, rehearsed_loop
 from peer.train.script.resuming import SavedLoop
 from peer.train.script.script import Script
-from peer.train.script.session import RoundsOver, ScriptSession
+from peer.train.script.session import NO_EVALUATE, RoundsOver, ScriptSession
 from peer.train.script.stand_in import handover_of
 from peer.train.script.trainer import ScriptTrainer
 from peer.train.script.watches import LoopWatch
@@ -143,6 +145,28 @@ class LeaderSession(ScriptSession):
             self._state.trained = ()
             with contextlib.suppress(InterruptedCommand):  # the next real step raises it again
                 self._channel.progress("training")
+
+    def _read_score(self) -> float:
+        if (value := self._state.score.value) is not None:
+            return value
+        self._check_score()
+        value = self._channel.ask_for_score(self._state.score.round)
+        if value is None:  # the daemon is stopping
+            value = (math.nan, *self._state.cursor.place.scores)[-1]
+        self._site.share_first_score(value)
+        return value
+
+    def _check_score(self) -> None:
+        config = self._trainer.learner.config
+        if self._script.evaluate is None:
+            raise TrainerError(NO_EVALUATE)
+        if not config.disclosure.allows(Source.HELD_OUT_SCORE):
+            why = config.disclosure.why_hidden
+            raise TrainerError(
+                f"swarm.score is not available, because {why}; use a fixed schedule and number of epochs"
+            )
+        if not traits_of(config.protocol).mixes_in_rounds:
+            raise TrainerError(f"swarm.score needs the protocol 'rounds', but this swarm has {config.protocol!r}")
 
     def _showing_shared(self) -> AbstractContextManager[None]:
         return contextlib.nullcontext() if self._pending is None else self._site.showing(self._trainer.show)
@@ -262,6 +286,7 @@ class LeaderSession(ScriptSession):
         self._signals.take()  # only later ones interrupt the last lines
         if self._life.phase is not Phase.INTERRUPTED:
             self._trainer.show(self._final)
+        self._site.share_score()
         self._site.broadcast(RankCommand.OVER)
         self._note_mix()
         self._site = self._site.alone()
@@ -328,7 +353,7 @@ class LeaderSession(ScriptSession):
 
     def _begin(self, command: protocol.RunRequest) -> bool:
         """Return True if the script must run before the answer to `command`. Otherwise answer it."""
-        self._trainer.following.directions = command.directions
+        self._trainer.following.directions, self._site.newest_score = command.directions, command.score
         if self._must_go_back(command):
             self._restart(command.directions.restart)
             return True

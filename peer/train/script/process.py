@@ -7,10 +7,12 @@ from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
 
 import torch.distributed as dist
+from msgspec.structs import replace
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from aggregation.param_space import ParamSpace
+from peer.core.scores import SwarmScore
 from peer.errors import TrainerError
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import unwrapped
@@ -48,6 +50,8 @@ class RankCommand(IntEnum):
     ACCEPT_STEPS = 15
     RECOVER = 16  # clear the optimizers of NaN
     FREEZE = 17  # receive the usual norms from rank 0, and freeze the statistics
+    SCORE = 18  # receive a `SwarmScore` from rank 0
+    FIRST_SCORE = 19  # the command has the value that rank 0 has waited for
 
 
 class ScriptProcess:
@@ -60,6 +64,7 @@ class ScriptProcess:
         self.optimizers = ScriptOptimizers(self.model, state.parts)
         self.counter = SampleCounter(model)
         self.second_gradient: SecondGradient | None = None
+        self.newest_score = SwarmScore()  # from the daemon's last request
         self._trained = self.model  # the module that the optimizers train
 
     def alone(self) -> ScriptProcess:
@@ -76,6 +81,14 @@ class ScriptProcess:
     def guide(self, guidance: Guidance) -> None:
         """Give all processes the swarm's position."""
         self.state.cursor.guidance = guidance
+
+    def share_score(self) -> None:
+        """Give all processes the newest score. It stays the same until the next call, so all sites read the same."""
+        self.state.note_score(self.newest_score)
+
+    def share_first_score(self, value: float) -> None:
+        """Give all processes the answer to the first read. The others may be in any line of the script."""
+        self.state.score = replace(self.state.score, value=value)
 
     def spread_squares(self) -> None:
         """Give the other processes the squares of this one's Adam."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
@@ -11,6 +12,7 @@ from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from aggregation.param_space import ParamSpace, is_frozen
@@ -74,6 +76,16 @@ class LeaderRank(ScriptProcess):
         super().guide(guidance)
         self._group.send(RankCommand.GUIDE)
         self._group.spread(guidance)
+
+    def share_score(self) -> None:
+        if self.newest_score.value is not None or self.state.score.value is not None:
+            self._group.send(RankCommand.SCORE)
+            self._group.spread(self.newest_score)
+        super().share_score()
+
+    def share_first_score(self, value: float) -> None:
+        super().share_first_score(value)
+        self._group.send_later(RankCommand.FIRST_SCORE, *struct.unpack("q", struct.pack("d", value)))
 
     def spread_squares(self) -> None:
         self._group.send(RankCommand.SQUARES)
@@ -186,6 +198,17 @@ class FollowerRank:
     def showing_mixed(self) -> AbstractContextManager[None]:
         return self._group.showing_mixed()
 
+    def wait_for_score(self) -> None:
+        """Wait until rank 0 has read the score too. Raises `TrainerError`."""
+        command, bits, _ = self._group.receive()
+        if command is not RankCommand.FIRST_SCORE:
+            raise TrainerError("rank 0 must read swarm.score in the same line as the other ranks")
+        self._take_first_score(bits)
+
+    def _take_first_score(self, bits: int) -> None:
+        (value,) = struct.unpack("d", struct.pack("q", bits))
+        self.state.score = replace(self.state.score, value=value)
+
     def follow(self) -> RankCommand:
         """Run the commands of rank 0 until one is `CONTINUE`, `START`, `OVER` or `LEAVE`. Return that command."""
         while True:
@@ -199,6 +222,10 @@ class FollowerRank:
                 self.state.load(self._group.scatter_states(None))
             elif command is RankCommand.GUIDE:
                 self.state.cursor.guidance = self._group.spread(None)
+            elif command is RankCommand.SCORE:
+                self.state.note_score(self._group.spread(self.state.score))
+            elif command is RankCommand.FIRST_SCORE:
+                self._take_first_score(round)
             elif command is RankCommand.SQUARES:
                 self._group.spread_squares(self._optimizers)
             elif command is RankCommand.SHARPEN:
@@ -248,6 +275,7 @@ class _Group:
         self.is_sharded = any(map(_is_sharded, self.tensors().values()))
         # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
         self._commands = new_gloo_group(timeout=timedelta(days=365))
+        self._unsent: dist.Work | None = None
         self._mixed: SavedWeights | None = None
         self._shown: SavedWeights | None = None  # for the next round
         at_exit(self._close)
@@ -295,8 +323,16 @@ class _Group:
             self._shard()
 
     def send(self, command: RankCommand, round: int = 0, is_fitted: bool = False) -> None:
+        if self._unsent is not None:
+            self._unsent.wait()
+            self._unsent = None
         message = torch.tensor([int(command), round, int(is_fitted)], device="cpu")
         dist.broadcast(message, src=0, group=self._commands)
+
+    def send_later(self, command: RankCommand, number: int) -> None:
+        """Send `command` without a wait, because the other ranks may first need this one for their next step."""
+        message = torch.tensor([int(command), number, 0], device="cpu")
+        self._unsent = dist.broadcast(message, src=0, group=self._commands, async_op=True)
 
     def receive(self) -> tuple[RankCommand, int, bool]:
         """Return the next command, with the `round` and `is_fitted` of `LoopState` if it gives the script a model."""

@@ -8,23 +8,29 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from types import CodeType, TracebackType
 from typing import NoReturn, Self, TypeVar
 
+import torch
 from torch import Tensor
 
 from peer.errors import TrainerError
+from peer.train.hardware.defaults import script_defaults
+from peer.train.models.modes import evaluating
 from peer.train.script.moving_average import MovingAverage, following
 from peer.train.script.observer.source import loop_start, reading_place
 from peer.train.script.position.loaders import Batches
-from peer.train.script.process import RankCommand
+from peer.train.script.process import Modules, RankCommand, as_one_module, unwrap_model
 from peer.train.script.ranks import FollowerRank
+from peer.train.script.script import Evaluate
 from peer.train.script.state import LoopState
 from peer.train.trainer.worker import leave
 
 T = TypeVar("T")
+
+NO_EVALUATE = "swarm.score needs a function `evaluate`; pass it to murmuration.join or its callback"
 
 
 class RoundsOver(SystemExit):
@@ -34,8 +40,9 @@ class RoundsOver(SystemExit):
 class ScriptSession:
     """A script's handle on its swarm. This base class only counts steps, and is used when there is no daemon."""
 
-    def __init__(self, state: LoopState) -> None:
+    def __init__(self, state: LoopState, local_score: Callable[[], float] | None = None) -> None:
         self._state = state
+        self._local_score = local_score
         self._shows_shared = False
         self._may_unwind = self._is_stopped = False
         self._readers: set[tuple[CodeType, int]] = set()  # the places in the script that have read `steps`
@@ -91,6 +98,22 @@ class ScriptSession:
         """
         self._state.counts_rounds = self._state.round > 0
         return self._state.round
+
+    @property
+    def score(self) -> float:
+        """The mean of all sites' `evaluate` for the global model of the round before. Without a daemon, the local one.
+
+        It is equal at all sites that share one mean, and changes once a round. It omits scores that are not finite, and
+        is NaN if none is left. Only the first read waits for the other sites. Raises `TrainerError`.
+        """
+        score = self._read_score()
+        self._state.plateaus.note_read(score)
+        return score
+
+    def _read_score(self) -> float:
+        if self._local_score is None:
+            raise TrainerError(NO_EVALUATE)
+        return self._local_score()
 
     def step(self, loss: Tensor | float = math.nan) -> None:
         """Call this after each step of the optimizer and its schedule, with the loss of the batch."""
@@ -202,6 +225,13 @@ class FollowerSession(ScriptSession):
         self._observe_averages()
         self._follow()
 
+    def _read_score(self) -> float:
+        if self._state.score.value is None and not self._is_over:
+            self._follower.wait_for_score()
+        if self._state.score.value is None:
+            raise TrainerError("only rank 0 can read swarm.score for the first time after the loop; read it earlier")
+        return self._state.score.value
+
     def _showing_shared(self) -> AbstractContextManager[None]:
         return contextlib.nullcontext() if self._is_over else self._follower.showing_mixed()
 
@@ -213,6 +243,19 @@ class FollowerSession(ScriptSession):
             self._is_over = command is RankCommand.OVER
             if command is not RankCommand.CONTINUE:
                 self._note_mix()
+
+
+def local_score(model: Modules, evaluate: Evaluate | None) -> Callable[[], float] | None:
+    """Return the source of `score` for a script without a daemon."""
+    if evaluate is None:
+        return None
+
+    def score() -> float:
+        module = unwrap_model(as_one_module(model))
+        with torch.no_grad(), script_defaults(), evaluating(module):
+            return float(evaluate(module))
+
+    return score
 
 
 def _checked(number: int, need: str) -> int:

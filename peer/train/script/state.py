@@ -17,6 +17,8 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 import torch
 from torch import nn
 
+from peer.core.messages import Plateau
+from peer.core.scores import SwarmScore
 from peer.train.hardware.defaults import script_defaults
 from peer.train.oracles.base import ignore
 from peer.train.script.copies import copied
@@ -25,6 +27,7 @@ from peer.train.script.observer.optimizers import watch_steps
 from peer.train.script.position.cursor import Cursor
 from peer.train.script.position.hyperparameters import Hyperparameters
 from peer.train.script.position.place import Place
+from peer.train.script.position.plateaus import Plateaus
 from peer.train.script.position.schedules import Mark
 
 
@@ -82,6 +85,9 @@ class LoopState:
         self.parts = [*parts, *averages]
         self.averages = list(averages)
         self.cursor = Cursor(model, parts, self._before_turn, self._hold)
+        self.plateaus = Plateaus(parts, self.cursor)
+        self.score = SwarmScore()  # at the start of this round's steps
+        self._untaken: Sequence[Plateau] = ()  # until the round's first step
         self.round = 0  # finished rounds, or cycles with pieces; the trainer saves it
         self.counts_rounds = False  # the script has read a `round` above 0
         self.is_fitted = False  # `method.script_fit` is on
@@ -112,6 +118,12 @@ class LoopState:
         self._is_open, self._loaded = False, None
         self._thread = threading.get_ident()
 
+    def note_score(self, score: SwarmScore) -> None:
+        """Call this before a round's steps. The plateaus are offered again when the loop has resumed or skipped."""
+        self.score, self._untaken = score, score.plateaus
+        if self.cursor.has_stepped:
+            self.plateaus.take(score.plateaus)
+
     def begin_steps(self) -> None:
         """Let `dump` return the present state until `accept_steps`, because a stop drops these steps from the model."""
         self._at_start = self._loaded or self._moment(copied)
@@ -140,6 +152,9 @@ class LoopState:
     def before_optimizer_step(self) -> None:
         """Record the hyperparameters of an open state."""
         self.cursor.before_optimizer_step()
+        if self._untaken and not self.cursor.encore.steps:
+            self.plateaus.take(self._untaken)
+            self._untaken = ()
         if self._is_open and isinstance(moment := self._at_start, _Moment) and moment.at_next_step is None:
             place = dataclasses.replace(moment.place, is_complete=True)
             self._at_start = moment._replace(place=place, at_next_step=self.cursor.recorder.record())
@@ -182,7 +197,10 @@ class LoopState:
 
     def _before_turn(self) -> Callable[[], None]:
         """A thread that fetches batches ahead is at no certain point of the loop."""
-        if not self._is_open or threading.get_ident() != self._thread:
+        if threading.get_ident() != self._thread:
+            return ignore
+        self.plateaus.take(self._untaken)
+        if not self._is_open:
             return ignore
         for average in self.averages:  # an update since the mix has had the swarm's weights
             average.accept()

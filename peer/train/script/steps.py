@@ -151,6 +151,7 @@ class ScriptSteps(LocalSteps):
         self.length.begin()
         is_ahead = self._learner.turns.has_pieces and self._learner.state.trained
         self.following.begin(self._learner.round + is_ahead)
+        self._process.share_score()
         second, ball = self._process.second_gradient, _ball_of(self._learner.config)
         if ball != (second and second.ball):
             self._process.sharpen(ball)
@@ -187,6 +188,8 @@ class ScriptSteps(LocalSteps):
 
     def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:
         plan = self._follow_plan()
+        plateaus = self._process.state.plateaus.states(in_epochs=self.length.follows_rows)
+        snapshot = msgspec.structs.replace(snapshot, plateaus=plateaus)
         return msgspec.structs.replace(snapshot, features=plan.features, vetoes_momentum=plan.vetoes_momentum)
 
     def before_mix(self, mix: MixInput) -> MixInput:

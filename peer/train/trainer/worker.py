@@ -58,6 +58,7 @@ T = TypeVar("T", bound=Served)
 R = TypeVar("R")
 
 PROGRESS_INTERVAL_S = 0.2  # frequent enough for any hang timeout, and rare enough to cost nothing
+SCORE_WAIT_S = 30.0  # the daemon answers earlier, unless it no longer reads from this process
 
 
 class InterruptedCommand(Exception):  # noqa: N818  not an error
@@ -79,6 +80,7 @@ class DaemonChannel:
         self._frames = protocol.FrameDecoder()
         self._waiting: deque[protocol.AnyCommand] = deque()
         self._is_hurried = False
+        self._score: float | None = None
 
     def commands(self) -> Iterator[protocol.AnyCommand]:
         """Yield commands until the daemon closes its end."""
@@ -92,12 +94,19 @@ class DaemonChannel:
         """Wait for data from the daemon, and queue its commands. Return False if it has closed the socket."""
         data = self._socket.recv(1 << 16)
         for body in self._frames.feed(data):
-            command = protocol.decode_command(body)
-            if isinstance(command, protocol.Hurry):
-                self._is_hurried = True
-            else:
-                self._waiting.append(command)
+            self._take(protocol.decode_command(body))
         return bool(data)
+
+    def _take(self, command: protocol.AnyCommand) -> None:
+        if isinstance(command, protocol.Hurry):
+            self._is_hurried = True
+        elif isinstance(command, protocol.ScoreAnswer):
+            self._score = command.value
+        else:
+            self._waiting.append(command)
+
+    def _pause(self, most_s: float) -> None:
+        self._readable.poll(1000 * most_s)
 
     def _poll(self) -> None:
         with self._polling:
@@ -109,6 +118,17 @@ class DaemonChannel:
         self._poll()
         is_hurried, self._is_hurried = self._is_hurried, False
         return is_hurried
+
+    def ask_for_score(self, round: int | None) -> float | None:
+        """Return the sites' mean score, or None if the daemon stops this process or does not answer."""
+        self._score = None
+        self.send(protocol.ScoreQuestion(round))
+        for _ in range(int(SCORE_WAIT_S / PROGRESS_INTERVAL_S)):
+            self._poll()
+            if self._score is not None or any(isinstance(one, protocol.Close) for one in list(self._waiting)):
+                break
+            self._pause(PROGRESS_INTERVAL_S)
+        return self._score
 
     def send(self, report: protocol.WorkerMessage) -> None:
         with self._sending:

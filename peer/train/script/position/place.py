@@ -37,6 +37,7 @@ class Place:
     numbers: int = 0  # that all calls of `range` have given
     phase: int = 0  # the epochs and numbers of the calls before the present one
     is_complete: bool = False  # the lines after the last step have run
+    scores: tuple[float, ...] = ()  # from `swarm.score`: those that a plateau scheduler keeps, and then the last one
 
 
 class Guidance(NamedTuple):

@@ -1,0 +1,137 @@
+"""Sends the scores of a script's `evaluate`, and gives the script their mean (`peer.core.scores`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import trio
+from msgspec.structs import replace
+
+from peer.core.messages import PeerId, Scores
+from peer.core.rounds.hops import HopCore
+from peer.core.rounds.snapshots import RoundReady
+from peer.core.scores import ScoreBoard, SwarmScore
+from peer.core.versions.posts import mark_of
+from peer.learning.protocols.round_exchange import RoundExchange
+from peer.learning.protocols.round_parts import Observer, RoundResult
+from peer.learning.trainer_supervisor import LearningProgress
+from peer.state.member_report import KNOWS_SCORES
+from peer.train.client.requests import TrainerOpened
+from peer.train.client.script_executor import ScriptExecutor
+
+ANSWER_S = 10.0  # the daemons of other sites answer a question at once, also while their scripts train
+LOOK_S = 0.02
+MAX_QUESTIONS = 16  # about different rounds, in one gossip step
+
+
+class ScoreSharing(Observer):
+    """Implements `ScoreSender`, after `attach`. Without `is_trusting`, no member may set the script's rates."""
+
+    _exchange: RoundExchange
+    _board: ScoreBoard
+
+    def __init__(self, script: ScriptExecutor, progress: LearningProgress, *, is_trusting: bool) -> None:
+        self._script, self._progress = script, progress
+        self._is_trusting = is_trusting
+        self._is_needed = False  # by the script of any site
+        self._newest = SwarmScore()
+        self._spread: dict[int, int] = {}  # the number of scores in the last question about each round
+
+    def attach(self, exchange: RoundExchange, opened: TrainerOpened) -> None:
+        self._exchange, self._board = exchange, ScoreBoard(exchange.node.membership.own_id)
+        self._board.note_own(opened.round, opened.accuracy)
+        exchange.scores = self
+        self._script.score = self._for_script
+        self._script.on_score_question = lambda round: exchange.node.nursery.start_soon(self._ask, round)
+
+    def before_offer(self, peer: PeerId, gossip_step: int) -> None:
+        if self._is_needed:
+            self._note_plateaus(gossip_step)
+            self._send([peer], self._board.known(gossip_step))
+
+    def receive(self, message: Scores, sender: PeerId) -> None:
+        self._board.receive(message, sender)
+        self._begin()
+        if not message.is_question:
+            return
+        known = self._board.known(message.round)
+        if not self._spread_question(known) and len(known.scores) > len(message.scores):
+            self._send([sender], known)
+
+    def step_ended(self, exchange: RoundExchange, result: RoundResult) -> None:
+        ready = result.ready
+        if result.written is not None:
+            self._note_plateaus(ready.gossip_step)
+            round = _scored_round(ready)
+            value = self._board.mean(round, self._counts(ready, round)) if self._is_needed else None
+            self._newest = SwarmScore(round, value, self._board.known(round).plateaus)
+        self._board.note_own(ready.next_gossip_step, result.mixed.accuracy)
+        self._board.keep_only(exchange.core.linked())
+        self._spread.clear()
+
+    def _for_script(self) -> SwarmScore:
+        """If the others have gone on since the last mix, the script may skip to their position."""
+        if not self._is_trusting:
+            return replace(self._newest, plateaus=())
+        if (latest := self._board.latest) > self._exchange.core.gossip_step + 1:
+            return replace(self._newest, plateaus=self._board.known(latest).plateaus + self._newest.plateaus)
+        return self._newest
+
+    def _counts(self, ready: RoundReady, round: int) -> Callable[[int], bool]:
+        """A score may arrive although its model does not. So only the sites in the mix count."""
+        core = self._exchange.core
+        if round != ready.gossip_step:  # this device catches up
+            return lambda _: True
+        if isinstance(core, HopCore) and core.has_hops:
+            missing = set(map(mark_of, core.missing))
+            return lambda site: site not in missing
+        return set(
+            map(mark_of, [self._exchange.node.membership.own_id, *(one.peer for one in ready.slots)])
+        ).__contains__
+
+    def _note_plateaus(self, gossip_step: int) -> None:
+        if self._progress.trained is not None:
+            self._board.note_own_plateaus(gossip_step, self._progress.trained.plateaus)
+
+    def _begin(self) -> None:
+        """The offers of this gossip step may have left without scores."""
+        if not self._is_needed:
+            self._is_needed = True
+            self._send(self._exchange.core.linked(), self._board.known(self._exchange.core.gossip_step))
+
+    async def _ask(self, round: int | None) -> None:
+        exchange, board = self._exchange, self._board
+        round = exchange.core.gossip_step if round is None else round
+        self._begin()
+        with trio.move_on_after(ANSWER_S):
+            while True:
+                self._spread_question(board.known(round))
+                if board.has_all(round, self._awaited()):
+                    break
+                await trio.sleep(LOOK_S)
+        self._script.answer_score(board.mean(round))
+
+    def _awaited(self) -> list[PeerId]:
+        sites, attendance = self._exchange.sites, self._exchange.core.attendance
+        others = attendance.mates & sites.others() if attendance.has_mixed else sites.others()
+        return [peer for peer in others if sites.knows(peer, KNOWS_SCORES)]
+
+    def _spread_question(self, known: Scores) -> bool:
+        """Send it to all linked members, unless they have got these scores. Return whether it is new."""
+        has_room = known.round in self._spread or len(self._spread) < MAX_QUESTIONS
+        if not has_room or len(known.scores) <= self._spread.get(known.round, -1):
+            return False
+        self._spread[known.round] = len(known.scores)
+        self._send(self._exchange.core.linked(), replace(known, is_question=True))
+        return True
+
+    def _send(self, peers: Iterable[PeerId], message: Scores) -> None:
+        for peer in sorted(peers):
+            if self._exchange.sites.knows(peer, KNOWS_SCORES):
+                self._exchange.node.links.send(peer, message)
+
+
+def _scored_round(ready: RoundReady) -> int:
+    """A device that is behind takes the others' scores. A neighbour that is only one step ahead has sent both."""
+    newest = max((slot.manifest.round for slot in ready.slots), default=0)
+    return newest if newest > ready.gossip_step + 1 or ready.catches_up else ready.gossip_step

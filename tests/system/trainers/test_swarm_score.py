@@ -1,0 +1,73 @@
+"""`swarm.score` in real processes: the first read, several ranks, the callbacks, and the errors."""
+
+import pytest
+import trio
+
+from peer.core.messages import Plateau
+from peer.core.scores import SwarmScore
+from peer.errors import TrainerError
+from peer.train.client.requests import Train
+from tests.system.trainers.test_script import Device
+from tests.train.forked import fork_trainers
+from tests.waiting import OTHERS_GUARD_S
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(autouse=True)
+def _fork(tmp_path, monkeypatch):
+    import torch._dynamo  # noqa: F401  imported once, before anything is forked
+
+    fork_trainers(monkeypatch)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("MEETING", str(tmp_path / "meeting"))
+    monkeypatch.setenv("OUT", str(tmp_path / "out"))
+
+
+@pytest.mark.parametrize("readers", ["01", "0"])
+async def test_all_ranks_get_the_score_and_the_plateau(tmp_path, monkeypatch, readers):
+    monkeypatch.setenv("READERS", readers)
+    device, questions = Device(tmp_path / "a", "plateau_ranks.py"), []
+    device.on_score_question = lambda round: questions.append(round) or device.answer_score(0.3)
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        await device.rounds(0, 1)
+        device.score = lambda: SwarmScore(0, 0.2, (Plateau(9, (0.01,), 0.2, 0, 0, 0, 0, in_epochs=True),))
+        await device.rounds(1, 2)
+        await device.aclose()
+    assert questions == [None]
+    for rank in "01":
+        lines = [line.split()[2:] for line in device.lines if line.startswith(f"rank {rank}")]
+        first, second = ("0.3", "0.2") if rank in readers else ("None", "None")
+        assert lines[:9] == [[first, "0.1"]] * 4 + [[second, "0.01"]] * 5
+
+
+@pytest.mark.parametrize("library", ["transformers", pytest.param("lightning", marks=pytest.mark.slow)])
+async def test_a_trainer_stops_early_by_the_score(tmp_path, monkeypatch, library):
+    monkeypatch.setenv("LIBRARY", library)
+    device = Device(tmp_path / "a", "monitoring.py")
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        for number, score in enumerate([0.0, 0.25, 0.5, 0.5, 0.5, 0.5]):
+            device.score = lambda score=score: SwarmScore(0, score)
+            await device.rounds(number, number + 1)
+        assert await device.last_line() == "final 20 0.5"
+        await device.aclose()
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"has_secret_merge": True}, "because the merge is secret"),
+        ({"protocol": "modest"}, "needs the protocol 'rounds'"),
+    ],
+)
+async def test_a_swarm_without_scores_raises_an_error(tmp_path, monkeypatch, settings, words):
+    monkeypatch.setenv("READERS", "0")
+    device = Device(tmp_path / "a", "plateau_ranks.py", **settings)
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        with pytest.raises(TrainerError):
+            await device.do(Train(0))
+        await device.aclose()
+    assert any(words in line for line in device.lines)

@@ -1,0 +1,66 @@
+"""The local `swarm.score`, and the states of `ReduceLROnPlateau` that a site sends and takes."""
+
+import pytest
+import torch
+
+import murmuration
+from peer.core.messages import Plateau
+from peer.errors import TrainerError
+from peer.train.script.state import LoopState
+
+OF_MEMBER = Plateau(steps=5, rates=(0.01,), best=0.2, num_bad=1, cooldown=0, number=0, position=3, in_epochs=False)
+
+
+def loop_after(read, stepped):
+    """Return a loop at step 3, whose script has read one score and has given another one to its scheduler."""
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD([torch.zeros(1)], 1.0))
+    state = LoopState([scheduler])
+    for _ in range(3):
+        state.step()
+    state.plateaus.note_read(read)
+    scheduler.step(stepped)
+    return state, scheduler
+
+
+def test_without_a_daemon_the_score_is_the_local_one():
+    model = torch.nn.Linear(1, 1)
+    with pytest.warns(UserWarning, match="training alone"):
+        swarm = murmuration.join(model, 1, lambda one: 2 + one.training + torch.is_grad_enabled())
+    assert (swarm.score, model.training) == (2.0, True)
+
+
+def test_the_score_needs_evaluate():
+    with pytest.warns(UserWarning, match="training alone"):
+        swarm = murmuration.join(torch.nn.Linear(1, 1), 1)
+    with pytest.raises(TrainerError, match="needs a function `evaluate`"):
+        _ = swarm.score
+
+
+@pytest.mark.parametrize(
+    ("stepped", "offered", "rate"),
+    [
+        (0.3, OF_MEMBER, 0.01),
+        (torch.tensor(0.3), OF_MEMBER, 0.01),
+        (0.7, OF_MEMBER, 1.0),
+        (0.3, OF_MEMBER._replace(position=4), 1.0),
+        (0.3, OF_MEMBER._replace(steps=0), 1.0),
+        (0.3, OF_MEMBER._replace(steps=1, best=0.3, num_bad=0), 1.0),
+    ],
+    ids=["behind", "float32", "local score", "member is ahead", "shorter history", "only another rate"],
+)
+def test_a_site_takes_only_a_state_that_it_has_missed(stepped, offered, rate):
+    state, scheduler = loop_after(0.3, stepped)
+    state.plateaus.take([offered])
+    assert scheduler.optimizer.param_groups[0]["lr"] == rate
+
+
+def test_a_local_score_never_leaves_in_a_state():
+    assert not loop_after(0.3, 0.7)[0].plateaus.states(in_epochs=False)
+
+
+def test_a_restarted_script_still_sends_its_state():
+    saved, _ = loop_after(0.3, 0.3)
+    saved.plateaus.note_read(0.4)
+    restarted, _ = loop_after(0.9, 0.9)
+    restarted.load(saved.dump())
+    assert restarted.plateaus.states(in_epochs=False) == (Plateau(1, (1.0,), 0.3, 0, 0, 0, 3, in_epochs=False),)
