@@ -2,7 +2,7 @@
 
 A site compares itself with the swarm only after a start or a gap. So an outdated post never moves an undisturbed site.
 A loop that cannot skip its whole lag takes longer rounds, or restarts if the lag is large. A loop that must skip
-nothing takes longer rounds too.
+nothing takes longer rounds too. So does a loop that has fallen behind before it knew the lengths of the sites' epochs.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Following:
         self._cursor, self._trained = process.state.cursor, trained
         self._has_common_rounds = traits_of(learner.config.protocol).mixes_in_rounds
         self._may_jump = edition_of(learner.config).shares_position
+        self._asks_loop = edition_of(learner.config).loop_gives_epochs
         self._round: int | None = None  # of the current steps
         self._began_at = self._round_s = math.inf
         self._gap_at: float | None = None  # None: this site is not behind
@@ -74,10 +75,16 @@ class Following:
             self._gap_at = None
         target = replace(self._goal, steps=0.0) if self._goal and self._chased else self._goal
         guidance = Guidance(target if self._may_jump else None, place.pass_steps or self._length.known_epoch)
-        if self._goal is not None and not guidance.pass_steps:
+        shown = self._length.shown_epoch(place)
+        if self._goal is not None and self._goal.has_own_epochs:
+            steps = shown or place.mean_epoch or self._goal.pass_steps
+            guidance = guidance._replace(pass_steps=steps, is_guess=not shown)
+        elif self._goal is not None and not guidance.pass_steps:
             guess = math.ceil(self._learner.oracle.num_samples / (self._length.batch_size or self._goal.batch_size))
             guidance = guidance._replace(pass_steps=guess, is_guess=True)
-        guidance = guidance._replace(wants_encores=self._process.state.wants_encores)
+        elif self._goal is not None and self._asks_loop:
+            guidance = guidance._replace(is_guess=not shown)
+        guidance = guidance._replace(wants_encores=self._process.state.wants_encores, loop_gives_epochs=self._asks_loop)
         if guidance != cursor.guidance:
             self._process.guide(guidance)
 
@@ -98,7 +105,6 @@ class Following:
     def note_step(self, *, is_first: bool) -> None:
         """Call this after a step, which `is_first` of its round or not. The loop has then made its move."""
         cursor, length = self._cursor, self._length
-        cursor.place.pass_steps = length.known_epoch or length.own_epoch
         cursor.place.follows = self._may_jump and cursor.moves is not Moves.NEVER
         if self._missed_before is not None:
             cursor.place.retraced += cursor.place.missed - self._missed_before
@@ -106,13 +112,18 @@ class Following:
         length.counts_epochs = self._may_jump and cursor.counts_epochs
         length.shares_epochs = self._may_jump and cursor.moves is Moves.IN_EPOCHS
         length.counts_steps = cursor.moves is Moves.IN_STEPS
+        length.note_epochs(cursor.place, self.directions.typical_epoch)
+        cursor.place.pass_steps = length.known_epoch or length.own_epoch
         if cursor.moves is not Moves.NEVER:
             length.move_to(cursor.place.steps)
         if is_first and self._goal is not None:
             self._compare(self._goal)
+        elif is_first and length.has_own_epochs:
+            self._keep_up()
         if is_first and cursor.place.missed and not self._has_named_schedule:
             self._check_schedules()
-        if is_first and not length.turn and (self._goal is None or self._gap_at is None):
+        is_in_place = self._goal is None or self._gap_at is None
+        if is_first and not length.turn and (is_in_place or length.has_own_epochs):  # the others keep up with that post
             self.on_post(self._position(cursor.place.steps - 1))
 
     def note_end(self) -> None:
@@ -145,6 +156,13 @@ class Following:
             length.catch_up(goal_steps, turn=(self._round or 0) - goal.round)
         if not goal.pace or (lag <= 0 and not length.turn):
             self._gap_at = None
+
+    def _keep_up(self) -> None:
+        """Sites learn the lengths of the epochs in different rounds, so even an undisturbed one may be behind."""
+        swarm, place, round = self.directions.position, self._cursor.place, self._round or 0
+        if swarm and swarm.has_own_epochs and swarm.pace and place.has_company and place.follows:
+            swarm = swarm.at(round)
+            self._length.keep_up(swarm.steps_for(place.pass_steps), turn=round - swarm.round)
 
     def _check_schedules(self) -> None:
         schedules = self._cursor.schedules
@@ -183,4 +201,5 @@ class Following:
             trained=self._trained.summary,
             length=min(cursor.length, MAX_STEPS),
             follows=cursor.place.follows,
+            has_own_epochs=length.has_own_epochs,
         )

@@ -2,15 +2,20 @@
 
 All sites cover the same part of their rows in a round, so loops over epochs end together. That part is a whole number
 of epochs, or an equal part of one. So an epoch always ends with a mix, and the script then validates a mixed model.
+
+An epoch is a pass over `samples`, until any site's loop shows another length. All sites then have their *own epochs*.
+They cover the same part of these in a round, and the typical epoch takes the place of the typical size.
 """
 
 from __future__ import annotations
 
 import math
 from itertools import accumulate
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from aggregation.sites import MAX_STEPS
 from aggregation.step_counts.pacing import Pacing
 from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
@@ -18,12 +23,21 @@ from peer.train.client.notices import ASSUMED_BATCHES, SCRIPT_FITTED
 from peer.train.script.observer.batches import SampleCounter
 from peer.train.script.observer.loaders import LoaderWatch, running_epochs
 from peer.train.script.plan import why_not_counted
+from peer.train.script.position.place import Place
 from peer.train.script.script import Script
 from peer.train.trainer.learner import Learner
 
 CATCH_UP = 2  # a loop that is behind has rounds of up to this many times the usual length
 LONGEST_TURN = 2  # relative to the shortest one, because a longer turn delays the correction of its piece
 NOTICEABLE = 2  # the factor between the real and the assumed batches from which a notice names it
+
+
+class _OwnEpochs(NamedTuple):
+    """The steps of an epoch at this site and in the swarm. Both are 0 while they are unknown."""
+
+    local: int
+    typical: int
+    is_shown: bool  # otherwise `local` is assumed
 
 
 class RoundLength:
@@ -44,6 +58,8 @@ class RoundLength:
         is_stated = script.batch_size or script.epoch_steps
         asks_loader = edition_of(learner.config).loader_gives_epochs and not is_stated
         self._loaders = LoaderWatch(script.samples, counter.num_processes) if asks_loader else None
+        self._asks_loop = edition_of(learner.config).loop_gives_epochs
+        self._own: _OwnEpochs | None = None
         self._num_counted = 0  # steps of this process
         self._total = 0  # steps of the loop
         self._catches_up = False
@@ -72,6 +88,41 @@ class RoundLength:
         """End this round where the swarm's does, whose cycle has begun at the step `first`."""
         self._first, self.turn, self._catches_up = first, turn, True
 
+    def keep_up(self, first: int, turn: int) -> None:
+        """Like `catch_up`, but a loop that is ahead keeps its rounds."""
+        if first >= self._first:
+            self.catch_up(first, turn)
+
+    def note_epochs(self, place: Place, typical: int) -> None:
+        """Read the length of an epoch from the loop's `place`. `typical` is as in `Directions`."""
+        stated, self._own = self._script.epoch_steps, None
+        if not (self._asks_loop and self.follows_rows and (stated or self.shares_epochs)):
+            return
+        if typical or self._is_no_pass(place):
+            shown = self.shown_epoch(place)
+            local = shown or place.mean_epoch or typical
+            self._own = _OwnEpochs(local, typical or local, is_shown=bool(shown))
+
+    def shown_epoch(self, place: Place) -> int:
+        """Return the steps of an epoch as the script states them or as its loop has had them, or 0."""
+        return self._script.epoch_steps or (place.mean_epoch if place.epoch_steps else 0)
+
+    def _is_no_pass(self, place: Place) -> bool:
+        """Return whether the loop's epoch differs from a pass by more than its last batch."""
+        if self._script.epoch_steps and self.batch_size:
+            return abs(self._script.epoch_steps - math.ceil(self._script.samples / self.batch_size)) > 1
+        steps = self.known_epoch
+        if not steps or self._num_counted == 1:  # the second step may correct the samples of a step
+            return False
+        if not place.epoch_steps:
+            return place.steps - place.epoch_start > steps + 1
+        return abs(place.epoch_steps - steps) > 1 and abs(place.mean_epoch - steps) > 1
+
+    @property
+    def has_own_epochs(self) -> bool:
+        """Whether rounds follow an epoch that this loop has shown."""
+        return self._own is not None and self._own.is_shown
+
     def end(self) -> None:
         """Note that the script takes no more steps."""
         self._counter.stop()
@@ -93,7 +144,7 @@ class RoundLength:
             self.batch_size, self._epoch_steps = shown
         if is_news:
             self._report()
-        if self._is_counted and self._epoch_steps is None:
+        if self._is_counted and self._epoch_steps is None and not self._own:
             self._look_for_last_batch(seen, max(1, counted.batches // passes))
 
     @property
@@ -113,6 +164,8 @@ class RoundLength:
     @property
     def pace(self) -> float:
         """The mean of `steps`."""
+        if not self.parts and self._own:
+            return self._common_steps * self.own_epoch / self._typical_epoch
         if not self.parts:
             typical = self._learner.site.typical
             has_share = self.shares_epochs and self.follows_rows and typical and self._script.samples
@@ -122,6 +175,8 @@ class RoundLength:
     @property
     def known_epoch(self) -> int:
         """The real steps of an epoch, even if rounds ignore them, or 0."""
+        if self._own and self._own.local:
+            return self._own.local
         return self._epoch_steps or (math.ceil(self._script.samples / self.batch_size) if self.batch_size else 0)
 
     @property
@@ -162,12 +217,16 @@ class RoundLength:
 
     @property
     def own_epoch(self) -> int:
+        if self._own:
+            return self._own.local or MAX_STEPS
         if self._is_counted and self._epoch_steps:
             return self._epoch_steps
         return max(1, math.ceil(self._script.samples / self._step_size))
 
     @property
     def _typical_epoch(self) -> int:
+        if self._own:
+            return self._own.typical or self.own_epoch
         return math.ceil(self._learner.site.typical / self._step_size) or self.own_epoch
 
     @property
@@ -190,6 +249,8 @@ class RoundLength:
         config, rule = self._learner.config, self._learner.method.step_count
         own = config.local_epochs * self.own_epoch
         steady = replace(self._learner.site, pacing=Pacing())
+        if self._own and self._is_counted:
+            steady = replace(steady, typical=self._typical_epoch * self._step_size)
         usual = config.local_steps or steady.common_steps(own, config.local_epochs, self._step_size)
         return usual if rule is None else rule.steps(usual, 1.0, 0.0)
 

@@ -54,6 +54,7 @@ class Cursor:
         self._has_resumed = False
         self._before_head: Hyperparameters | None = None  # if the lines before this epoch's batches run a second time
         self._shown_epoch = 0  # its steps, as the script's code or loader shows them
+        self._shown_batches = 0  # of that loader
         self._longest_epoch = 0  # its steps, in this phase and process
         self._num_epochs = self._num_numbers = 0  # of all phases so far
         self._stated_turns = 0  # of a loop that moves at its start, in strides
@@ -84,7 +85,10 @@ class Cursor:
         pass_steps = guidance.pass_steps
         if guidance.goal is not None and not guidance.goal.has_whole_passes:
             pass_steps = guidance.goal.epoch_steps
-        return self.place.epoch_steps or self._shown_epoch or pass_steps or self.place.pass_steps or 1
+        shown = self._shown_epoch
+        if self._asks_loop and guidance.goal is not None and self._shown_batches:
+            shown = math.ceil(self._shown_batches / self._accumulated)  # that was unknown before the first step
+        return self.place.epoch_steps or shown or pass_steps or self.place.pass_steps or 1
 
     @property
     def done_epochs(self) -> float:
@@ -250,6 +254,7 @@ class Cursor:
             self._before_head = None
         place, length, goal = self.place, length_of(loader), self._goal
         if length and not (place.epoch_steps or self._given) and (goal is None or goal.has_whole_passes):
+            self._shown_batches = length
             self._show_epoch(math.ceil(length / self._accumulated))
         end = self._given + length if length else sys.maxsize
         is_random = type(loader) is DataLoader and type(loader.sampler) is RandomSampler  # so any batches will do
@@ -276,6 +281,10 @@ class Cursor:
     @property
     def _goal(self) -> Position | None:
         return None if self.guidance is None else self.guidance.goal
+
+    @property
+    def _asks_loop(self) -> bool:
+        return self.guidance is not None and self.guidance.loop_gives_epochs
 
     @property
     def _is_over(self) -> bool:
@@ -312,6 +321,7 @@ class Cursor:
         if self._has_loop_ended:
             return False
         place.numbers = max(place.numbers, first_number)  # the script may have left the last phase early
+        place.left_epochs += max(0, first_epoch - place.epoch - (place.steps > place.epoch_start))
         place.epoch = max(place.epoch, first_epoch)
         if place.epoch >= self._num_epochs and place.numbers >= self._num_numbers:
             if self.saved is not None and self._model is not None:
@@ -420,18 +430,21 @@ class Cursor:
         self._longest_epoch = max(self._longest_epoch, place.steps - place.epoch_start)
         if self._is_whole and place.steps > place.epoch_start:
             if not place.epoch_steps:
-                self._show_epoch(place.steps - place.epoch_start)
+                self._show_epoch(place.steps - place.epoch_start, is_counted=True)
             place.epoch_steps = place.steps - place.epoch_start
         if self._is_whole or not self._epochs_behind:  # otherwise the next jump starts in this epoch
             self._begin_epoch(place.epoch + 1)
 
-    def _show_epoch(self, epoch_steps: int) -> None:
+    def _show_epoch(self, epoch_steps: int, *, is_counted: bool = False) -> None:
         """Note the length of an epoch. A newcomer has had to assume it for the epochs that it has skipped."""
         place, self._shown_epoch = self.place, epoch_steps
         error = place.epoch * epoch_steps - place.epoch_start
-        if error and place.missed == place.epoch_start:
+        is_reliable = is_counted or self._goal is not None  # a member's post has the batches of a step
+        has_assumed = is_reliable and self._asks_loop and place.missed and not place.phase  # despite some steps
+        if error and (has_assumed or place.missed == place.epoch_start):
             place.steps += error
-            place.missed = place.epoch_start = place.epoch_start + error
+            place.epoch_start += error
+            place.missed = max(0, place.missed + error)
             self.schedules.move(self.point)
 
     def _begin_epoch(self, epoch: int) -> None:

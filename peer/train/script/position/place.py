@@ -38,6 +38,13 @@ class Place:
     phase: int = 0  # the epochs and numbers of the calls before the present one
     is_complete: bool = False  # the lines after the last step have run
     scores: tuple[float, ...] = ()  # from `swarm.score`: those that a plateau scheduler keeps, and then the last one
+    left_epochs: int = 0  # `epoch` counts them, but the script has left their call of `epochs` before them
+
+    @property
+    def mean_epoch(self) -> int:
+        """The mean steps of the finished and the skipped epochs, or 0."""
+        epochs = self.epoch - self.left_epochs
+        return round(self.epoch_start / epochs) if epochs > 0 else 0
 
 
 class Guidance(NamedTuple):
@@ -45,7 +52,8 @@ class Guidance(NamedTuple):
 
     goal: Position | None = None  # of the swarm, if this site may be behind
     pass_steps: int = 0
-    is_guess: bool = False  # `pass_steps` assumes a member's batches, because this script has taken no step yet
+    is_guess: bool = False  # `pass_steps` is assumed, so the loop's epoch replaces it
     is_over: bool = False  # only the script's last lines are left
     has_loop_ended: bool = False  # by itself, in an earlier process
     wants_encores: bool = False  # also in finished phases, because the script has failed without them
+    loop_gives_epochs: bool = False  # as in `Edition`
