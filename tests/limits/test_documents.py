@@ -129,6 +129,7 @@ def largest_posts(rng, num_members):
 def largest_figures(rng):
     texts = {f"GainStatus.{name}": "x" * rng.choice([30, 3000]) for name in ("alternative", "metric", "data")}
     words = {"SiteFigures.missing_idea": "momentum", "SiteFigures.script_flaw": "x" * 16}
+    words["SiteFigures.statistics_flaw"] = "unmixed statistics"
     return largest(SiteFigures, rng, {**texts, **words, "SetFigures.sums": Sums("r2", (1.5, 2.5, 9.5, 100.0))})
 
 
