@@ -194,7 +194,7 @@ class LocalRate(Message, frozen=True):
 
 
 class Plateau(NamedTuple):
-    """The state of a script's `ReduceLROnPlateau`. Sites prefer the state that is the largest in this order."""
+    """The state of a script's `ReduceLROnPlateau`. A full message keeps the states with the most steps."""
 
     steps: Count  # of the scheduler
     rates: Annotated[tuple[Annotated[float, msgspec.Meta(ge=0, le=MAX_RATE)], ...], msgspec.Meta(max_length=MAX_GROUPS)]

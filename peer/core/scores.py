@@ -9,7 +9,7 @@ No site sends scores until one needs them. That site sends a *question*, which s
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Collection, Iterable, Mapping, Set
 
 import msgspec
 
@@ -24,7 +24,7 @@ class SwarmScore(msgspec.Struct, frozen=True):
 
     round: int | None = None  # the gossip step that has begun with the scored model
     value: float | None = None  # None: the sites send no scores yet
-    plateaus: tuple[Plateau, ...] = ()  # the longest history first
+    plateaus: tuple[Plateau, ...] = ()
 
 
 class ScoreBoard:
@@ -68,7 +68,22 @@ class ScoreBoard:
     def has_all(self, round: int, sites: Iterable[PeerId]) -> bool:
         return set(map(mark_of, sites)) <= dict(self.known(round).scores).keys()
 
-    def mean(self, round: int, counts: Callable[[int], bool] = lambda _: True) -> float:
-        """Return the mean of the finite scores of the sites whose mark `counts`. It is NaN if there is none."""
-        finite = [score for site, score in self.known(round).scores if counts(site) and math.isfinite(score)]
-        return math.fsum(score / len(finite) for score in finite) if finite else math.nan
+    def finite(self, round: int, sites: Set[PeerId] | None = None) -> dict[int, float]:
+        """Return the finite scores of `sites`, or else of all, by their marks."""
+        scores = dict(self.known(round).scores)
+        marks = scores.keys() if sites is None else set(map(mark_of, sites))
+        return {site: score for site, score in scores.items() if site in marks and math.isfinite(score)}
+
+
+def mean_of(scores: Collection[float]) -> float:
+    """Return the same bits for any order, or NaN if there is no score."""
+    return math.fsum(score / len(scores) for score in scores) if scores else math.nan
+
+
+def level_change(before: Mapping[int, float], now: Mapping[int, float]) -> float:
+    """Return the part of the mean's change that comes from sites that have left or joined."""
+    both = before.keys() & now.keys()
+    if not both:
+        return 0.0
+    offset_before, offset_now = (mean_of(one.values()) - mean_of([one[site] for site in both]) for one in (before, now))
+    return offset_now - offset_before

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Set
 
 import trio
 from msgspec.structs import replace
@@ -10,8 +10,7 @@ from msgspec.structs import replace
 from peer.core.messages import PeerId, Scores
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.snapshots import RoundReady
-from peer.core.scores import ScoreBoard, SwarmScore
-from peer.core.versions.posts import mark_of
+from peer.core.scores import ScoreBoard, SwarmScore, level_change, mean_of
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import Observer, RoundResult
 from peer.learning.trainer_supervisor import LearningProgress
@@ -34,7 +33,9 @@ class ScoreSharing(Observer):
         self._script, self._progress = script, progress
         self._is_trusting = is_trusting
         self._is_needed = False  # by the script of any site
+        self._is_complete = False  # since then, one exchange has had the scores of all its sites
         self._newest = SwarmScore()
+        self._counted: dict[int, float] = {}  # the scores in `_newest`
         self._spread: dict[int, int] = {}  # the number of scores in the last question about each round
 
     def attach(self, exchange: RoundExchange, opened: TrainerOpened) -> None:
@@ -62,12 +63,36 @@ class ScoreSharing(Observer):
         ready = result.ready
         if result.written is not None:
             self._note_plateaus(ready.gossip_step)
-            round = _scored_round(ready)
-            value = self._board.mean(round, self._counts(ready, round)) if self._is_needed else None
-            self._newest = SwarmScore(round, value, self._board.known(round).plateaus)
+            self._newest = self._result_of(ready)
         self._board.note_own(ready.next_gossip_step, result.mixed.accuracy)
         self._board.keep_only(exchange.core.linked())
         self._spread.clear()
+
+    def _result_of(self, ready: RoundReady) -> SwarmScore:
+        round, board = _scored_round(ready), self._board
+        if not self._is_needed:
+            return SwarmScore(round)
+        sites = self._sites_in(ready, round)
+        self._is_complete |= board.has_all(round, self._able(sites))
+        if not self._is_complete:  # some offers have left before the first question, so the script must ask
+            return SwarmScore(round)
+        # A score may arrive without its model. But a device that catches up may get only some of the models.
+        is_in_step = round == ready.gossip_step
+        before, self._counted = self._counted, board.finite(round, sites if is_in_step else None)
+        # The loss of a site with easy data must not look like a plateau. With pieces, the states are too old for that.
+        change = level_change(before, self._counted) if is_in_step and self._progress.num_pieces == 1 else 0.0
+        plateaus = tuple(one._replace(best=one.best + change) for one in board.known(round).plateaus)
+        return SwarmScore(round, mean_of(self._counted.values()), plateaus)
+
+    def _sites_in(self, ready: RoundReady, round: int) -> Set[PeerId]:
+        """Return the sites whose models of `round` the mix has had."""
+        core = self._exchange.core
+        senders = {slot.peer for slot in ready.slots if slot.manifest.round >= round}
+        if round != ready.gossip_step:
+            return senders
+        if isinstance(core, HopCore) and core.has_hops:
+            return set(core.plan.members) - core.missing
+        return senders | {self._exchange.node.membership.own_id}
 
     def _for_script(self) -> SwarmScore:
         """If the others have gone on since the last mix, the script may skip to their position."""
@@ -76,18 +101,6 @@ class ScoreSharing(Observer):
         if (latest := self._board.latest) > self._exchange.core.gossip_step + 1:
             return replace(self._newest, plateaus=self._board.known(latest).plateaus + self._newest.plateaus)
         return self._newest
-
-    def _counts(self, ready: RoundReady, round: int) -> Callable[[int], bool]:
-        """A score may arrive although its model does not. So only the sites in the mix count."""
-        core = self._exchange.core
-        if round != ready.gossip_step:  # this device catches up
-            return lambda _: True
-        if isinstance(core, HopCore) and core.has_hops:
-            missing = set(map(mark_of, core.missing))
-            return lambda site: site not in missing
-        return set(
-            map(mark_of, [self._exchange.node.membership.own_id, *(one.peer for one in ready.slots)])
-        ).__contains__
 
     def _note_plateaus(self, gossip_step: int) -> None:
         if self._progress.trained is not None:
@@ -109,12 +122,14 @@ class ScoreSharing(Observer):
                 if board.has_all(round, self._awaited()):
                     break
                 await trio.sleep(LOOK_S)
-        self._script.answer_score(board.mean(round))
+        self._script.answer_score(mean_of(board.finite(round).values()))
 
     def _awaited(self) -> list[PeerId]:
         sites, attendance = self._exchange.sites, self._exchange.core.attendance
-        others = attendance.mates & sites.others() if attendance.has_mixed else sites.others()
-        return [peer for peer in others if sites.knows(peer, KNOWS_SCORES)]
+        return self._able(attendance.mates & sites.others() if attendance.has_mixed else sites.others())
+
+    def _able(self, peers: Iterable[PeerId]) -> list[PeerId]:
+        return sorted(peer for peer in peers if self._exchange.sites.knows(peer, KNOWS_SCORES))
 
     def _spread_question(self, known: Scores) -> bool:
         """Send it to all linked members, unless they have got these scores. Return whether it is new."""
@@ -126,9 +141,8 @@ class ScoreSharing(Observer):
         return True
 
     def _send(self, peers: Iterable[PeerId], message: Scores) -> None:
-        for peer in sorted(peers):
-            if self._exchange.sites.knows(peer, KNOWS_SCORES):
-                self._exchange.node.links.send(peer, message)
+        for peer in self._able(peers):
+            self._exchange.node.links.send(peer, message)
 
 
 def _scored_round(ready: RoundReady) -> int:

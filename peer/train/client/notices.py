@@ -62,6 +62,7 @@ BEHIND_IN_OLD_SWARM = Topic(
     "behind", "A new swarm lets it skip them: `murmuration swarm new NEW_DIR --from DIR --newest-edition`."
 )
 SCHEDULE_BEHIND = Topic("schedule", "List each scheduler in `keep`, and step it after each step or after each epoch.")
+REPEATED_SCORE = Topic("plateau", "Step it only when `swarm.round` has changed, or raise its patience.")
 NO_LONGER_TRAINED = Topic(
     "trained parameters",
     "A restart skips a line such as `if epoch == 2`. Make all optimizers before `join`, list them in `keep`, and "

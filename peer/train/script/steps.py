@@ -18,9 +18,10 @@ from torch import Tensor, nn
 
 from aggregation.steps.sam import SAM
 from aggregation.store import ITERATE, Store
+from peer.core.messages import Plateau
 from peer.errors import ConfigError, TrainerError
 from peer.status.site_figures import MISSING_IDEAS
-from peer.train.client.notices import Topic
+from peer.train.client.notices import REPEATED_SCORE, Topic
 from peer.train.client.requests import Handlers, SavedCheckpoint, SnapshotWritten, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import SetResult
@@ -30,6 +31,7 @@ from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.following import Following
 from peer.train.script.loop import ScriptLoop
+from peer.train.script.parts.condition import Condition
 from peer.train.script.plan import ScriptFacts, ScriptPlan, plan_of
 from peer.train.script.process import RankCommand, ScriptProcess
 from peer.train.script.reach import ScriptReach
@@ -100,6 +102,7 @@ class ScriptSteps(LocalSteps):
         self._on_checkpoint = on_checkpoint
         self._is_checked = False  # the script has all that the method needs, or a notice names the rest
         self._slices: ScriptSlices | None = None
+        self._repeated_score = Condition(REPEATED_SCORE, learner.on_notice)
         self._watch = watch_on(learner, script.trained, UNFREEZES)
 
     @property
@@ -188,8 +191,7 @@ class ScriptSteps(LocalSteps):
 
     def written(self, snapshot: SnapshotWritten) -> SnapshotWritten:
         plan = self._follow_plan()
-        plateaus = self._process.state.plateaus.states(in_epochs=self.length.follows_rows)
-        snapshot = msgspec.structs.replace(snapshot, plateaus=plateaus)
+        snapshot = msgspec.structs.replace(snapshot, plateaus=self._plateaus())
         return msgspec.structs.replace(snapshot, features=plan.features, vetoes_momentum=plan.vetoes_momentum)
 
     def before_mix(self, mix: MixInput) -> MixInput:
@@ -269,6 +271,13 @@ class ScriptSteps(LocalSteps):
         learner.state.steps = before.steps
         learner.init_method(before.gossip_step)
         return True
+
+    def _plateaus(self) -> tuple[Plateau, ...]:
+        plateaus = self._process.state.plateaus
+        states = plateaus.states(in_epochs=self.length.follows_rows)
+        if plateaus.has_repeated_score:
+            self._repeated_score.show("ReduceLROnPlateau gets one round's score twice, and counts that as no progress.")
+        return states
 
     def _recover(self) -> None:
         """Remove NaN from the script's state. Raises `TrainerError` if only the checkpoint can do that."""

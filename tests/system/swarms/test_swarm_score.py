@@ -6,12 +6,14 @@ from dataclasses import dataclass, field
 
 import pytest
 import torch
+import trio
 
 from peer.core.messages import Scores
 from peer.learning.parts import rate_drift
+from peer.learning.protocols.rounds import RoundLearning
 from peer.net.links import Links
 from tests.node import script_worlds, worlds
-from tests.node.script_worlds import BATCH, EPOCHS, LOADING_S, Event, plan_of
+from tests.node.script_worlds import BATCH, EPOCHS, LOADING_S, LOST, Event, plan_of
 
 THREE = (40, 20, 20)
 HOPS = {"topology": {"name": "hops", "complete_up_to": 3, "group": 2}}
@@ -116,6 +118,24 @@ def test_a_site_that_resumes_after_the_early_stop_trains_no_more(play, healed_at
     first, _, late = play((60, 60, 20), [Event("slow cut", (2,), 3, healed_at)])
     assert late.epoch == first.epoch
     assert late.rates.items() < first.rates.items()
+
+
+def test_the_loss_of_a_site_with_a_good_score_is_no_plateau(play, monkeypatch):
+    monkeypatch.setattr(PlateauSite, "loss", lambda site, _: (site.index < 2) + 1 - 0.01 * site.epoch)
+    first, second, _ = play((60, 60, 20), [Event("kill", (2,), 3, LOST)])
+    assert max(first.scores.values()) > first.scores[0], "the mean has jumped"
+    assert first.rates == second.rates == dict.fromkeys(range(EPOCHS), 1.0)
+
+
+def test_a_first_question_during_a_slow_mix_gives_no_partial_mean(play, monkeypatch):
+    async def slow_mix(learning, *arguments):
+        await trio.sleep(0.5 * (learning.progress.samples == 40))
+        return await mix(learning, *arguments)
+
+    mix = RoundLearning._mix
+    monkeypatch.setattr(RoundLearning, "_mix", slow_mix)
+    monkeypatch.setattr(PlateauSite, "loss", lambda site, _: float(site.index))
+    assert {score for site in play((40, 20)) for score in site.scores.values()} == {0.5}
 
 
 def test_local_scores_stay_local_and_get_a_notice(play, monkeypatch):

@@ -64,3 +64,13 @@ def test_a_restarted_script_still_sends_its_state():
     restarted, _ = loop_after(0.9, 0.9)
     restarted.load(saved.dump())
     assert restarted.plateaus.states(in_epochs=False) == (Plateau(1, (1.0,), 0.3, 0, 0, 0, 3, in_epochs=False),)
+
+
+@pytest.mark.parametrize(("steps_in_round", "is_repeated"), [(1, False), (2, True)])
+def test_two_steps_with_the_score_of_one_round_are_noticed(steps_in_round, is_repeated):
+    state, scheduler = loop_after(0.3, 0.3)
+    state.plateaus.states(in_epochs=False)
+    for _ in range(steps_in_round):
+        scheduler.step(0.3)
+    state.plateaus.states(in_epochs=False)
+    assert state.plateaus.has_repeated_score == is_repeated
