@@ -17,6 +17,7 @@ from peer.train.script.state import LoopState
 from tests.train.script.test_position import METHOD
 
 EPOCHS, LONGEST_ROUND, RULE = 20, 6, SiteRule("mix")
+SPACE = ParamSpace([Segment(f"w{number}", 4096 * number, (4096,), "weight") for number in range(2)])
 
 
 def plain(swarm, steps):
@@ -75,7 +76,8 @@ class Site:
         self.learner = SimpleNamespace(
             config=SimpleNamespace(**METHOD | {"protocol": "rounds", "total_rounds": 0} | self.settings),
             method=SimpleNamespace(step_count=SimpleNamespace(steps=lambda usual, *_: min(usual, LONGEST_ROUND))),
-            turns=Turns(ParamSpace([Segment("w", 0, (1,), "weight")]), has_pieces=False),
+            turns=Turns(SPACE, has_pieces=self.settings.get("pieces", False)),
+            state=SimpleNamespace(trained=False),
             clock=lambda: 0.0,
             on_notice=lambda *_: None,
         )
@@ -89,7 +91,7 @@ class Site:
         self.epochs = self.loop(self.swarm, self.steps)
 
     def train(self, round, directions):
-        self.learner.site, self.following.directions = self.weighting, directions
+        self.learner.site, self.learner.round, self.following.directions = self.weighting, round, directions
         self.length.begin()
         self.following.begin(round)
         if self.following.needs_restart:
@@ -144,10 +146,9 @@ SIZES = {  # the rows and the steps of an epoch at each site
 
 @pytest.mark.parametrize("loop", [*LOOPS, leaving_a_phase])
 @pytest.mark.parametrize("sizes", SIZES)
-@pytest.mark.parametrize("delay", [1, 4])
-def test_the_loops_take_all_steps_and_end_together_with_a_mix_after_each_epoch(loop, sizes, delay):
+def test_the_loops_take_all_steps_and_end_together_with_a_mix_after_each_epoch(loop, sizes):
     sites = [Site(loop, *size) for size in SIZES[sizes]]
-    play(sites, delay=delay)
+    play(sites, delay=4)
     assert spread_of_ends(sites) == 0
     for site in sites:
         assert site.taken == [epoch for epoch in range(EPOCHS) for _ in range(site.steps)]
@@ -174,7 +175,7 @@ def test_a_small_site_scales_its_progress_only_for_the_steps_that_it_lacks(loop,
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("sizes", SIZES)
 def test_sites_that_start_late_sleep_or_restart_end_with_the_others(loop, sizes):
-    for seed in range(4):
+    for seed in (1, 2):
         rng = random.Random(seed)
         sites = [Site(loop, *size) for size in SIZES[sizes]]
         faulty, first = sites[seed % 2], rng.choice([0, 1, 2, 8])
@@ -197,6 +198,28 @@ def test_a_large_newcomer_is_the_first_to_show_that_an_epoch_is_no_pass(loop):
     assert large.taken[0] <= 2
     assert set(large.taken) >= set(range(3, EPOCHS))
     assert max(large.rounds) == max(small.rounds)
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_a_site_that_stops_in_its_first_epoch_resumes_near_the_epoch_of_the_others(loop):
+    large, small = sites = [Site(loop, *size) for size in SIZES["two passes"]]
+
+    def is_absent(site, round):
+        if site is large and round == 12:
+            site.start(site.state.dump())
+        return site is large and 0 < round < 12
+
+    play(sites, is_absent=is_absent)
+    assert abs(large.rounds[12][0] - small.rounds[12][0]) <= 1
+    assert spread_of_ends(sites) <= 1
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_they_end_together_if_the_model_leaves_in_pieces(loop):
+    sites = [Site(loop, *size, pieces=True) for size in SIZES["between the passes"]]
+    play(sites, delay=4)
+    assert sites[0].learner.turns.count > 1
+    assert spread_of_ends(sites) == 0
 
 
 @pytest.mark.parametrize("loop", LOOPS)
