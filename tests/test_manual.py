@@ -216,7 +216,7 @@ def test_settings_exist(page: str) -> None:
     named = set(re.findall(r"(?<![\w/.-])([a-z]+)\.(?!(?:py|toml|jsonl?|csv)\b)([a-z_]+)", code))
     for block in map(tomllib.loads, blocks(page, "toml")):
         named |= {(table, key) for table, keys in block.items() if isinstance(keys, dict) for key in keys}
-    of_script = ("steps", "round", "step", "shared", "epochs", "batches", "range")
+    of_script = ("steps", "round", "score", "step", "shared", "epochs", "batches", "range")
     named -= {("swarm", name) for name in of_script}
     assert [f"{table}.{key}" for table, key in named if table in tables and key not in tables[table]] == []
 

@@ -60,7 +60,7 @@ from peer.learning.protocols.pairs import GraphFit, PairLearning
 from peer.learning.protocols.pushes import PushLearning
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_partners import RoundPartners, kept_snapshots
-from peer.learning.protocols.round_parts import Ending, Gather, RoundParts
+from peer.learning.protocols.round_parts import Ending, Gather, Observer, RoundParts
 from peer.learning.protocols.rounds import RoundLearning, RoundOptions
 from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMergeOptions, SecretMergeShell, masked_bytes
 from peer.learning.protocols.snapshot_files import SnapshotWriter, WholeFiles
@@ -347,7 +347,8 @@ class LearningFactory:
             is_final=lambda: app is not None and app.needs_no_more_mixing(),
         )
         weights = WeightRecord(supervisor.progress, script_end.has_ended_early)
-        observers = [weights, scores, app, pause, script_end, RoundLog(supervisor.progress, self._on_round)]
+        log = RoundLog(supervisor.progress, self._on_round)
+        observers: list[Observer | None] = [weights, scores, app, pause, script_end, log]
         gather: Gather = Overlap(supervisor, needs_pieces=not config.overlap).gather
         may_share = Disclosure.for_swarm(swarm).allows(Source.HELD_OUT_SCORE)
         if swarm.task.name == SCRIPT_TASK and app is None and may_share and edition_of(swarm.method).remembers_sites:
