@@ -31,7 +31,6 @@ from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.following import Following
 from peer.train.script.loop import ScriptLoop
-from peer.train.script.parts.condition import Condition
 from peer.train.script.plan import ScriptFacts, ScriptPlan, plan_of
 from peer.train.script.process import RankCommand, ScriptProcess
 from peer.train.script.reach import ScriptReach
@@ -102,7 +101,6 @@ class ScriptSteps(LocalSteps):
         self._on_checkpoint = on_checkpoint
         self._is_checked = False  # the script has all that the method needs, or a notice names the rest
         self._slices: ScriptSlices | None = None
-        self._repeated_score = Condition(REPEATED_SCORE, learner.on_notice)
         self._watch = watch_on(learner, script.trained, UNFREEZES)
 
     @property
@@ -274,9 +272,11 @@ class ScriptSteps(LocalSteps):
 
     def _plateaus(self) -> tuple[Plateau, ...]:
         plateaus = self._process.state.plateaus
+        was_named = plateaus.has_repeated_score
         states = plateaus.states(in_epochs=self.length.follows_rows)
-        if plateaus.has_repeated_score:
-            self._repeated_score.show("ReduceLROnPlateau gets one round's score twice, and counts that as no progress.")
+        if plateaus.has_repeated_score and not was_named:
+            says = "ReduceLROnPlateau gets one round's score twice, and counts that as no progress."
+            self._learner.on_notice(REPEATED_SCORE, says)
         return states
 
     def _recover(self) -> None:
