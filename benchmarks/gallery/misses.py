@@ -9,6 +9,7 @@ from benchmarks.gallery.runs import HIGHER_IS_BETTER
 
 DOCUMENTED = {
     "resnet-slow-line: best": 0.05,
+    "resnet-slow-line-frozen: best": 0.07,
     "language-large: last": 0.035,
     "unequal/outage": 0.105,
     "pieces/outage": 0.15,

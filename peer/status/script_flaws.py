@@ -50,7 +50,7 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
     "far worse": ScriptFlaw(
         "far worse",
         "it is far worse than the site's own model",
-        f"Train longer, or {SHORTER_ROUNDS}. If the sites' inputs differ, BatchNorm needs "
+        f"Train longer, or {SHORTER_ROUNDS}. If the model has BatchNorm, check that the script passes "
         'statistics="frozen". Also check that the sites\' labels agree.',
         may_be_outage=True,
     ),

@@ -76,5 +76,5 @@ def next_usual_norm(usual: Tensor | None, norm: Tensor, *, is_frozen: bool) -> T
 
 
 def excess_of(norm: Tensor, usual: Tensor) -> Tensor:
-    """Return the number by which to divide a gradient, at least 1. An overflow stays visible to a `GradScaler`."""
+    """Return the number by which to divide a gradient, at least 1. An overflow stays visible to a loss scaler."""
     return (norm / usual).nan_to_num(nan=1.0, posinf=1.0).clamp_min(1.0)

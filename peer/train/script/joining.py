@@ -19,16 +19,16 @@ from peer.train.hardware.defaults import own_defaults
 from peer.train.models.layout import unwrapped
 from peer.train.models.watch import trained_parameters
 from peer.train.script.adapters import adapter_of
-from peer.train.script.freezing import ScriptFreezer
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.leader import LeaderSession
 from peer.train.script.moving_average import averages_of
+from peer.train.script.observer.freezing import ScriptFreezer
 from peer.train.script.pooling.exchange import check_no_local_results
 from peer.train.script.process import Modules, ScriptProcess, as_one_module, is_distributed
 from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.scores import function_name
 from peer.train.script.script import Evaluate, Script
-from peer.train.script.session import FollowerSession, ScriptSession
+from peer.train.script.session import FollowerSession, ScriptSession, local_score
 from peer.train.script.state import LoopState, Stateful
 from peer.train.trainer.worker import end_with_daemon
 
@@ -62,7 +62,7 @@ def join_swarm(
     address = _address_of_leader(take_socket_path()) if is_distributed() else take_socket_path()
     if not address:
         _warn_of_training_alone()
-        return ScriptSession(LoopState(keep))
+        return ScriptSession(LoopState(keep), local_score(model, evaluate))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_distributed():
         raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
     check_no_local_results()

@@ -18,8 +18,8 @@ from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import unwrapped
 from peer.train.models.modes import evaluating
 from peer.train.script.copies import SavedWeights
-from peer.train.script.freezing import Norms, ScriptFreezer
 from peer.train.script.observer.batches import SampleCounter
+from peer.train.script.observer.freezing import Norms, ScriptFreezer
 from peer.train.script.observer.optimizers import ScriptOptimizers
 from peer.train.script.position.place import Guidance
 from peer.train.script.script import Evaluate

@@ -24,10 +24,10 @@ from peer.train.models.replica import replica_of
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
 from peer.train.script.copies import SavedWeights
-from peer.train.script.freezing import Norms, ScriptFreezer
 from peer.train.script.gloo import new_gloo_group
 from peer.train.script.master_weights import MasterWeights
 from peer.train.script.observer.batches import SampleCounter
+from peer.train.script.observer.freezing import Norms, ScriptFreezer
 from peer.train.script.observer.interpreter import at_exit
 from peer.train.script.observer.optimizers import ScriptOptimizers
 from peer.train.script.position.place import Guidance

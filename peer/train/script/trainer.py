@@ -59,10 +59,10 @@ from peer.train.models.losses import loss_buffers, saved_loss_buffers
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.script.files import ScriptLayout
-from peer.train.script.freezing import Norms
 from peer.train.script.local_buffers import local_buffers, loss_file
 from peer.train.script.loop import ScriptLoop
 from peer.train.script.model_change import check_same_model
+from peer.train.script.observer.freezing import Norms
 from peer.train.script.parts.background import Background
 from peer.train.script.parts.checkpoints import CheckpointPlan
 from peer.train.script.parts.divergence import Divergence

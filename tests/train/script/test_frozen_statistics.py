@@ -11,7 +11,7 @@ from peer.core.versions.position import Directions, Position, UsualNorm
 from peer.train.client.notices import NOT_FROZEN, UNLIKE_STATISTICS, UNMIXED_STATISTICS
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.models.frozen_statistics import FREE_ROUNDS
-from peer.train.script.freezing import ScriptFreezer
+from peer.train.script.observer.freezing import ScriptFreezer
 from peer.train.script.resuming import SavedLoop
 from peer.train.script.script import Script
 from peer.train.stored.script_model import ScriptWeights

@@ -8,7 +8,7 @@ from peer.core.versions.position import MAX_NORMS, UsualNorm
 from peer.train.client.notices import NOT_FROZEN
 from peer.train.client.requests import SnapshotWritten
 from peer.train.models.frozen_statistics import FREE_ROUNDS
-from peer.train.script.freezing import Norms
+from peer.train.script.observer.freezing import Norms
 from peer.train.script.parts.condition import Condition
 from peer.train.script.process import ScriptProcess
 from peer.train.trainer.part import Part
