@@ -15,6 +15,7 @@ from aggregation.param_space import ParamSpace
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import difference
 from peer.errors import ConfigError
+from peer.train.client.notices import UNMIXED_STATISTICS
 from peer.train.client.requests import Mix, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import described, space_of, unfreezable_parameters
@@ -170,6 +171,7 @@ def test_a_restart_restores_the_whole_model_also_with_another_wrapper(tmp_path: 
     before = Site(tmp_path, Odd())
     for number in range(2):
         before.round(number, Odd.step)
+    assert "teacher.1.running_mean" in before.notices.pop(UNMIXED_STATISTICS)
     assert before.notices == {"frozen_weights_changed": "teacher.0.weight"}
     expected = copy.deepcopy(before.model.state_dict())
     assert expected["student.0.weight"].min() > 1, "the mask is no divergence"
