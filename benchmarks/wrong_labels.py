@@ -27,9 +27,9 @@ from peer.config.peer_file import DataSettings, TrainSettings
 from peer.core.messages import Manifest
 from peer.identity import peer_id_of
 from peer.planning.fitting import draft_settings
+from peer.tasks.table.task import TableTask
 from peer.train.client.requests import LabelSuspects, Slot
 from peer.train.client.settings import TrainConfig
-from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.label_check import LATE
 from peer.train.trainer.rounds import Trainer
 from topology.registry import ComponentSpec

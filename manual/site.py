@@ -28,7 +28,7 @@ PYTHON_API = {
     "Devices": ("murmuration.device.Device",),
     "Training scripts": (
         "murmuration.join",
-        "peer.train.script.session.ScriptSession",
+        "peer.script.session.ScriptSession",
         "murmuration.callback",
         "murmuration.lightning_callback",
         "murmuration.flower",

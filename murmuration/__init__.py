@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from netsim.experiments.running import Runs
     from peer.errors import ConfigError, MurmurationError
     from peer.release import VERSION as __version__  # noqa: N811
-    from peer.train.script.flower.client import Arrays, ClientConfig
-    from peer.train.script.session import ScriptSession
-    from peer.train.script.state import Stateful
+    from peer.script.flower.client import Arrays, ClientConfig
+    from peer.script.session import ScriptSession
+    from peer.script.state import Stateful
 
 __all__ = [
     "ConfigError",
@@ -158,7 +158,7 @@ def join(
     Without a daemon (`python train.py`) the script trains alone and prints a warning.
     """
     check_packages(FOR_TRAINING)
-    from peer.train.script.joining import join_swarm
+    from peer.script.joining import join_swarm
 
     return join_swarm(
         model,
@@ -186,7 +186,7 @@ def all_gather(name: str, value: Any) -> list[Any]:
     lists, and tensors on the CPU. Raises `MurmurationError` if the sites have different names or shapes of arrays.
     """
     check_packages(FOR_TRAINING)
-    from peer.train.script.pooling import values
+    from peer.script.pooling import values
 
     return values.all_gather(name, value)
 
@@ -206,7 +206,7 @@ def pooled_mean_std(name: str, x: Any, *, axis: int | tuple[int, ...] = 0) -> tu
     The site sends the count, mean and variance of each column. The result is fixed as in `all_gather`.
     """
     check_packages(FOR_TRAINING)
-    from peer.train.script.pooling import moments
+    from peer.script.pooling import moments
 
     return moments.pooled_mean_std(name, x, axis)
 
@@ -221,7 +221,7 @@ def pooled_categories(name: str, values: Iterable[Any]) -> list[Any]:
     `MurmurationError` if it lacks one of `values`, as at a late site with a new class.
     """
     check_packages(FOR_TRAINING)
-    from peer.train.script.pooling import categories
+    from peer.script.pooling import categories
 
     return categories.pooled_categories(name, values)
 
@@ -303,7 +303,7 @@ def flower(
     A site that joins late or restarts calls `fit` once more, only to learn its number of examples.
     """
     check_packages(FOR_TRAINING)
-    from peer.train.script.flower.client import run_client
+    from peer.script.flower.client import run_client
 
     return run_client(client, rounds, config or {}, initial_parameters)
 

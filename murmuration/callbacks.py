@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from peer.errors import TrainerError
+from peer.script.joining import join_swarm
+from peer.script.moving_average import averages_of, is_copy_of, is_named_average
+from peer.script.observer.batches import TrainerLosses
+from peer.script.position.loaders import length_of
+from peer.script.process import swapped
+from peer.script.script import Evaluate
+from peer.script.session import RoundsOver, ScriptSession
+from peer.script.state import Stateful
 from peer.train.failures import Attempt
 from peer.train.oracles.base import ignore
-from peer.train.script.joining import join_swarm
-from peer.train.script.moving_average import averages_of, is_copy_of, is_named_average
-from peer.train.script.observer.batches import TrainerLosses
-from peer.train.script.position.loaders import length_of
-from peer.train.script.process import swapped
-from peer.train.script.script import Evaluate
-from peer.train.script.session import RoundsOver, ScriptSession
-from peer.train.script.state import Stateful
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -19,7 +19,7 @@ from peer.cli.daemon_process import PROGRAM
 from peer.cli.main import EXIT_CONFIG
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError, MurmurationError
-from peer.train.flower.project import config_text
+from peer.flower.project import config_text
 
 ERROR = "murmuration: "  # begins the last lines of a command that fails
 ENCODING = {"PYTHONIOENCODING": "utf-8"}

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
     from torch import nn
 
-    from peer.train.stored.model import StoredModel
+    from peer.stored.model import StoredModel
 
 LOOK_S = 0.5
 MAX_FAILURES = 3  # of the trainer in a row, before `wait` gives up
@@ -278,7 +278,7 @@ class Device:
             as_file(data, "data", _task_of(self.folder), keeps_rows=True) as path,
             self._model_source(version) as source,
         ):
-            from peer.train.stored.predictions import answers_to
+            from peer.stored.predictions import answers_to
 
             stored = source.load_fitted().moved_to(source.peer.train.device)
             each_class = source.gives_each_class

@@ -19,10 +19,10 @@ import msgspec
 from peer.config.units import DAYS
 from peer.errors import ConfigError, need
 from peer.evaluation.tables import Cells
+from peer.readers.formats.declared import Declared, as_metadata, by_name
+from peer.readers.formats.layout import CsvLayout
+from peer.readers.formats.other_rows import only_samples
 from peer.system.atomic import atomic_write
-from peer.train.readers.formats.declared import Declared, as_metadata, by_name
-from peer.train.readers.formats.layout import CsvLayout
-from peer.train.readers.formats.other_rows import only_samples
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike

@@ -75,7 +75,7 @@ def _ready_version(status: Status | None) -> VersionRow | None:
 
 def measure_model(daemon: LocalDaemon) -> EvaluationResult:
     """Measure the model that the commands of a stopped device use, on the common test set. Imports torch."""
-    from peer.train.stored.model import evaluate_set
+    from peer.stored.model import evaluate_set
 
     device = device_in(daemon.folder)
     with running_user_code():

@@ -16,11 +16,11 @@ from peer.cli.swarm.chosen_task import parameters
 from peer.config.column_map import category_key, key
 from peer.errors import ConfigError, need_to_train
 from peer.quoting import escape_unprintable
+from peer.readers.class_folders import assign_splits, below_common_parent
+from peer.readers.files import files_of, suffix_of
+from peer.readers.formats.detection import ALL_SUFFIXES
+from peer.readers.media import image_files
 from peer.train.data.partition import Indices
-from peer.train.readers.class_folders import assign_splits, below_common_parent
-from peer.train.readers.files import files_of, suffix_of
-from peer.train.readers.formats.detection import ALL_SUFFIXES
-from peer.train.readers.media import image_files
 from topology.registry import ComponentSpec
 
 TEST_SHARE, MAX_TESTED = 0.2, 1000
@@ -120,9 +120,9 @@ def _read_rows(options: DataOptions) -> UserSamples:
     import pyarrow
     from pyarrow import csv, parquet
 
-    from peer.train.readers.cells import Cells
-    from peer.train.readers.profile import profiles
-    from peer.train.readers.tables import DELIMITER, read_table
+    from peer.readers.cells import Cells
+    from peer.readers.profile import profiles
+    from peer.readers.tables import DELIMITER, read_table
 
     columns = profiles(str(options.data), max_chunks=1)
     pieces = list(read_table(str(options.data), [column.name for column in columns]))

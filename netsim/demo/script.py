@@ -228,7 +228,7 @@ def _until_finished(run: DemoRun, sites: Sequence[ScriptSite], console: Console)
 def _import_export() -> None:
     """Import torch for the export, while the daemons agree on their version and the scripts end."""
     with long_lived_objects():
-        importlib.import_module("peer.train.export.card")
+        importlib.import_module("peer.export.card")
 
 
 def _is_resting(statuses: Sequence[Status]) -> bool:

@@ -7,11 +7,11 @@ from collections import deque
 from netsim.local_swarm import LocalDaemon, event_in
 from peer.cli.scripts import plain_line
 from peer.config.peer_file import StoreSettings, TrainSettings
+from peer.script.files import FOLDER
 from peer.store.record import read_record
 from peer.train.client.liveness import ResourceUsage, usage_of
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.failures import describe_exit
-from peer.train.script.files import FOLDER
 
 LAST_LINES = 15
 IDLE_S = TrainSettings().hang_timeout_s

@@ -18,9 +18,9 @@ from peer.planning.chosen_task import ChosenTask
 from peer.planning.fitting import draft_settings
 from peer.planning.plan import SwarmPlan, SwarmRequest, choose_task, draft_plan, proposal
 from peer.planning.trial import wants_trial
+from peer.tasks.public_sets import NUM_TRAIN, ClassTask
 from peer.train.client.trial import Trial
 from peer.train.task import task_traits, tasks
-from peer.train.tasks.public_sets import NUM_TRAIN, ClassTask
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
 

@@ -135,9 +135,9 @@ def _run_device(
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
     from peer.config.components import check_script, check_site_privacy, has_flower_app
     from peer.config.reading import read_swarm_file
+    from peer.flower.project import trainer_command
     from peer.identity import Identity
     from peer.planning.checks import check_attacker, check_components
-    from peer.train.flower.project import trainer_command
     from peer.train.team.task_files import check_local_data, consent_needed
 
     if new_run and not script:
@@ -201,8 +201,8 @@ def _run_device(
 
 def _forget_script(peer: PeerFile) -> None:
     """Let the next script discard its steps and optimizer. Raises `LockedError` if its daemon is running."""
+    from peer.script.files import forget_script
     from peer.store.ownership import only_one_daemon
-    from peer.train.script.files import forget_script
 
     with only_one_daemon(peer.store.folder / "daemon.lock", "store.folder"):
         forget_script(peer.store.folder / "snapshots")

@@ -11,7 +11,7 @@ from peer.core.messages import Count
 MAX_REPORT = 1 << 17  # characters
 
 Report = Annotated[str, msgspec.Meta(max_length=MAX_REPORT)]
-"""A ClientApp's reply without its arrays (`peer.train.flower.host.reports`). It is empty if the site has none."""
+"""A ClientApp's reply without its arrays (`peer.flower.host.reports`). It is empty if the site has none."""
 
 
 class Turn(NamedTuple):

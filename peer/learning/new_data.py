@@ -19,10 +19,10 @@ from peer.config.peer_file import DataSettings
 from peer.errors import StoreError, TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import Offload
+from peer.readers.changes import Stamps, is_open_for_writing, stamps_of, version_of
 from peer.status.failures import RELOADING
 from peer.status.notices import Notices
 from peer.train.client.data_requests import Reload
-from peer.train.readers.changes import Stamps, is_open_for_writing, stamps_of, version_of
 
 LOOK_S = 5.0
 IDLE_FACTOR = 100  # the pause after a look is at least this multiple of its duration, because folders may be huge

@@ -26,6 +26,7 @@ from peer.core.versions.position import Restart
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.evaluation.metrics import EvaluationResult
 from peer.learning.absences import Absences
+from peer.readers.changes import stamps_of
 from peer.status.device import State
 from peer.status.waiting import Wait, Waiting
 from peer.train.client import requests
@@ -33,7 +34,6 @@ from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.out_of_memory import reports_shortage
-from peer.train.readers.changes import stamps_of
 
 MEMORY_RETRY_S = 3600.0  # after two shortages of memory in a row; another program may free some by then
 LOOK_S = 5.0  # between two checks of data files that need a correction

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 from peer.config.column_map import category_key, code_of, key, numbered
 from peer.errors import ConfigError
+from peer.tasks.prompts import listed
 from peer.train.failures import describe_error
 from peer.train.local_task import Ask, note
 from peer.train.task import tasks
-from peer.train.tasks.prompts import listed
 from peer.train.team.modules import MAX_MODULES, hashes_of, modules_beside
 from peer.train.team.task_files import (
     MAX_BYTES,

@@ -202,7 +202,7 @@ def draft_plan(
         swarm = with_small_tensors_exact(swarm)
     check_components(swarm, path)
     if old is None and _may_fit_ridges(swarm, task, request):
-        from peer.train.tasks.table.defaults import with_correlated
+        from peer.tasks.table.defaults import with_correlated
 
         params = with_correlated(swarm.task.params, str(task.data))
         task = task._replace(piece=ComponentSpec(swarm.task.name, dict(params)))
@@ -272,7 +272,7 @@ def _check_size(swarm: SwarmFile) -> None:
 
 def _suited_parameters(task: str, method: str) -> Mapping[str, str]:
     """Return the task parameters that the method needs."""
-    from peer.train.tasks.pretrained.tasks import PretrainedTask
+    from peer.tasks.pretrained.tasks import PretrainedTask
 
     if is_file(task) or task not in tasks.names():
         return {}

@@ -11,8 +11,8 @@ from typing import Any, cast
 
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
+from peer.tasks.table.config import ROUNDED, TableTaskConfig
 from peer.train.task import task_traits, tasks
-from peer.train.tasks.table.config import ROUNDED, TableTaskConfig
 from topology.errors import ComponentError
 from topology.registry import ComponentSpec
 

@@ -14,10 +14,10 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.sites import Weighting
 from aggregation.store import MessageLayout, Store
+from peer.stored.records import recognised
 from peer.system.atomic import atomic_write
 from peer.system.native import MIXING
 from peer.train.oracles.gradient_watch import GradientWatch
-from peer.train.stored.records import recognised
 from peer.train.trainer.snapshots import MultiChannelFormat
 from tests.aggregation.stages import features
 from tests.aggregation.stages.test_momentum import ADAM, Member

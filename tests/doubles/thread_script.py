@@ -13,12 +13,12 @@ from unittest.mock import patch
 
 import trio
 
+from peer.script import leader, session
+from peer.script.process import ScriptProcess
+from peer.script.script import Script
+from peer.script.state import LoopState
 from peer.train.client import protocol
 from peer.train.client.script_executor import ScriptExecutor
-from peer.train.script import leader, session
-from peer.train.script.process import ScriptProcess
-from peer.train.script.script import Script
-from peer.train.script.state import LoopState
 from peer.train.trainer.worker import DaemonChannel
 
 _local = threading.local()

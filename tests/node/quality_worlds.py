@@ -33,7 +33,7 @@ from peer.admission.keyring import MembershipCard, write_card
 from peer.cli.swarm.new import new
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.reading import read_swarm_file
-from peer.train.stored.model import GivenSnapshot, evaluate_set, load_model
+from peer.stored.model import GivenSnapshot, evaluate_set, load_model
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import version_worlds, worlds
 from tests.node.version_worlds import VersionedDevice, identity_of

@@ -5,9 +5,9 @@ import pytest
 
 from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
+from peer.stored.model import StoredModel, evaluate_set
+from peer.stored.predictions import answers_to
 from peer.train.models.modes import in_evaluation
-from peer.train.stored.model import StoredModel, evaluate_set
-from peer.train.stored.predictions import answers_to
 from peer.train.task import tasks
 from peer.train.trainer.trial_worker import TrialTrainer
 from tests.train.team import opened, team

@@ -12,8 +12,8 @@ from peer.config.changes import changed
 from peer.config.peer_file import DataSettings
 from peer.learning.trainer_setup import SWARM_FIELDS
 from peer.planning.unused import warnings_of_swarm
-from peer.train.script.script import Script
-from peer.train.tasks.table.task import TableTask
+from peer.script.script import Script
+from peer.tasks.table.task import TableTask
 from tests.train.observed import STEPS, TaskSite, assert_as_told, assert_task_gets_its_row, config_of, files, planned
 from tests.train.script.sites import Site, lower_thresholds, swarm_of_0_7
 from tests.train.team import HEADER

@@ -9,9 +9,9 @@ import torch
 from peer.errors import TrainerError
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
+from peer.stored.model import evaluate_set
 from peer.train.client.notices import Topic
 from peer.train.conventions.recognition import recognise
-from peer.train.stored.model import evaluate_set
 from peer.train.task import tasks
 from peer.train.trainer.kinds import new_trainer
 from tests.train.team import opened, team

@@ -15,15 +15,15 @@ from aggregation.param_space import ParamSpace
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import difference
 from peer.errors import ConfigError
+from peer.script.master_weights import MasterWeights
+from peer.script.observer.optimizers import ScriptOptimizers
+from peer.script.script import Script
+from peer.script.trainer import ScriptTrainer
 from peer.train.client.notices import UNMIXED_STATISTICS
 from peer.train.client.requests import Mix, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import described, space_of, unfreezable_parameters
 from peer.train.models.watch import OverwriteMonitor
-from peer.train.script.master_weights import MasterWeights
-from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.script import Script
-from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM
 from topology.registry import ComponentSpec
 

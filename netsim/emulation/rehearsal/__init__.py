@@ -1,6 +1,6 @@
 """A *rehearsal* runs a user's script under a scenario: `murmuration emulate SCENARIO -- COMMAND`.
 
-Read `run.py` first. `peer.train.script.rehearsal` is the part that runs in the script's process.
+Read `run.py` first. `peer.script.rehearsal` is the part that runs in the script's process.
 
     plans       the runs of a scenario, with the settings of `swarm new`
     campaign    all runs in turn, and their output

@@ -14,8 +14,8 @@ import msgspec
 
 from netsim.scenario.scenario_file import ScheduledEvent
 from peer.config.peer_file import StoreSettings
+from peer.script.rehearsal import CUE, FOLDER, STEPS, Cue, StepRecord
 from peer.system.atomic import atomic_write
-from peer.train.script.rehearsal import CUE, FOLDER, STEPS, Cue, StepRecord
 
 EVERY_STEP = Cue(round=0)
 _DECODER = msgspec.json.Decoder(StepRecord)

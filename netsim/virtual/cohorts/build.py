@@ -35,6 +35,7 @@ from peer.config.editions import edition_of
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.errors import ConfigError
 from peer.status.site_figures import loss_of
+from peer.tasks.public_sets import DatasetTask
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import Indices, Labels, groups_split, public_numbers, shards_split, split
 from peer.train.data.seeding import all_seeded
@@ -54,7 +55,6 @@ from peer.train.oracles.base import (
 from peer.train.oracles.batch_norm import averaged_layers
 from peer.train.oracles.local import LocalOracle, evaluated_at_once
 from peer.train.task import Data, Task, tasks
-from peer.train.tasks.public_sets import DatasetTask
 from peer.train.trainer.prototypes import ClassSums
 
 NOTHING: Indices = np.empty(0, dtype=np.int64)

@@ -118,7 +118,7 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
 def _trained_files(folder: Path, swarm: SwarmFile, *, with_model: bool) -> dict[str, bytes]:
     """Return the personal layers in the trainer's `folder`, or its whole state, by their names in that folder."""
     from peer.cli.device.personal_layers import personal_layers, whole_checkpoint
-    from peer.train.script.files import FOLDER
+    from peer.script.files import FOLDER
 
     if not (with_model or _needs_checkpoint(folder, swarm)):
         return personal_layers(folder)
@@ -128,7 +128,7 @@ def _trained_files(folder: Path, swarm: SwarmFile, *, with_model: bool) -> dict[
 
 def _needs_checkpoint(folder: Path, swarm: SwarmFile) -> bool:
     """Return whether this site has personal layers that can be loaded only with its whole checkpoint."""
-    from peer.train.script.files import read_layout
+    from peer.script.files import read_layout
 
     layout = read_layout(folder)
     return has_personal_models(swarm.method) or (layout is not None and layout.keeps_layers)

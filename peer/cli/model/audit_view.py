@@ -16,7 +16,7 @@ from peer.evaluation.audits import AuditResult, RecordTest, SharedFigure
 from peer.quoting import escape_unprintable
 
 if TYPE_CHECKING:
-    from peer.train.stored.audit import Reconstructions
+    from peer.stored.audit import Reconstructions
 
 SHOWN_IMAGES, SHOWN_ROWS = 16, 5
 CLOSE, FAINT = 0.9, 0.3
@@ -120,7 +120,7 @@ def _search_meaning(test: RecordTest) -> str:
 
 def _print_rows(pairs: Reconstructions, params: Mapping[str, Any]) -> None:
     """Print the best reconstructed rows of a table, each below its original."""
-    from peer.train.stored.audit import readable
+    from peer.stored.audit import readable
 
     names, truth, found = readable(pairs, params, SHOWN_ROWS)
     rows: list[tuple[str, ...]] = []
@@ -139,7 +139,7 @@ def write_picture(path: Path, pairs: Reconstructions) -> bool:
         return False
     from matplotlib.figure import Figure  # without pyplot, which looks for a screen
 
-    from peer.train.stored.audit import as_images
+    from peer.stored.audit import as_images
 
     truth, found = as_images(pairs.truth[:SHOWN_IMAGES]), as_images(pairs.found[:SHOWN_IMAGES])
     assert truth is not None

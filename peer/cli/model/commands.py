@@ -30,10 +30,10 @@ from peer.errors import ConfigError
 from peer.evaluation.metrics import ClassRow, EvaluationResult
 from peer.evaluation.tables import Cells, write_table
 from peer.quoting import escape_unprintable
-from peer.train.readers.changes import split_part
+from peer.readers.changes import split_part
 
 if TYPE_CHECKING:
-    from peer.train.stored.model import StoredModel
+    from peer.stored.model import StoredModel
 
 
 def _existing(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
@@ -59,7 +59,7 @@ def evaluated(
     device: ModelSource, data: str | None, folder: Path, *, with_alone: bool = False
 ) -> tuple[StoredModel, list[EvaluationResult]]:
     """Return the model, and its results on `data` or else on the usual sets. This runs the team's code."""
-    from peer.train.stored.model import evaluate_set
+    from peer.stored.model import evaluate_set
 
     stored = device.load_fitted().moved_to(device.peer.train.device)
     sets = list(device.usual_sets(stored)) if data is None else [(data, stored.task.data(data))]
@@ -169,7 +169,7 @@ def predict(
     device = device_in(folder, *choice)
     out = sys.stdout
     with _given(data, device.peer.data.path) as path, running_user_code():
-        from peer.train.stored.predictions import answers_to, with_ids
+        from peer.stored.predictions import answers_to, with_ids
 
         stored = device.load_fitted().moved_to(device.peer.train.device)
         with counter("answered", is_shown=sys.stderr.isatty() and not out.isatty()) as count:

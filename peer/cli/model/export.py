@@ -35,8 +35,8 @@ from peer.system.atomic import atomic_path, is_taken
 from peer.train.failures import describe_error
 
 if TYPE_CHECKING:
-    from peer.train.export.writing import PreparedExport
-    from peer.train.stored.model import StoredModel
+    from peer.export.writing import PreparedExport
+    from peer.stored.model import StoredModel
 
 
 @click.command()
@@ -145,10 +145,10 @@ def _header_of(file: Path) -> bytes:
 def _write_file(
     device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
 ) -> PreparedExport:
+    from peer.export.onnx_file import is_large
+    from peer.export.pooled import exported_results
+    from peer.export.writing import prepare_export, write_file
     from peer.store.pooled import read_pooled
-    from peer.train.export.onnx_file import is_large
-    from peer.train.export.pooled import exported_results
-    from peer.train.export.writing import prepare_export, write_file
 
     if form == ONNX and is_large(stored.model):
         raise click.UsageError(f"{path.name}: the model is too large for one ONNX file; name a folder, with --as onnx")
@@ -162,9 +162,9 @@ def _write_file(
 def _write_folder(
     device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
 ) -> PreparedExport:
+    from peer.export.card import Provenance, write_card
+    from peer.export.writing import prepare_export, write_folder
     from peer.store.pooled import read_pooled
-    from peer.train.export.card import Provenance, write_card
-    from peer.train.export.writing import prepare_export, write_folder
 
     task, swarm = stored.task, device.swarm
     measured = _measured(device, stored)  # first, because merging destroys the model
@@ -217,7 +217,7 @@ def _of_all_members(device: ModelSource, stored: StoredModel) -> Iterator[Evalua
 
 def _measured(device: ModelSource, stored: StoredModel) -> tuple[EvaluationResult, ...]:
     """Measure the model on the first available data set, as a round does. Returns nothing without data."""
-    from peer.train.export.figures import exported_figures
+    from peer.export.figures import exported_figures
 
     if device.swarm.task.name == SCRIPT_TASK:
         return ()

@@ -17,7 +17,7 @@ from peer.train.failures import describe_error
 from peer.train.task import task_traits
 
 if TYPE_CHECKING:
-    from peer.train.stored.model import StoredModel
+    from peer.stored.model import StoredModel
 
 
 def with_gain(
@@ -30,7 +30,7 @@ def with_gain(
     if swarm.privacy.epsilon:  # its guarantee would not cover the figure of the model alone
         return result
     try:
-        from peer.train.stored.gain import gain_on
+        from peer.stored.gain import gain_on
 
         gain = gain_on(stored, samples, peer)
     except Exception as error:  # the model must be usable even if the data or their reader are gone

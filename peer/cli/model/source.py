@@ -34,7 +34,7 @@ from peer.train.team.task_files import MIN_PREFIX, TaskFile, check_file, check_p
 
 if TYPE_CHECKING:
     from peer.core.versions.log import Version
-    from peer.train.stored.model import GivenSnapshot, StoredModel
+    from peer.stored.model import GivenSnapshot, StoredModel
 
 
 class ModelSource(NamedTuple):
@@ -51,7 +51,7 @@ class ModelSource(NamedTuple):
 
     def load(self) -> StoredModel:
         """Return the model that all members share, on the CPU."""
-        from peer.train.stored.model import GivenSnapshot, load_model
+        from peer.stored.model import GivenSnapshot, load_model
         from peer.versions.ledger import SavedVersions
 
         if self.cid or self.snapshot or self.version == "newest":
@@ -66,7 +66,7 @@ class ModelSource(NamedTuple):
 
     def _load_other(self) -> StoredModel:
         from peer.learning.trainer_setup import round_of_secret_mean
-        from peer.train.stored.model import load_model
+        from peer.stored.model import load_model
 
         if (given := self._given()) is not None:
             return load_model(self.peer, self.swarm, given)
@@ -89,7 +89,7 @@ class ModelSource(NamedTuple):
 
     def usual_sets(self, stored: StoredModel) -> Iterator[tuple[str, Any]]:
         """Yield the common test set and the samples that the trainer holds out, with their names."""
-        from peer.train.stored.model import usual_sets
+        from peer.stored.model import usual_sets
 
         data = DataSettings() if self.swarm.privacy.epsilon else self.peer.data  # no records are held out then
         return usual_sets(stored, data, self.peer.store.folder / "snapshots")
@@ -99,9 +99,9 @@ class ModelSource(NamedTuple):
 
         If the data cannot be read, the averages of all members are kept.
         """
+        from peer.stored.model import in_order
         from peer.train.data.splits import split_data
         from peer.train.oracles.batch_norm import NUM_SAMPLES, averaged_layers, calibration_subset, fit_statistics
-        from peer.train.stored.model import in_order
 
         stored = self.load()
         layers = averaged_layers(stored.model, stored.space)
@@ -136,7 +136,7 @@ class ModelSource(NamedTuple):
 
     def _given(self) -> GivenSnapshot | None:
         from peer.store.content_index import EXCHANGE, newest_for
-        from peer.train.stored.model import GivenSnapshot
+        from peer.stored.model import GivenSnapshot
 
         if self.snapshot is not None:
             return GivenSnapshot(self.snapshot)

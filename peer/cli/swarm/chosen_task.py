@@ -15,9 +15,9 @@ from peer.planning.chosen_task import (
     Source,
 )
 from peer.quoting import escape_unprintable
+from peer.tasks.prompts import listed
 from peer.train.local_task import note
 from peer.train.task import task_traits, tasks
-from peer.train.tasks.prompts import listed
 from topology.nesting import TooDeepError, check_depth
 
 OPTIONS = {"test": "--test", "public": "--param public"}
@@ -54,7 +54,7 @@ def show_data(chosen: ChosenTask, *, is_successor: bool) -> None:
 
     The table of a successor is not shown, because the old device's settings may rename its columns.
     """
-    from peer.train.tasks.pretrained.tasks import PretrainedTask
+    from peer.tasks.pretrained.tasks import PretrainedTask
 
     spec = chosen.in_place
     if chosen.modules:
@@ -84,13 +84,13 @@ def _extent(source: Source) -> str:
     """Describe a table by its columns, first rows and free text. Describe any other file by its size."""
     size = f"{len(source.content)} bytes"
     try:
-        from peer.train.readers.files import suffix_of
-        from peer.train.readers.formats.detection import ALL_SUFFIXES
+        from peer.readers.files import suffix_of
+        from peer.readers.formats.detection import ALL_SUFFIXES
 
         if suffix_of(source.path) not in set(ALL_SUFFIXES) - {".txt"}:
             return size
-        from peer.train.readers.profile import profiles
-        from peer.train.readers.tables import read_table
+        from peer.readers.profile import profiles
+        from peer.readers.tables import read_table
 
         pieces = [spec.rows for spec in read_table(str(source.path))]
         texts = [column.name for column in profiles(str(source.path)) if column.has_free_text]

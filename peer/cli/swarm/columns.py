@@ -15,18 +15,18 @@ from peer.config.column_map import ColumnMap, SwarmColumn, command_to_add, key
 from peer.config.spelling import respelled
 from peer.errors import ConfigError, need_to_train
 from peer.quoting import escape_unprintable, excerpt
+from peer.readers.codes import as_codes, mapping_advice
+from peer.readers.meaning import OtherLabelsError, value_options
+from peer.tasks.pretrained.tasks import PretrainedTask
+from peer.tasks.prompts import MAX_NAMED
+from peer.tasks.table.task import TableTask
 from peer.train.failures import describe_error
 from peer.train.local_task import LocalTask, note
-from peer.train.readers.codes import as_codes, mapping_advice
-from peer.train.readers.meaning import OtherLabelsError, value_options
 from peer.train.task import tasks
-from peer.train.tasks.pretrained.tasks import PretrainedTask
-from peer.train.tasks.prompts import MAX_NAMED
-from peer.train.tasks.table.task import TableTask
 from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
-    from peer.train.tasks.table.matching import Match
+    from peer.tasks.table.matching import Match
 
 
 MAX_CLASS = 200  # characters of an unknown class that messages and options quote whole
@@ -100,7 +100,7 @@ def _missing_packages(task: ComponentSpec, error: ModuleNotFoundError) -> str:
 
 def _complete_map(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMap, *, asks: bool) -> ColumnMap:
     """Complete the map for the table in `data`, and print the additions."""
-    from peer.train.tasks.table.matching import as_flags
+    from peer.tasks.table.matching import as_flags
 
     assumed = list(given.assumed)
     given = _with_whole_words(given, wanted)
@@ -146,7 +146,7 @@ def _with_whole_words(given: ColumnMap, wanted: Mapping[str, SwarmColumn]) -> Co
 
 def _match_with_labels(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMap, *, asks: bool) -> Match:
     """Match the table, and settle each column that has the swarm's codes with other labels."""
-    from peer.train.tasks.table.matching import match
+    from peer.tasks.table.matching import match
 
     while True:
         try:
@@ -225,7 +225,7 @@ def _ask_number(name: str, word: str, agreed: Sequence[str]) -> str:
 
 def _ask_column(name: str, likely: list[str], found: Match, data: Path) -> str:
     """Ask for the local name of the swarm's column `name`. Returns "" if the table lacks it."""
-    from peer.train.tasks.table.matching import formula_for
+    from peer.tasks.table.matching import formula_for
 
     likely = [formula_for(name, own) for own in likely]
     if is_terminal():

@@ -18,14 +18,14 @@ from peer.config.peer_file import FlowerConfig, FlowerSettings
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting
 from peer.errors import ConfigError
+from peer.flower.project import config_text, parse_config, read_project, run_config_of
 from peer.planning.chosen_task import ChosenTask, Source, with_start
 from peer.quoting import escape_unprintable
-from peer.train.flower.project import config_text, parse_config, read_project, run_config_of
 from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
+    from peer.flower.trial import AppTrial
     from peer.planning.plan import SwarmRequest
-    from peer.train.flower.trial import AppTrial
 
 START_FILE = Path("initial-arrays.safetensors")
 
@@ -111,8 +111,8 @@ def choose_app(
 def _trained_start(old: ModelSource, initial: bytes) -> bytes:
     """Return the model of `old` in the form of the app's `initial` arrays."""
     with running_user_code():
-        from peer.train.flower.trial import read_start, start_file
-        from peer.train.script.flower.client import ClientModel
+        from peer.flower.trial import read_start, start_file
+        from peer.script.flower.client import ClientModel
 
         stored = old.load()
     arrays = read_start(initial)
@@ -133,7 +133,7 @@ def check_app(given: FlowerSettings | None, present: FlowerSettings, swarm: Swar
         return b""
     if not has_flower_app(swarm):
         raise ConfigError("this swarm trains without a Flower app; leave out --flower")
-    from peer.train.flower.trial import check_strategy
+    from peer.flower.trial import check_strategy
 
     trial = _try(given, run_config_of(swarm), probes=False)
     check_strategy(trial.strategy, swarm.task.params)
@@ -148,7 +148,7 @@ def save_app(folder: Path, app: FlowerSettings) -> None:
 
 
 def _try(app: FlowerSettings, run_config: FlowerConfig, *, probes: bool) -> AppTrial:
-    from peer.train.flower.trial import try_app
+    from peer.flower.trial import try_app
 
     project = read_project(app)
     click.echo(f"trying  the Flower app {relative_path(project.folder)}", err=True)

@@ -29,9 +29,9 @@ from peer.planning.chosen_task import (
     with_start,
 )
 from peer.planning.plan import SwarmRequest
+from peer.tasks.prompts import for_other_classes, listed
 from peer.train.local_task import Ask
 from peer.train.task import tasks
-from peer.train.tasks.prompts import for_other_classes, listed
 from peer.train.team.task_files import (
     HASHES,
     task_files,
@@ -87,7 +87,7 @@ def _write_mean_model(
 
     old, *others = devices
     with running_user_code():
-        from peer.train.stored.model import load_moments
+        from peer.stored.model import load_moments
         from peer.train.tensors import learned_values
         from peer.train.trainer.optimizer_state import mean_moments
 

@@ -34,7 +34,7 @@ from peer.train.client.settings import TrainConfig
 from peer.train.client.worker_process import WorkerProcess
 from peer.train.failures import describe_script_end
 
-STAND_IN = ("-P", "-u", "-m", "peer.train.script.stand_in")
+STAND_IN = ("-P", "-u", "-m", "peer.script.stand_in")
 VERSION_WAIT_S = 60.0  # a version may need members that are failing, and the last lines must not wait for those
 BY_SIGNAL = 128  # launchers add a signal's number to this exit code
 

@@ -1,4 +1,4 @@
 """Divides samples into sets, and loads them in batches.
 
-Read `splits.py` first. `peer.train.readers` reads the files.
+Read `splits.py` first. `peer.readers` reads the files.
 """

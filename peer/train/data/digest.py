@@ -13,10 +13,10 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
+from peer.readers.changes import Stamps, split_part, version_of
 from peer.train.client.data_requests import DataDigest
 from peer.train.data.fingerprints import sample_hashes
 from peer.train.data.splits import LocalSets
-from peer.train.readers.changes import Stamps, split_part, version_of
 
 MAX_HASHED_BYTES = 64 * 1024**3  # larger data counts as new whenever a file is written
 

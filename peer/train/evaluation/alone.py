@@ -21,7 +21,7 @@ from peer.evaluation.gain import Gain
 from peer.evaluation.histograms import MAX_CLASSES, MIN_CLASS_ROWS, UNEQUAL, Z_95, IntervalEstimate, wilson_interval
 from peer.evaluation.metrics import ACCURACY, AUC, R2
 from peer.status.device import GainStatus
-from peer.train.tasks.table.statistics import summary_of
+from peer.tasks.table.statistics import summary_of
 
 Array = NDArray[Any]
 

@@ -20,9 +20,9 @@ from torch.utils.data import Subset
 
 from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
+from peer.tasks.table.model import ColumnEncoder
 from peer.train.data.splits import is_indexable
 from peer.train.local_task import size_of
-from peer.train.tasks.table.model import ColumnEncoder
 
 Choice = Literal["auto", "shared", "local"]
 """`shared`: the members' averages. `local`: recalibrated statistics. `auto`: the ones with the lower loss."""

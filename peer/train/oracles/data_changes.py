@@ -18,17 +18,17 @@ from numpy.typing import NDArray
 from peer.config.column_map import on_one_line
 from peer.config.editions import Edition
 from peer.errors import ConfigError
+from peer.readers.changes import Stamps, describe_unreadable
+from peer.readers.formats.cuts import proof_of_cut, with_whole_lines
 from peer.status.device import Notice
 from peer.store.record import read_record, write_record
 from peer.store.state_files import SUMMARY_FILE
+from peer.tasks.pretrained.tasks import PretrainedTask
+from peer.tasks.table.statistics import CORRELATED_CELLS, condition_of
+from peer.tasks.table.task import TableTask
 from peer.train.data.leaks import leak_in
 from peer.train.data.saved_split import SavedSplit
 from peer.train.oracles.local import LocalOracle
-from peer.train.readers.changes import Stamps, describe_unreadable
-from peer.train.readers.formats.cuts import proof_of_cut, with_whole_lines
-from peer.train.tasks.pretrained.tasks import PretrainedTask
-from peer.train.tasks.table.statistics import CORRELATED_CELLS, condition_of
-from peer.train.tasks.table.task import TableTask
 
 MIN_KEPT, MAX_GROWTH = 0.7, 3.0  # of the number of samples
 RANGE_FACTOR = 5.0  # by which a column's range may grow or shrink, and the ranges by which it may move

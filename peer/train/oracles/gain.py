@@ -12,10 +12,10 @@ import torch
 from torch import Tensor
 
 from peer.status.device import GainStatus
+from peer.tasks.table.task import TableTask
 from peer.train.evaluation.alone import MAX_CELLS, MAX_TESTED, Array, LocalBaselines, TableArrays
 from peer.train.local_task import Answers, LocalTask
 from peer.train.oracles.local import LocalOracle
-from peer.train.tasks.table.task import TableTask
 
 MAX_QUICK = 100_000  # cells times classes; a larger table can take minutes, in which the site would miss rounds
 

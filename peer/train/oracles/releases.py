@@ -30,10 +30,10 @@ from peer.evaluation.histograms import Histogram
 from peer.evaluation.metrics import EvaluationResult
 from peer.store.record import read_record, write_record
 from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
+from peer.tasks.table.model import RowSet
 from peer.train.data.fingerprints import mixed_bits, sample_keys
 from peer.train.data.loaders import even_picks
 from peer.train.data.splits import LocalSets, is_indexable, subset_of
-from peer.train.tasks.table.model import RowSet
 
 Keys = NDArray[np.uint64]
 

@@ -32,6 +32,7 @@ from aggregation.vector_pool import empty_like
 from peer.config.editions import edition_of
 from peer.core.sources import Source
 from peer.errors import StoreError, TrainerError
+from peer.readers.changes import stamps_of, version_of, written_stamps
 from peer.status.device import DataStatus
 from peer.train.client.notices import FROZEN, NoticeHook
 from peer.train.client.settings import TrainConfig
@@ -44,7 +45,6 @@ from peer.train.oracles.base import Accuracy, GradientOracle, ProgressHook, Publ
 from peer.train.oracles.data_changes import DataSummary, data_notices
 from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.oracles.local import LocalOracle
-from peer.train.readers.changes import stamps_of, version_of, written_stamps
 from peer.train.tensors import PIECE_ENTRIES, mean_of, norm
 from peer.train.trainer.checkpoint import TrainerState
 from peer.train.trainer.optimizer_state import moments_of, start_moments

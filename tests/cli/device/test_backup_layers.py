@@ -12,8 +12,8 @@ from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
 from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
+from peer.script.files import ScriptFiles, ScriptLayout
 from peer.store.state_files import PERSONAL_FILE
-from peer.train.script.files import ScriptFiles, ScriptLayout
 from tests.cli.trained_device import file_task, make_device, trained
 from tests.train.team import HEADER, opened
 from tests.wording import mentions

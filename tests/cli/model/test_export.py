@@ -20,10 +20,10 @@ from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
 from peer.cli.model.source import device_in
 from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.evaluation.metrics import ClassRow, EvaluationResult
+from peer.export.card import Provenance, _readme
 from peer.learning.trainer_setup import note_secret_mean
 from peer.status.device import CommonStatus
 from peer.store.content_index import EXCHANGE, newest_for
-from peer.train.export.card import Provenance, _readme
 from peer.train.tensors import learned_values
 from tests.cli.model.test_content import Says, says, store_of
 from tests.cli.trained_device import file_task, make_device, output_of, trained

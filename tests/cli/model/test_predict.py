@@ -15,7 +15,7 @@ import torch
 
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
 from peer.config.swarm_file import MethodSettings
-from peer.train.readers import spill
+from peer.readers import spill
 from peer.train.trainer.rounds import Trainer
 from tests.cli.model.test_content import Says, says
 from tests.cli.trained_device import file_task, make_device, output_of, trained

@@ -9,7 +9,7 @@ import pytest
 
 from peer.cli.main import EXIT_CONFIG
 from peer.config.reading import read_swarm_file
-from peer.train.tasks.pretrained import tasks
+from peer.tasks.pretrained import tasks
 from tests.cli.clinic import LISTEN
 from tests.cli.conftest import Says
 

@@ -14,10 +14,10 @@ from peer.config.reading import read_swarm_file
 from peer.core.pooling.posts import PoolCall
 from peer.core.pooling.results import PoolResult
 from peer.errors import TrainerError
+from peer.script.script import Script
 from peer.store.pooled import PoolRecord
 from peer.store.record import write_record
 from peer.train.models.layout import space_of
-from peer.train.script.script import Script
 from peer.train.team.task_files import with_absolute_paths
 from tests.train.script.sites import Site
 

@@ -39,7 +39,7 @@ from peer.errors import ConfigError
 from peer.evaluation.metrics import ClassRow, EvaluationResult, interval
 from peer.planning.chosen_task import ChosenTask
 from peer.planning.plan import SwarmPlan
-from peer.train.readers.profile import profiles
+from peer.readers.profile import profiles
 from tests.control.a_status import a_status
 from tests.processes.test_quick_start import NAMES, quick_start
 from topology.registry import ComponentSpec

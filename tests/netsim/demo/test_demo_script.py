@@ -22,8 +22,8 @@ from netsim.local_swarm import LocalDaemon
 from peer.cli.main import EXIT_CONFIG, exit_code_of
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.node.layouts import TOPIC
+from peer.script.files import ScriptEndRecord, ScriptFiles
 from peer.train.client.liveness import ResourceUsage
-from peer.train.script.files import ScriptEndRecord, ScriptFiles
 from tests.control.a_status import a_status
 from tests.wording import mentions
 

@@ -18,8 +18,8 @@ from netsim.scenario.reading import read_scenario, scenario_of
 from peer.cli.main import exit_code_of
 from peer.config.peer_file import NOT_GIVEN
 from peer.errors import ConfigError
+from peer.tasks.public_sets import DigitsMlp
 from peer.train.task import Data, tasks
-from peer.train.tasks.public_sets import DigitsMlp
 from tests.netsim.experiments.inline import inline_executor
 
 CRASH = '[[timeline]]\nat_s = 1\nevent = {{ name = "crash", {} }}'

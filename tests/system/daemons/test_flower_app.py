@@ -13,8 +13,8 @@ import safetensors.numpy
 
 from peer.config.template import change_setting
 from peer.evaluation.exports import PROVENANCE_FILE
+from peer.flower.project import config_text
 from peer.status.device import Status
-from peer.train.flower.project import config_text
 from tests.processes.devices import LISTEN, TICKET, Devices
 from tests.train.flower.central import APP, ROUNDS, ROWS, assert_same_files, central_files, central_result
 

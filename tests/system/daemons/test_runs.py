@@ -108,5 +108,5 @@ def test_a_member_that_comes_after_the_end_trains_with_the_stand_in_under_modest
         swarm.tell(late, first.status().addresses)
         late.start()
         assert late.process.wait(300) == 0
-        assert "peer.train.script.stand_in" in psutil.Process(first.status().trainer.pid).cmdline()
+        assert "peer.script.stand_in" in psutil.Process(first.status().trainer.pid).cmdline()
     assert printed(first, "start") == printed(late, "start") == [["0"]]

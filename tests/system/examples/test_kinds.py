@@ -16,8 +16,8 @@ import torch
 from sklearn.metrics import r2_score, roc_auc_score
 
 from peer.config.reading import read_swarm_file
-from peer.train.stored.model import StoredModel
-from peer.train.stored.predictions import answers_to
+from peer.stored.model import StoredModel
+from peer.stored.predictions import answers_to
 from peer.train.task import tasks
 from peer.train.team.running import run_user_file
 

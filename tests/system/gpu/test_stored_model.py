@@ -6,9 +6,9 @@ import msgspec
 import pytest
 import torch
 
-from peer.train.export.writing import prepare_export
-from peer.train.stored.model import evaluate_set
-from peer.train.stored.predictions import answers_to
+from peer.export.writing import prepare_export
+from peer.stored.model import evaluate_set
+from peer.stored.predictions import answers_to
 from tests.cli.trained_device import make_device, trained
 from tests.train.stored.test_stored_model import DIGITS, load, vector
 

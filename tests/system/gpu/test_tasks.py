@@ -9,8 +9,8 @@ import torch
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.train.export.writing import prepare_export
-from peer.train.stored.model import StoredModel
+from peer.export.writing import prepare_export
+from peer.stored.model import StoredModel
 from peer.train.task import tasks
 from peer.train.trainer.rounds import Trainer
 from tests.train import known_sets

@@ -22,11 +22,11 @@ from peer.identity import Identity
 from peer.learning.held_out import HeldOutMetric
 from peer.learning.trainer_setup import train_config
 from peer.store.snapshots import committed
+from peer.tasks.table.network import knots_for
 from peer.train.client.requests import GradientHealth
 from peer.train.client.version_requests import EvaluateModel
 from peer.train.data.splits import held_out_mask
 from peer.train.task import tasks
-from peer.train.tasks.table.network import knots_for
 from peer.train.trainer.kinds import new_trainer
 from tests.cli.trained_device import make_device
 from tests.control.a_status import a_status

@@ -13,15 +13,15 @@ from aggregation.sites import SiteRule
 from peer.config.peer_file import DataSettings
 from peer.planning.fitting import draft_settings
 from peer.planning.recipe_fits import needed_of_task
+from peer.readers.changes import stamps_of, version_of
+from peer.stored.audit import _NetworkParts
+from peer.tasks.table.model import ColumnEncoder
+from peer.tasks.table.network import Calendar
+from peer.tasks.table.statistics import FilledCells, quantiles_of
+from peer.tasks.table.task import TableTask
 from peer.train.client.data_requests import Reload
 from peer.train.client.version_requests import CompareWithAlone
 from peer.train.evaluation.alone import LocalBaselines
-from peer.train.readers.changes import stamps_of, version_of
-from peer.train.stored.audit import _NetworkParts
-from peer.train.tasks.table.model import ColumnEncoder
-from peer.train.tasks.table.network import Calendar
-from peer.train.tasks.table.statistics import FilledCells, quantiles_of
-from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of

@@ -9,9 +9,9 @@ import torch
 import transformers
 from torch import nn
 
-from peer.train.export.writing import prepare_export, write_folder
+from peer.export.writing import prepare_export, write_folder
+from peer.script.adapters import adapter_of
 from peer.train.models.replica import replica_of
-from peer.train.script.adapters import adapter_of
 from tests.train.script.test_exports import stored_model
 
 TOKENS = torch.arange(6)[None]

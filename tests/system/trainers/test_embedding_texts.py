@@ -8,8 +8,8 @@ import pytest
 
 from peer.config.reading import read_swarm_file
 from peer.planning.chosen_task import chosen_task
-from peer.train.tasks.pretrained import tasks
-from peer.train.tasks.pretrained.tasks import TEXT_MODEL, TextTask
+from peer.tasks.pretrained import tasks
+from peer.tasks.pretrained.tasks import TEXT_MODEL, TextTask
 from tests.cli.clinic import LISTEN
 from tests.cli.conftest import Says
 from tests.train.pretrained import KINDS, text_model, write_sentences

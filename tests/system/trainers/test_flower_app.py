@@ -43,7 +43,7 @@ def site(folder: Path, strategy: str, rows: int) -> Device:
     script = folder / "script.py"
     if not script.exists():
         assert new(folder, strategy, rows) == 0
-        script.write_text(f"from peer.train.flower.rounds import main\nmain({str(folder / 'device/peer.toml')!r})")
+        script.write_text(f"from peer.flower.rounds import main\nmain({str(folder / 'device/peer.toml')!r})")
         (folder / "device" / "state").mkdir(exist_ok=True)
     return Device(folder / "snapshots", str(script))
 

@@ -14,10 +14,10 @@ from peer.config.column_map import SAME
 from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_swarm_file
+from peer.readers.media import image_files
+from peer.tasks.pretrained import tasks as pretrained
 from peer.train.data.splits import split_data
-from peer.train.readers.media import image_files
 from peer.train.task import tasks
-from peer.train.tasks.pretrained import tasks as pretrained
 from tests.cli.clinic import LISTEN
 from tests.cli.conftest import Says, clinic, says
 from tests.cli.model.test_export import loaded_by_readme

@@ -18,9 +18,9 @@ import transformers
 from PIL import Image
 
 from peer.errors import ConfigError, TrainerError
+from peer.tasks.pretrained import tasks as pretrained
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
-from peer.train.tasks.pretrained import tasks as pretrained
 from peer.train.team.task_files import with_absolute_paths
 from peer.train.trainer.rounds import Trainer
 from tests.train.pretrained import KINDS, image_model, language_model, text_model, write_digits, write_sentences
@@ -271,7 +271,7 @@ def test_features_of_a_frozen_model_are_computed_once_and_give_the_same(images: 
     torch.testing.assert_close(quick.answers(model, batch).scores, slow.answers(model, pixels).scores)
     shutil.rmtree(tmp_path)  # what is known is not read again
     assert torch.equal(samples.__getitems__([4])["features"][0], batch["features"][2])
-    from peer.train.tasks.pretrained.sets import ImageSet
+    from peer.tasks.pretrained.sets import ImageSet
 
     in_another_process = pickle.loads(pickle.dumps(samples))
     assert isinstance(in_another_process, ImageSet), "which has no model"

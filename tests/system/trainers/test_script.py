@@ -14,13 +14,13 @@ import murmuration
 from peer.config.peer_file import PeerFile, StoreSettings, TrainSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.errors import TrainerError
+from peer.script.process import as_one_module
+from peer.stored.model import load_model
 from peer.train.client.event_requests import BeginSteps, ContinueSteps, Evaluate, Evaluated, FinishSteps
 from peer.train.client.notices import LATER_JOIN, UNFITTED_SCRIPT, UNMIXED
 from peer.train.client.requests import AverageModels, Mix, SnapshotWritten, Train, TrainFrom, WriteSnapshot
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.client.settings import TrainConfig
-from peer.train.script.process import as_one_module
-from peer.train.stored.model import load_model
 from tests.train.forked import fork_trainers
 from tests.train.samples import SWARM, slot_of, values, without_age
 from tests.waiting import OTHERS_GUARD_S, until

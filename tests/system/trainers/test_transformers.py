@@ -10,9 +10,9 @@ from torch import nn
 
 import murmuration
 from murmuration import callbacks
+from peer.script.session import ScriptSession
+from peer.script.state import LoopState
 from peer.train.client.requests import Mix, Train
-from peer.train.script.session import ScriptSession
-from peer.train.script.state import LoopState
 from tests.system.trainers.test_script import Device
 from tests.train.forked import fork_trainers
 from tests.train.samples import values

@@ -11,12 +11,12 @@ from torch.utils.data import IterableDataset, TensorDataset
 from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
+from peer.readers.media import ImageFile
+from peer.tasks.pretrained.sets import ImageSet
 from peer.train.data.fingerprints import present_samples
 from peer.train.data.leaks import leak_in
 from peer.train.data.saved_split import SavedSplit
 from peer.train.data.splits import held_out_mask, split_data
-from peer.train.readers.media import ImageFile
-from peer.train.tasks.pretrained.sets import ImageSet
 from tests.train.data.test_splits import Given, split
 from tests.train.team import opened, team
 

@@ -10,16 +10,16 @@ import torch
 
 from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
+from peer.readers.changes import stamps_of, version_of
+from peer.readers.media import ImageFile
 from peer.store.record import write_record
 from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
+from peer.tasks.pretrained.sets import ImageSet, TextSet
+from peer.tasks.table.model import RowSet
+from peer.tasks.table.rows import RowChunk, TextChunk
 from peer.train.client.data_requests import DigestData, Reload
 from peer.train.client.version_requests import EvaluateModel
 from peer.train.data.splits import split_data
-from peer.train.readers.changes import stamps_of, version_of
-from peer.train.readers.media import ImageFile
-from peer.train.tasks.pretrained.sets import ImageSet, TextSet
-from peer.train.tasks.table.model import RowSet
-from peer.train.tasks.table.rows import RowChunk, TextChunk
 from tests.train.data.test_splits import Given
 from tests.train.team import opened, team
 

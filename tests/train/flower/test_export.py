@@ -6,10 +6,10 @@ from pathlib import Path
 
 import torch
 
-from peer.train.export.writing import prepare_export, write_file
-from peer.train.script.files import ScriptFiles, ScriptLayout
-from peer.train.stored.model import StoredModel
-from peer.train.stored.script_model import ScriptWeights
+from peer.export.writing import prepare_export, write_file
+from peer.script.files import ScriptFiles, ScriptLayout
+from peer.stored.model import StoredModel
+from peer.stored.script_model import ScriptWeights
 
 
 def test_arrays_keep_their_names_types_and_order(tmp_path: Path) -> None:

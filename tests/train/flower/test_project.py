@@ -8,8 +8,8 @@ import pytest
 
 from peer.config.peer_file import FlowerSettings
 from peer.errors import ConfigError
-from peer.train.flower.project import config_text, parse_config, read_project
-from peer.train.flower.state import SiteState, SiteStates
+from peer.flower.project import config_text, parse_config, read_project
+from peer.flower.state import SiteState, SiteStates
 from tests.train.flower.central import APP
 
 

@@ -8,7 +8,7 @@ import pytest
 def test_a_strategy_without_source_code_counts_as_custom():
     from flwr.serverapp.strategy import FedAvg
 
-    from peer.train.flower.host.support import AppStrategy
+    from peer.flower.host.support import AppStrategy
 
     strategy = type("Generated", (FedAvg,), {"__module__": __name__})()
     strategy.summary = print

@@ -19,12 +19,12 @@ from peer.cli.terminal import peer_file_in
 from peer.config.column_map import ColumnMap
 from peer.config.reading import read_swarm_file
 from peer.errors import TrainerError
+from peer.stored.model import load_model
+from peer.tasks.table.model import ColumnEncoder, perceptron
 from peer.train.data.splits import StreamSplit
 from peer.train.local_task import LocalTask
 from peer.train.oracles.batch_norm import NUM_SAMPLES, averaged_layers, calibration_subset, fit_statistics
-from peer.train.stored.model import load_model
 from peer.train.task import tasks
-from peer.train.tasks.table.model import ColumnEncoder, perceptron
 from tests.cli.trained_device import make_device, trained
 from tests.train.team import opened, team
 from topology.registry import ComponentSpec

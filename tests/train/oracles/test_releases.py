@@ -11,8 +11,8 @@ from peer.errors import StoreError
 from peer.evaluation.histograms import Histogram
 from peer.planning.chosen_task import chosen_task
 from peer.store.state_files import HELD_OUT_RELEASES
+from peer.tasks.table.statistics import FilledCells, masses_at, rounded_moments
 from peer.train.oracles.releases import ReleaseHistory, Releases, merged_bins
-from peer.train.tasks.table.statistics import FilledCells, masses_at, rounded_moments
 from peer.train.trainer.kinds import new_trainer
 from tests.train.team import team
 

@@ -13,12 +13,12 @@ import torch
 from msgspec.structs import replace
 
 from peer.errors import StoreError, TrainerError
+from peer.readers.changes import stamps_of, version_of
 from peer.store.privacy_ledger import LEDGER_FILE, NoisePlan, PrivacyLedger, open_ledger
 from peer.train.client.data_requests import Reload
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import EvaluateModel, RestoreModel, WriteModel
 from peer.train.private.budget import plan_noise
-from peer.train.readers.changes import stamps_of, version_of
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.cli.clinic import SOURCE, write_clinic

@@ -8,8 +8,8 @@ import pytest
 
 from peer.config.column_map import SAME, ColumnMap, Meaning, OwnColumn, SwarmColumn
 from peer.config.peer_file import DataSettings
-from peer.train.tasks.table.matching import alike, is_same, match
-from peer.train.tasks.table.rows import read_columns
+from peer.tasks.table.matching import alike, is_same, match
+from peer.tasks.table.rows import read_columns
 
 
 @pytest.mark.parametrize(

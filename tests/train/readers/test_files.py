@@ -13,10 +13,10 @@ import pandas as pd
 import pytest
 
 from peer.errors import ConfigError, TrainerError
-from peer.train.readers import hub as hub_module
-from peer.train.readers.files import files_of
-from peer.train.readers.sample_lists import read_sample_indices
-from peer.train.readers.tables import read_table
+from peer.readers import hub as hub_module
+from peer.readers.files import files_of
+from peer.readers.sample_lists import read_sample_indices
+from peer.readers.tables import read_table
 
 SAVED = {
     "lines": b"17\n0\n3\n3\n",
@@ -117,7 +117,7 @@ def test_all_that_is_skipped_is_named(
 @pytest.mark.parametrize("name", ["a.csv", "quoted.csv", "a.parquet"])
 def test_the_limit_of_a_cell_is_exact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     for module in ("tables", "formats.blocks"):
-        monkeypatch.setattr(f"peer.train.readers.{module}.MAX_ROW_CHARS", 1000)
+        monkeypatch.setattr(f"peer.readers.{module}.MAX_ROW_CHARS", 1000)
     path = tmp_path / name
 
     def rows_with(length: int) -> int:

@@ -23,11 +23,11 @@ from pyarrow import feather, parquet
 
 from peer.config.column_map import SAME
 from peer.errors import ConfigError
-from peer.train.readers.changes import stamps_of
-from peer.train.readers.plain import Inputs, encoded_rows
-from peer.train.tasks.table.proposal import propose_columns
-from peer.train.tasks.table.rows import TableRows
-from peer.train.tasks.table.task import TableTask
+from peer.readers.changes import stamps_of
+from peer.readers.plain import Inputs, encoded_rows
+from peer.tasks.table.proposal import propose_columns
+from peer.tasks.table.rows import TableRows
+from peer.tasks.table.task import TableTask
 from peer.train.team.task_files import path_exists
 from tests.train.readers.test_tables import columns_of
 

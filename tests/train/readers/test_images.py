@@ -14,8 +14,8 @@ import pytest
 from PIL import Image
 
 from peer.errors import ConfigError
-from peer.train.readers.media import ImageFile, image_files
-from peer.train.tasks.pretrained.image_folders import ask_image_classes, described, labelled
+from peer.readers.media import ImageFile, image_files
+from peer.tasks.pretrained.image_folders import ask_image_classes, described, labelled
 
 RAMP = np.tile(np.linspace(0, 1, 256), (64, 1))
 GREY = (RAMP * 255).round()

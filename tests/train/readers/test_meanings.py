@@ -24,7 +24,7 @@ from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.spelling import is_same
 from peer.errors import ConfigError
 from peer.monitoring.diagnostics import Evidence, findings
-from peer.train.readers.plain import encoded_rows
+from peer.readers.plain import encoded_rows
 from peer.train.task import tasks
 from tests.train.readers.test_same_meaning import assert_same, encoded, founded
 from tests.train.readers.test_tables import columns_of

@@ -10,10 +10,10 @@ import pytest
 from peer.config.column_map import OwnColumn
 from peer.errors import ConfigError
 from peer.planning.chosen_task import chosen_task
-from peer.train.readers import files
-from peer.train.readers.formats import blocks, layout
-from peer.train.tasks.table import proposal as table_proposal
-from peer.train.tasks.table.summary import summary
+from peer.readers import files
+from peer.readers.formats import blocks, layout
+from peer.tasks.table import proposal as table_proposal
+from peer.tasks.table.summary import summary
 from tests.train.readers.test_formats import proposed, read
 from tests.train.readers.test_tables import columns_of
 

@@ -16,9 +16,9 @@ from pyarrow import parquet
 
 from peer.config.column_map import SAME, ColumnMap
 from peer.errors import ConfigError
-from peer.train.readers.plain import Inputs, encoded_rows, row_ids
-from peer.train.tasks.table.rows import TableRows
-from peer.train.tasks.table.task import TableTask
+from peer.readers.plain import Inputs, encoded_rows, row_ids
+from peer.tasks.table.rows import TableRows
+from peer.tasks.table.task import TableTask
 
 INPUTS = Inputs(("size", "price"), ("seen",), {"town": ("Köln", "1", "true")}, 8)
 CONFIG = TableTask.Config(target="kind", classes=("a", "b"), **INPUTS._asdict())

@@ -16,10 +16,10 @@ from murmuration.frames import saved_in
 from peer.cli.swarm.columns import map_columns
 from peer.config.column_map import SAME, ColumnMap
 from peer.errors import ConfigError
+from peer.export.table_program import program_for
 from peer.planning.chosen_task import chosen_task
-from peer.train.export.table_program import program_for
+from peer.tasks.table.rows import TableRows
 from peer.train.task import tasks
-from peer.train.tasks.table.rows import TableRows
 from topology.registry import ComponentSpec
 
 LOOK_ALIKES = [

@@ -12,10 +12,10 @@ from pyarrow import parquet
 
 from peer.config.column_map import OwnColumn
 from peer.errors import ConfigError
-from peer.train.readers import files as text
-from peer.train.readers.cells import Cells
-from peer.train.readers.profile import profiles
-from peer.train.readers.tables import read_table
+from peer.readers import files as text
+from peer.readers.cells import Cells
+from peer.readers.profile import profiles
+from peer.readers.tables import read_table
 
 CLEAN = """\
 town,seen,level

@@ -7,13 +7,13 @@ from peer.config.peer_file import TrainSettings
 from peer.config.sites import site_rule
 from peer.planning.choices import with_own_settings
 from peer.planning.fitting import draft_settings, fit_settings
+from peer.script.process import ScriptProcess
+from peer.script.script import Script
+from peer.script.state import LoopState
+from peer.script.trainer import ScriptTrainer
 from peer.train.client.requests import Mix, Slot, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.profiles import PROFILES, Kind
-from peer.train.script.process import ScriptProcess
-from peer.train.script.script import Script
-from peer.train.script.state import LoopState
-from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM, manifest_of
 from topology.registry import ComponentSpec
 

@@ -8,9 +8,9 @@ from torch import nn
 from aggregation.sites import SiteRule, Weighting
 from aggregation.step_counts.pacing import Pacing
 from aggregation.store import ITERATE
+from peer.script.script import Script
 from peer.train.client.notices import RISKY_GROWTH, RISKY_MOMENTUM
 from peer.train.client.requests import Mix, Slot, Train
-from peer.train.script.script import Script
 from tests.train.samples import manifest_of
 from tests.train.script.sites import Site, new_swarm, play, swarm_of_0_7
 from tests.train.script.test_fitted import epochs, events, network, site, unlike_sites

@@ -2,7 +2,7 @@
 
 import shutil
 
-from peer.train.script.files import FOLDER, ScriptFiles, forget_script
+from peer.script.files import FOLDER, ScriptFiles, forget_script
 
 
 def attempt_of(folder, script, *, is_trained=True):

@@ -10,16 +10,16 @@ from torch import nn
 from peer.config.disclosure import Disclosure
 from peer.core.versions.buffers import BufferChecksums
 from peer.core.versions.posts import MemberPosts
+from peer.script.files import ScriptFiles
+from peer.script.local_buffers import ConstantBuffers
+from peer.script.script import Script
 from peer.status.notices import Notices
+from peer.stored.script_model import ScriptWeights
 from peer.train.client.notices import SHARED_BUFFERS, SHARED_LOSS
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.client.version_requests import TakeHalfStart, TakeStart, WriteHalfStart, WriteModel
 from peer.train.models.layout import space_of
 from peer.train.models.losses import loss_buffers
-from peer.train.script.files import ScriptFiles
-from peer.train.script.local_buffers import ConstantBuffers
-from peer.train.script.script import Script
-from peer.train.stored.script_model import ScriptWeights
 from peer.train.tensors import take_flat_values
 from peer.versions.buffers import compare_buffers
 from tests.train.script.sites import Site, lower_thresholds, new_swarm, play

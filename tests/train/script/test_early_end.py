@@ -7,11 +7,11 @@ from torch import nn
 
 from aggregation.sites import SiteRule
 from peer.core.messages import Manifest
+from peer.script.script import Script
+from peer.script.trainer import ScriptTrainer
 from peer.train.client.requests import CheckSnapshot, Slot, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.oracles.base import ignore
-from peer.train.script.script import Script
-from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM
 from topology.registry import ComponentSpec
 

@@ -6,12 +6,12 @@ import sys
 
 import pytest
 
+from peer.script.lifecycle import Event, Lifecycle, Phase
 from peer.train.client.outcome import ScriptEndRecord
-from peer.train.script.lifecycle import Event, Lifecycle, Phase
 
 PROGRAM = """
 import atexit, os, signal, sys, tempfile, multiprocessing
-from peer.train.script.observer.interpreter import SignalWatch, at_exit, with_exit_code
+from peer.script.observer.interpreter import SignalWatch, at_exit, with_exit_code
 
 def main(code):
     at_exit(lambda: with_exit_code(lambda seen, _: print(seen, os.path.exists(temporary.name), signals.take())))

@@ -8,15 +8,15 @@ from torch import nn
 
 from peer.config.peer_file import PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.export.writing import prepare_export, write_file
+from peer.script.files import ScriptFiles, read_layout
+from peer.script.resuming import SavedLoop
+from peer.script.script import Script
+from peer.script.trainer import ScriptTrainer
+from peer.stored.model import load_model
+from peer.stored.script_model import ScriptWeights
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.settings import TrainConfig
-from peer.train.export.writing import prepare_export, write_file
-from peer.train.script.files import ScriptFiles, read_layout
-from peer.train.script.resuming import SavedLoop
-from peer.train.script.script import Script
-from peer.train.script.trainer import ScriptTrainer
-from peer.train.stored.model import load_model
-from peer.train.stored.script_model import ScriptWeights
 from tests.train.script.sites import Site, new_swarm
 from tests.wording import mentions
 from topology.registry import ComponentSpec

@@ -17,13 +17,13 @@ from aggregation.store import ITERATE
 from peer.config.changes import changed
 from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.planning.unused import warnings_of_swarm
+from peer.script.flower.steps import ClientTrainer, FlowerClient
+from peer.script.script import Script
+from peer.script.trainer import ScriptTrainer
 from peer.status.site_figures import MISSING_IDEAS, loss_of
 from peer.train.client.notices import ASSUMED_BATCHES, DOUBTED_SCORE, UNFITTED_SCRIPT, Topic
 from peer.train.client.requests import Train
 from peer.train.client.version_requests import EvaluateModel, TakeStart, WriteModel
-from peer.train.script.flower.steps import ClientTrainer, FlowerClient
-from peer.train.script.script import Script
-from peer.train.script.trainer import ScriptTrainer
 from peer.train.script_settings import size_limit, with_codec_for
 from tests.train.script.sites import Site, lower_thresholds, new_swarm, play, swarm_of_0_7
 

@@ -8,13 +8,13 @@ import torch
 from torch import nn
 
 from peer.core.versions.position import Directions, Position, UsualNorm
+from peer.script.observer.freezing import ScriptFreezer
+from peer.script.resuming import SavedLoop
+from peer.script.script import Script
+from peer.stored.script_model import ScriptWeights
 from peer.train.client.notices import NOT_FROZEN, UNLIKE_STATISTICS, UNMIXED_STATISTICS
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.models.frozen_statistics import FREE_ROUNDS
-from peer.train.script.observer.freezing import ScriptFreezer
-from peer.train.script.resuming import SavedLoop
-from peer.train.script.script import Script
-from peer.train.stored.script_model import ScriptWeights
 from tests.train.script.sites import Site, new_swarm, play
 from tests.train.script.test_fitted import events
 from tests.train.script.test_results import figures_of

@@ -10,10 +10,10 @@ from torch import nn
 from torch.nn.modules import module
 from torch.utils.data import DataLoader
 
+from peer.script.observer.batches import SampleCounter
+from peer.script.scores import ScoreDirection, function_name, named_direction
+from peer.script.script import Script
 from peer.train.client.notices import SCRIPT_FITTED
-from peer.train.script.observer.batches import SampleCounter
-from peer.train.script.scores import ScoreDirection, function_name, named_direction
-from peer.train.script.script import Script
 from tests.train.script.sites import Site, new_swarm, play
 from tests.train.script.test_fitted import network, site
 

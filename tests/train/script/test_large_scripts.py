@@ -12,12 +12,12 @@ from aggregation.algorithms.shared_squares import SHARED, SQUARES
 from aggregation.store import ITERATE
 from peer.config.changes import changed
 from peer.config.features import hops_of
+from peer.script.script import Script
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.notices import SMALL_DISK
 from peer.train.client.requests import Mix, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import TakeHalfStart, WriteHalfStart
-from peer.train.script.script import Script
 from peer.train.script_settings import with_hops_for
 from peer.train.trainer import checkpoint
 from tests.train.script.sites import Site, lower_thresholds, new_swarm, play

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from torch import nn
 
 from peer.errors import ConfigError, TrainerError
+from peer.script.files import forget_script, read_layout
+from peer.script.resuming import SavedLoop
+from peer.script.script import Script
+from peer.script.trainer import ScriptTrainer
+from peer.stored.script_model import ScriptWeights
 from peer.train.client.outcome import ScriptEndRecord
-from peer.train.script.files import forget_script, read_layout
-from peer.train.script.resuming import SavedLoop
-from peer.train.script.script import Script
-from peer.train.script.trainer import ScriptTrainer
-from peer.train.stored.script_model import ScriptWeights
 from peer.versions.until_done import UntilDone
 from tests.train.script.sites import Site, new_swarm, play
 from tests.wording import mentions

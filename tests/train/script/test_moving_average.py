@@ -10,11 +10,11 @@ from torch.nn.utils import parameters_to_vector
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from peer.errors import TrainerError
-from peer.train.script.moving_average import averages_of, following
-from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.process import swapped
-from peer.train.script.state import LoopState
-from peer.train.script.watches import LocalAverageWatch
+from peer.script.moving_average import averages_of, following
+from peer.script.observer.optimizers import ScriptOptimizers
+from peer.script.process import swapped
+from peer.script.state import LoopState
+from peer.script.watches import LocalAverageWatch
 
 
 def network():

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from torch import nn
 from torch.utils.data import DataLoader
 
-from peer.train.script.master_weights import MasterWeights
-from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.script import Script
-from peer.train.script.watches import IterateWatch
+from peer.script.master_weights import MasterWeights
+from peer.script.observer.optimizers import ScriptOptimizers
+from peer.script.script import Script
+from peer.script.watches import IterateWatch
 from tests.train.script.sites import Site, new_swarm, play
 from tests.train.script.test_fitted import epochs, network, site
 
@@ -141,5 +141,5 @@ def test_a_second_iterate_is_named(key, factor, is_named):
 def test_only_the_observer_hooks_into_a_script():
     root = Path(__file__).parents[3]
     hooks = re.compile(r"import (gc|atexit|signal)\b|register_\w*hook|currentframe|_getframe|sys\.exit =")
-    files = [*root.glob("peer/train/script/**/*.py"), root / "murmuration/callbacks.py"]
+    files = [*root.glob("peer/script/**/*.py"), root / "murmuration/callbacks.py"]
     assert {path.parent.name for path in files if hooks.search(path.read_text())} == {"observer"}

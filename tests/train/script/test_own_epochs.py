@@ -9,11 +9,11 @@ from aggregation.param_space import ParamSpace, Segment
 from aggregation.sites import SiteRule
 from aggregation.stages.pieces import Turns
 from peer.core.versions.position import Directions, swarm_position, typical_epoch
-from peer.train.script.following import Following
-from peer.train.script.round_length import RoundLength
-from peer.train.script.script import Script
-from peer.train.script.session import ScriptSession
-from peer.train.script.state import LoopState
+from peer.script.following import Following
+from peer.script.round_length import RoundLength
+from peer.script.script import Script
+from peer.script.session import ScriptSession
+from peer.script.state import LoopState
 from tests.train.script.test_position import METHOD
 
 EPOCHS, LONGEST_ROUND, RULE = 20, 6, SiteRule("mix")

@@ -7,12 +7,12 @@ import pytest
 import torch
 from torch import nn
 
-from peer.train.script.master_weights import MasterWeights
-from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.process import ScriptProcess, swapped
-from peer.train.script.script import Script
-from peer.train.script.sharpness import Ball, SecondGradient
-from peer.train.script.state import LoopState
+from peer.script.master_weights import MasterWeights
+from peer.script.observer.optimizers import ScriptOptimizers
+from peer.script.process import ScriptProcess, swapped
+from peer.script.script import Script
+from peer.script.sharpness import Ball, SecondGradient
+from peer.script.state import LoopState
 from tests.train.script.sites import Site, lower_thresholds, new_swarm, play
 
 

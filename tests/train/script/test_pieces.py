@@ -10,10 +10,10 @@ from torch import nn
 from aggregation.algorithms.shared_squares import SHARED
 from aggregation.sites import Weighting
 from aggregation.stages.pieces import base
+from peer.script.script import Script
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.event_requests import BeginSteps, ContinueSteps
 from peer.train.client.requests import CheckSnapshot, Mix, Slot, Train
-from peer.train.script.script import Script
 from peer.train.tensors import tensor_file
 from peer.train.trainer import checkpoint
 from peer.train.trainer.mixing import Mixing

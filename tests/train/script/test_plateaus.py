@@ -6,7 +6,7 @@ import torch
 import murmuration
 from peer.core.messages import Plateau
 from peer.errors import TrainerError
-from peer.train.script.state import LoopState
+from peer.script.state import LoopState
 
 OF_MEMBER = Plateau(steps=5, rates=(0.01,), best=0.2, num_bad=1, cooldown=0, number=0, position=3, in_epochs=False)
 

@@ -13,10 +13,10 @@ import torch
 
 from murmuration import MurmurationError, all_gather, pooled_categories, pooled_mean_std
 from peer.core.pooling.results import combined, input_stamp, next_result
+from peer.export.pooled import write_pooled
+from peer.script.pooling import columns, exchange
 from peer.store.pooled import PoolRecord
 from peer.train.client.pool_socket import POOL_VARIABLE, PoolAnswer
-from peer.train.export.pooled import write_pooled
-from peer.train.script.pooling import columns, exchange
 from peer.train.team.running import run_user_file
 from tests.wording import mentions
 

@@ -14,16 +14,16 @@ from aggregation.sites import Weighting
 from aggregation.stages.pieces import Turns
 from peer.core.versions.position import Directions, Position, swarm_position
 from peer.errors import TrainerError
+from peer.script.following import Following
+from peer.script.lifecycle import Event, Lifecycle, Phase
+from peer.script.position.schedules import Point, Schedules
+from peer.script.round_length import RoundLength
+from peer.script.script import Script
+from peer.script.session import ScriptSession
+from peer.script.state import LoopState
 from peer.status.versions import VersionStatus
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM
 from peer.train.client.outcome import ScriptEndRecord
-from peer.train.script.following import Following
-from peer.train.script.lifecycle import Event, Lifecycle, Phase
-from peer.train.script.position.schedules import Point, Schedules
-from peer.train.script.round_length import RoundLength
-from peer.train.script.script import Script
-from peer.train.script.session import ScriptSession
-from peer.train.script.state import LoopState
 from tests.train.script.sites import new_swarm
 
 EPOCHS, TYPICAL = 8, 9
@@ -262,7 +262,7 @@ def test_a_scheduler_from_the_scripts_own_checkpoint_does_not_move():
 
 
 def test_the_state_at_a_rounds_start_has_no_copy_of_large_tensors(monkeypatch):
-    monkeypatch.setattr("peer.train.script.copies.MAX_COPIED", 4)
+    monkeypatch.setattr("peer.script.copies.MAX_COPIED", 4)
     layer = torch.nn.BatchNorm1d(2)
     state = LoopState([layer])
     state.step()

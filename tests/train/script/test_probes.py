@@ -10,14 +10,14 @@ from torch.utils.data import DataLoader
 
 from murmuration.callbacks import _count_samples
 from peer.errors import TrainerError
+from peer.script.adapters import adapter_of
+from peer.script.master_weights import MasterWeights
+from peer.script.observer.batches import SampleCounter
+from peer.script.observer.loaders import running_epochs
+from peer.script.observer.optimizers import ScriptOptimizers
+from peer.script.position.cursor import length_of
+from peer.script.watches import LocalAverageWatch, UnmixedWatch
 from peer.train.models.modes import evaluating, in_evaluation, rewriting
-from peer.train.script.adapters import adapter_of
-from peer.train.script.master_weights import MasterWeights
-from peer.train.script.observer.batches import SampleCounter
-from peer.train.script.observer.loaders import running_epochs
-from peer.train.script.observer.optimizers import ScriptOptimizers
-from peer.train.script.position.cursor import length_of
-from peer.train.script.watches import LocalAverageWatch, UnmixedWatch
 
 
 class OnlyEval(nn.Linear):

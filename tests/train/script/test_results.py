@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch import nn
 
+from peer.script.script import Script
 from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import SetFigures, SiteFigures, flaw_of, is_far_worse
 from peer.train.client.notices import FAR_WORSE, SWINGS, UNLIKE_STATISTICS
 from peer.train.client.version_requests import EvaluateModel, WriteModel
-from peer.train.script.script import Script
 from tests.train.script.sites import Site, new_swarm, play
 from tests.train.script.test_fitted import events, site
 

@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from aggregation.sites import Weighting
+from peer.script.script import Script
+from peer.script.trainer import ScriptTrainer
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.requests import AnyRequest, Mix, SavedCheckpoint, Train
 from peer.train.client.settings import TrainConfig
-from peer.train.script.script import Script
-from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM, without_age
 from topology.registry import ComponentSpec
 

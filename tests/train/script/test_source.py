@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from peer.core.versions.position import Position
-from peer.train.script.position.place import Guidance
-from peer.train.script.session import ScriptSession
-from peer.train.script.state import LoopState
+from peer.script.position.place import Guidance
+from peer.script.session import ScriptSession
+from peer.script.state import LoopState
 
 LOOPS = {
     25: [

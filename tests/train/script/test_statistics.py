@@ -9,14 +9,14 @@ import pytest
 import torch
 from torch import nn
 
+from peer.script.flower.client import ClientModel
+from peer.script.flower.steps import ClientTrainer, FlowerClient
+from peer.script.script import Script
+from peer.script.trainer import ScriptTrainer
 from peer.train.client.requests import Slot, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import AdmitModel
 from peer.train.oracles.base import ignore
-from peer.train.script.flower.client import ClientModel
-from peer.train.script.flower.steps import ClientTrainer, FlowerClient
-from peer.train.script.script import Script
-from peer.train.script.trainer import ScriptTrainer
 from tests.train.samples import SWARM, slot_of, values
 from topology.registry import ComponentSpec
 

@@ -11,13 +11,13 @@ from torch.utils.data import DataLoader
 
 from peer.core.versions.position import Cadence, Position, Trained
 from peer.errors import TrainerError
+from peer.script.position.place import Guidance
+from peer.script.process import ScriptProcess
+from peer.script.session import ScriptSession
+from peer.script.state import LoopState
+from peer.script.trained import TrainedWatch
 from peer.status.notices import Notices
 from peer.train.client.notices import NO_LONGER_TRAINED
-from peer.train.script.position.place import Guidance
-from peer.train.script.process import ScriptProcess
-from peer.train.script.session import ScriptSession
-from peer.train.script.state import LoopState
-from peer.train.script.trained import TrainedWatch
 from peer.versions.trained import TrainedComparison
 
 LOADER = DataLoader(range(20), batch_size=4)
@@ -78,7 +78,7 @@ def test_only_a_whole_last_epoch_exhausts_the_loop():
 
 def test_a_place_in_the_script_is_parsed_once(monkeypatch):
     parsed = []
-    monkeypatch.setattr("peer.train.script.session.loop_start", lambda depth: parsed.append(depth))
+    monkeypatch.setattr("peer.script.session.loop_start", lambda depth: parsed.append(depth))
     state = LoopState()
     state.cursor.guidance, swarm = Guidance(), ScriptSession(state)
     assert ({swarm.steps for _ in range(9)}, len(parsed)) == ({0}, 1)

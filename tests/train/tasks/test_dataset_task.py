@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from peer.errors import ConfigError, TrainerError
+from peer.tasks.public_sets import DatasetTask
 from peer.train.task import tasks
-from peer.train.tasks.public_sets import DatasetTask
 from tests.train import known_sets
 from tests.wording import mentions
 from topology.errors import BadParameterError
@@ -181,7 +181,7 @@ def test_files_of_mnist_learn_with_a_convolution(tmp_path: Path, capsys: pytest.
 
 
 def test_the_network_for_cifar_10_has_the_size_that_studies_name() -> None:
-    from peer.train.tasks.dataset_sets import built_model
+    from peer.tasks.dataset_sets import built_model
 
     assert sum(part.numel() for part in built_model("gn-lenet", (3, 32, 32), 10, 0).parameters()) == 89_834
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.train.tasks.pretrained.languages import are_foreign
+from peer.tasks.pretrained.languages import are_foreign
 
 QUESTIONS = Path(__file__).parents[3] / "examples" / "questions" / "a.csv"
 FOREIGN = [

@@ -17,13 +17,13 @@ from peer.config.peer_file import DataSettings, PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
+from peer.stored.model import load_model
+from peer.tasks.table.model import MIN_SHARE, Blend
+from peer.tasks.table.task import TableTask, columns_unlike
 from peer.train.client.notices import other_unit
 from peer.train.client.settings import TrainConfig
 from peer.train.oracles.local import _from_line
-from peer.train.stored.model import load_model
 from peer.train.task import tasks
-from peer.train.tasks.table.model import MIN_SHARE, Blend
-from peer.train.tasks.table.task import TableTask, columns_unlike
 from peer.train.trainer import checkpoint
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of, values

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from peer.config.column_map import SAME
+from peer.tasks.table.matching import match
+from peer.tasks.table.proposal import propose_columns
 from peer.train.data.splits import held_out_mask
 from peer.train.task import tasks
-from peer.train.tasks.table.matching import match
-from peer.train.tasks.table.proposal import propose_columns
 
 Cell = Callable[[random.Random, int], object]
 

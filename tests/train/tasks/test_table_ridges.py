@@ -8,10 +8,10 @@ from torch.nn import functional
 
 from peer.cli.model.audit_view import records_meaning
 from peer.planning.plan import SwarmRequest, plan_swarm
-from peer.train.stored.rehearsal import search_messages
-from peer.train.tasks.prompts import for_other_classes
-from peer.train.tasks.table.ridge import Ridges
-from peer.train.tasks.table.ridge_step import RidgeStep
+from peer.stored.rehearsal import search_messages
+from peer.tasks.prompts import for_other_classes
+from peer.tasks.table.ridge import Ridges
+from peer.tasks.table.ridge_step import RidgeStep
 from peer.train.trainer.kinds import new_trainer
 from tests.train.sites import site
 from tests.wording import mentions

@@ -8,8 +8,8 @@ import torch
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.planning.checks import check_privacy
+from peer.tasks.table.task import TableTask
 from peer.train.task import tasks
-from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import digits
 from topology.errors import BadParameterError

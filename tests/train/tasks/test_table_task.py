@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from peer.errors import ConfigError
+from peer.readers import spill
+from peer.tasks.table.task import TableTask
 from peer.train.local_task import LocalTask
-from peer.train.readers import spill
 from peer.train.task import tasks
-from peer.train.tasks.table.task import TableTask
 from tests.train.sites import accuracies, site
 from tests.wording import mentions
 from topology.errors import BadParameterError

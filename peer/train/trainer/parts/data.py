@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import gc
 
+from peer.readers.changes import stamps_of, version_of
+from peer.tasks.table.task import TableTask
 from peer.train.client.data_requests import CountLabels, DataDigest, DigestData, LabelCounts, Reload, Reloaded
 from peer.train.client.requests import Handlers
 from peer.train.data.digest import digest_of_files, digest_of_rows, digest_of_sets
 from peer.train.failures import describe_error
 from peer.train.oracles.local import LocalOracle
-from peer.train.readers.changes import stamps_of, version_of
-from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer

@@ -4,8 +4,8 @@ import pytest
 
 from netsim.emulation.rehearsal.progress import ProgressTimeline, SiteProgress
 from netsim.scenario.scenario_file import ScheduledEvent
-from peer.train.script import rehearsal
-from peer.train.script.rehearsal import Cue, StepRecord, rehearsed_loop
+from peer.script import rehearsal
+from peer.script.rehearsal import Cue, StepRecord, rehearsed_loop
 from topology.registry import ComponentSpec
 
 

@@ -10,8 +10,8 @@ from netsim.emulation.rehearsal.plans import plan_runs
 from netsim.emulation.rehearsal.population import ScriptPopulation
 from netsim.emulation.rehearsal.run import Rehearsal
 from netsim.local_swarm import SwarmError
+from peer.script.rehearsal import CUE, Cue, StepRecord, rehearsed_loop
 from peer.status.device import TrainerStatus
-from peer.train.script.rehearsal import CUE, Cue, StepRecord, rehearsed_loop
 from tests.control.a_status import a_status
 from tests.netsim.emulation.test_stage import Daemon
 

@@ -1,0 +1,151 @@
+"""Presents a script's loop and its `evaluate` to the method. Imports torch.
+
+Shapes: D exchanged parameters, M models.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from aggregation.neighbourhood import Ctx
+from aggregation.param_space import ParamSpace
+from aggregation.steps.gradient_step import Direction, Oracle
+from aggregation.store import Store
+from peer.errors import TrainerError
+from peer.evaluation.metrics import HELD_OUT, EvaluationResult
+from peer.script.process import swapped
+from peer.script.scores import ScoreDirection
+from peer.script.script import Script
+from peer.train.client.notices import DOUBTED_SCORE, NoticeHook
+from peer.train.models.modes import rewriting
+from peer.train.oracles.base import Accuracy, Count, GradientOracle, ignore
+from peer.train.oracles.site_statistics import SiteStatistics
+
+
+class ScriptLoop(GradientOracle):
+    """Presents a script's loop to the trainer as both the oracle and the local step (`aggregation.steps`)."""
+
+    def __init__(self, script: Script, space: ParamSpace, batch_size: int, on_notice: NoticeHook) -> None:
+        super().__init__(script.model, space, ignore)
+        self.num_samples, self.batch_size = script.samples, batch_size
+        self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
+        self._evaluate, self._metric = script.evaluate, script.metric
+        self.direction = ScoreDirection(script.function or script.metric, script.higher_is_better)
+        self.is_trained = False  # the evaluated models have had local steps
+        self.statistics = SiteStatistics(script.model, space, is_used=script.has_local_statistics)
+        self._on_notice = on_notice
+        self._doubt = ""
+        self.stretch = 1.0  # the factor of this round's progress
+        self.progress: dict[ParamSpace, Tensor] = {}  # of each piece in its last round with steps, bfloat16
+        self.has_local_model = False  # the module has steps that later pieces will send
+        self.has_lost_scores = False  # its `evaluate` can no longer run
+        self.has_exited = False  # the script's last lines may have changed its model and released its data
+
+    def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:  # noqa: ARG002
+        return self.num_steps
+
+    def rate(self, t: Tensor) -> Tensor:
+        """Return 1, because the script's learning rate is unknown. Algorithms that need it are rejected for scripts."""
+        return torch.ones(len(t), dtype=torch.float64)
+
+    def step(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx, direction: Direction | None = None) -> Tensor:  # noqa: ARG002
+        """Copy the script's model into `st["x"]` [1, D], unless `H` is 0. Return the mean loss, float64 [1]."""
+        if H.any():
+            self._take_model(st["x"][0], ctx.space)
+        return torch.tensor([self.mean_loss], dtype=torch.float64)
+
+    @property
+    def mean_loss(self) -> float:
+        """The mean loss of this round's steps."""
+        return float(self.sum_of_losses) / max(1, self.num_steps)
+
+    def _take_model(self, x: Tensor, space: ParamSpace) -> None:
+        """Go bundle by bundle, because new memory of the model's size would cost more than the copy."""
+        is_kept = bool(self.num_steps) or space not in self.progress
+        if space not in self.progress:
+            self.progress[space] = torch.empty_like(x, dtype=torch.bfloat16)
+        for columns, bundle in space.bundles:
+            progress = -x[columns]  # a new tensor
+            progress += bundle.flatten(self._model, out=x[columns])
+            for span in bundle.parameters if self.stretch > 1 else ():
+                x[columns][span].add_(progress[span], alpha=self.stretch - 1)
+            if is_kept:
+                self.progress[space][columns] = progress.mul_(self.stretch) if self.stretch != 1 else progress
+
+    def begin_round_of_script(self) -> None:
+        """Count the steps and the losses from now on."""
+        self.num_steps, self.sum_of_losses = 0, torch.zeros(())
+
+    def load(self, x: Tensor, space: ParamSpace | None = None) -> None:
+        """Give the script the model `x` [D], or a piece with `space`. It gets its own statistics if it has asked."""
+        with rewriting(self._model):
+            (space or self._space).unflatten_(self._model, x)
+        self.statistics.apply()
+
+    def accuracy(self, x: Tensor) -> Accuracy:
+        try:
+            return Accuracy(None, self._result(x))
+        except Exception:
+            if not self.has_exited:
+                raise
+            self.stop_evaluating()
+            return Accuracy(None)
+
+    def _result(self, x: Tensor) -> EvaluationResult | None:
+        if self._evaluate is None:
+            return None
+        score = self.evaluated(x)
+        self._judge(score)
+        return EvaluationResult(
+            data=HELD_OUT, samples=0, metric=self._metric, value=score, better=self.direction.better
+        )
+
+    def _judge(self, score: float) -> None:
+        direction = self.direction
+        if self.is_trained:
+            direction.note_score(score)
+        elif direction.first_score is None:
+            direction.first_score = score
+        if bool(direction.doubt) != bool(self._doubt):
+            self._doubt = direction.doubt
+            self._on_notice(DOUBTED_SCORE, self._doubt and f"{self._doubt}, but a swarm assumes that larger is better.")
+
+    def evaluator(self, rng: torch.Generator) -> ScriptEvaluator:  # noqa: ARG002  the script chooses its samples
+        return ScriptEvaluator(self)
+
+    @torch.no_grad()
+    def evaluated(self, x: Tensor) -> float:
+        """Return the script's score for the model `x` [D]. Raises `TrainerError` if it has no `evaluate`."""
+        if self._evaluate is None:
+            raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
+        if not self.has_local_model:
+            self.load(x)
+            return self._evaluate(self._model)
+        with swapped(self._model, partial(self.load, x)):
+            return self._evaluate(self._model)
+
+    def stop_evaluating(self) -> None:
+        self.has_lost_scores |= self._evaluate is not None
+        self._evaluate = None
+
+    def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:  # noqa: ARG002  the interface
+        raise TrainerError("the swarm's method needs gradients, which a script does not provide; choose another")
+
+
+class ScriptEvaluator:
+    """`aggregation.neighbourhood.Evaluator` for one node, based on the script's `evaluate`."""
+
+    def __init__(self, loop: ScriptLoop) -> None:
+        self._loop = loop
+
+    def loss(self, models: Tensor) -> Tensor:
+        """Return each model's score if that is a loss, or else its negative logarithm: [1, M, D] -> [1, M]."""
+        scores = torch.tensor([[self._loop.evaluated(x_D) for x_D in models[0]]], dtype=torch.float64)
+        return scores if self._loop.direction.better == "lower" else -scores.log()
+
+    def per_class_f1(self, models: Tensor) -> Tensor:  # noqa: ARG002  the interface
+        raise TrainerError("the swarm's method judges models class by class, which a script does not")

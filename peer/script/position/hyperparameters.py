@@ -1,0 +1,115 @@
+"""Records and restores what a script's lines change between its steps. Imports torch.
+
+A restarted script skips some of these lines, and runs others twice. So a record is restored at the point of the loop
+at which it was made.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from peer.script.copies import copied
+from peer.script.position.schedules import scheduler_of
+
+PLAIN = (int, float, str, tuple, list, Tensor, type(None))  # other values of a group may refuse to be saved
+
+Group = dict[str, Any]
+
+
+class Hyperparameters(NamedTuple):
+    """The record of one moment."""
+
+    trainable: dict[str, bool]  # `requires_grad`, by name
+    groups: list[list[Group]]  # of each optimizer; "params" has names
+    schedulers: list[Any]  # their states
+
+
+class Recorder:
+    """Reads and writes the hyperparameters of `model`, and of the optimizers and schedulers among `kept`."""
+
+    def __init__(self, model: nn.Module | None, kept: Sequence[object]) -> None:
+        self._schedulers = [found for one in kept if (found := scheduler_of(one)) is not None]
+        parts: list[Any] = [*kept, *(getattr(one, "optimizer", None) for one in self._schedulers)]
+        self._optimizers: list[Optimizer] = list({id(one): one for one in parts if _has_groups(one)}.values())
+        self._names: dict[Tensor, str] = {}
+        for place, part in enumerate([model, *kept]):
+            for name, parameter in part.named_parameters() if isinstance(part, nn.Module) else ():
+                self._names.setdefault(parameter, f"{place}.{name}")
+        for optimizer in self._optimizers:
+            for other in _parameters_of(optimizer):
+                self._names.setdefault(other, str(len(self._names)))
+        self._parameters = {name: parameter for parameter, name in self._names.items()}
+
+    def record(self) -> Hyperparameters:
+        trainable = {name: one.requires_grad for name, one in self._parameters.items()}
+        groups = [[self._described(group) for group in one.param_groups] for one in self._optimizers]
+        return Hyperparameters(trainable, groups, [copied(one.state_dict()) for one in self._schedulers])
+
+    def restore(self, record: Hyperparameters) -> None:
+        """Raises `ValueError` if the record does not fit."""
+        self.restore_groups(record)
+        for name, parameter in self._parameters.items():
+            if parameter.requires_grad != record.trainable.get(name, parameter.requires_grad):
+                parameter.requires_grad_(record.trainable[name])
+        for scheduler, state in zip(self._schedulers, record.schedulers, strict=True):
+            scheduler.load_state_dict(copied(state))
+
+    def restore_groups(self, record: Hyperparameters) -> None:
+        """Give the optimizers the groups that their saved states need. Raises `ValueError` if that is impossible."""
+        for optimizer, described in zip(self._optimizers, record.groups, strict=True):
+            groups = [self._resolved(group) for group in described]
+            while len(optimizer.param_groups) > len(groups):
+                for parameter in optimizer.param_groups.pop()["params"]:
+                    optimizer.state.pop(parameter, None)
+            for present, group in zip(optimizer.param_groups, groups, strict=False):
+                present.update(group)
+            for group in groups[len(optimizer.param_groups) :]:
+                _add_group(optimizer, group)
+
+    def _described(self, group: Group) -> Group:
+        values = {key: value for key, value in group.items() if key != "params" and isinstance(value, PLAIN)}
+        return {**copied(values), "params": [self._names.get(one) for one in group["params"]]}
+
+    def _resolved(self, described: Group) -> Group:
+        """The result lacks "params" if the script has made one of them after `join`."""
+        group: Group = copied(described)
+        names = group.pop("params")
+        if all(name in self._parameters for name in names):
+            group["params"] = [self._parameters[name] for name in names]
+        return group
+
+
+def _add_group(optimizer: Optimizer, group: Group) -> None:
+    """Add `group`, and let the script add it once more. torch would raise an error if a restart repeats that line."""
+    if "params" not in group:
+        raise ValueError("an optimizer had parameters that are neither in the model nor in a module of `keep`")
+    restored = set(group["params"])
+    if "param_names" in group:
+        group["params"] = list(zip(group.pop("param_names"), group["params"], strict=True))
+    optimizer.add_param_group(group)
+    add = partial(_add_unless_restored, optimizer, optimizer.add_param_group, restored)
+    optimizer.add_param_group = add  # type: ignore[method-assign]
+
+
+def _add_unless_restored(
+    optimizer: Optimizer, add: Callable[[Group], None], restored: set[Tensor], param_group: Group
+) -> None:
+    given = param_group["params"]
+    param_group["params"] = [given] if isinstance(given, Tensor) else list(given)
+    parameters = {one[1] if isinstance(one, tuple) else one for one in param_group["params"]}
+    if parameters != restored or parameters.isdisjoint(_parameters_of(optimizer)):
+        add(param_group)
+
+
+def _parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    return [one for group in optimizer.param_groups for one in group["params"]]
+
+
+def _has_groups(part: object) -> bool:
+    """A wrapper of an optimizer may lack them."""
+    return isinstance(part, Optimizer) and isinstance(getattr(part, "param_groups", None), list)

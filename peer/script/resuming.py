@@ -1,0 +1,104 @@
+"""Saves a script's state with each checkpoint of its model, and loads it in the next process. Imports torch."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+from msgspec.structs import replace
+from torch import nn
+
+from peer.errors import StoreError
+from peer.script.files import ScriptFiles, ScriptLayout, copy_layout, script_hash
+from peer.script.local_buffers import loss_file
+from peer.script.loop import ScriptLoop
+from peer.script.process import ScriptProcess
+from peer.script.trainer import ScriptTrainer
+from peer.train.client.outcome import ScriptEndRecord
+from peer.train.client.requests import TrainerOpened
+from peer.train.failures import describe_error
+from peer.train.trainer.checkpoint import heartbeats
+
+
+class SavedLoop:
+    """Continues where an earlier process of this script has stopped. `end` is the saved one."""
+
+    def __init__(self, trainer: ScriptTrainer, site: ScriptProcess, opened: TrainerOpened) -> None:
+        self.opened = opened
+        config, notice = trainer.learner.config, trainer.learner.on_notice
+        self._site, self._notice, self._heartbeat = site, notice, trainer.learner.heartbeat
+        self.files = files = ScriptFiles(config.folder, script_hash())
+        if files.open(has_checkpoint=opened.resumed):
+            says = "the script or its arguments have changed; it has a new optimizer and the saved model"
+            notice("script_changed", says)
+        keeps_layers = any(isinstance(part, nn.Module) for part in site.state.parts)
+        self._layout = replace(trainer.layout, keeps_layers=keeps_layers)
+        self._loss_file = partial(loss_file, trainer.learner.model, trainer.learner.space)
+        self._statistics = cast(ScriptLoop, trainer.learner.oracle).statistics
+        try:
+            files.name_attempt(is_trained=bool(opened.steps or opened.round))
+            files.write_layout(self._layout)
+            copy_layout(config.folder)
+        except StoreError as error:
+            notice("script_not_saved", str(error))
+        try:
+            with heartbeats(self._heartbeat, "resuming"):
+                if states := files.read_states():
+                    site.load_states(states)
+        except Exception as error:  # a damaged file, or another optimizer
+            notice("script_not_resumed", f"{files.folder}: {describe_error(error)}; the script starts at step 0")
+        self._revision, self.end = site.state.revision, files.read_end(config.total_rounds)
+        self.waypoint = files.read_waypoint()  # its steps
+        site.state.wants_encores = files.encores.exists()
+        if self.end.has_exited:
+            site.state.cursor.place.steps = self.end.steps  # the saved state may be older
+            sys.stdout.write("This script has finished before. To train again, change it or use `run --new-run`.\n")
+
+    def request_encores(self) -> None:
+        """Note that the restarted script has failed before a step, perhaps by reading a variable of an empty loop."""
+        with contextlib.suppress(OSError):
+            self.files.encores.touch()
+
+    def follow_waypoint(self, keeps_one: bool | None) -> bool:
+        """Write or remove the waypoint, after a step. Return whether it has changed."""
+        if keeps_one is None or keeps_one == (self.waypoint is not None):
+            return False
+        steps = self._site.state.steps - 1
+        try:
+            with heartbeats(self._heartbeat, "saving"):
+                if keeps_one:
+                    self.files.write_waypoint(steps, self._site.dump_states())
+                else:
+                    self.files.remove_waypoint()
+        except StoreError as error:
+            self._notice("script_not_saved", str(error))
+            return False
+        self.waypoint = steps if keeps_one else None
+        return True
+
+    def copy(self, end: ScriptEndRecord, *, with_state: bool) -> Callable[[], None]:
+        """Copy the script's state for a checkpoint of the model. Return the function that writes it, in any thread."""
+        revision = self._site.state.revision
+        with heartbeats(self._heartbeat, "saving"):
+            states = self._site.dump_states() if with_state and revision != self._revision else []
+            layout = replace(self._layout, losses=self._loss_file()) if with_state else self._layout
+        layout = replace(layout, unmixed=self._statistics.unmixed)
+        return partial(self._write, states, revision, layout, end)
+
+    def _write(self, states: list[bytes], revision: int, layout: ScriptLayout, end: ScriptEndRecord) -> None:
+        try:
+            if states:
+                self.files.write_states(states)
+                self._revision = revision
+            is_news = end != self.end and not self.end.has_exited
+            if is_news and (end.has_loop_ended or end.has_exited or end.has_failed):
+                self.files.write_end(end)
+                self.end = end
+            if layout != self._layout:
+                self.files.write_layout(layout)
+                self._layout = layout
+        except StoreError as error:
+            self._notice("script_not_saved", str(error))
