@@ -29,7 +29,7 @@ from sklearn import compose, ensemble, impute, linear_model, pipeline, preproces
 from benchmarks.real_data import Table, founded, written
 from netsim.experiments.campaign import load_scenario, run_specs, run_task
 from peer.evaluation.metrics import ACCURACY, AUC, R2
-from peer.train.evaluation.alone import Array, margin_of, terms_of
+from peer.tasks.table.alone import Array, margin_of, terms_of
 from peer.train.task import tasks
 
 TEST_SHARE, MAX_GAP = 0.3, 0.03

@@ -40,7 +40,7 @@ def fork_commands(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def fork_setups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also fork the trial of `swarm new --run` and `join`, and let them become the daemon without a new Python."""
-    importlib.import_module("peer.train.oracles.gain")  # scikit-learn, for all trainers
+    importlib.import_module("peer.tasks.table.alone")  # scikit-learn, for all trainers
     fork_commands(monkeypatch)
     monkeypatch.setattr(subprocess, "Popen", _ForkedWithTrial)
     monkeypatch.setattr(os, "execve", _continue_as)

@@ -37,22 +37,25 @@ TORCH_ALLOWED = (
     "netsim.virtual",  # computes models; no part of a daemon
     "peer.cli.swarm.templates",  # files for teams to begin with
     # The trainer process, and the commands that use a trained model.
+    "peer.export",
+    "peer.script",
+    "peer.stored",
+    "peer.tasks",
     "peer.train.conventions",
     "peer.train.data",
     "peer.train.doctor",
     "peer.train.evaluation",
-    "peer.export",
     "peer.train.hardware",
     "peer.train.local_task",
     "peer.train.models",
     "peer.train.private",
     "peer.train.oracles",
-    "peer.script",
-    "peer.stored",
-    "peer.tasks",
     "peer.train.tensors",
     "peer.train.trainer",
 )
+RELEASED_PATHS = ("peer.train.script",)  # they only repeat names of other packages
+# Each of these imports only earlier ones.
+TRAINING = ("peer.train", "peer.readers", "peer.tasks", "peer.script", "peer.flower", "peer.stored", "peer.export")
 KERNEL = (
     "aggregation.method",
     "peer.core.rounds.delivery",
@@ -110,7 +113,7 @@ def modules() -> dict[str, Path]:
         for path in sorted((ROOT / package).rglob("*.py")):
             parts = path.relative_to(ROOT).with_suffix("").parts
             found[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = path
-    return found
+    return {name: path for name, path in found.items() if not any(is_within(name, old) for old in RELEASED_PATHS)}
 
 
 @functools.cache
@@ -170,6 +173,20 @@ def test_imports_follow_the_arrows() -> None:
 def test_there_is_no_cycle() -> None:
     graph = {module: {name for name in imports_of(module) if name in modules()} - {module} for module in modules()}
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names the cycle
+
+
+def test_the_packages_of_training_import_only_earlier_ones() -> None:
+    for place, package in enumerate(TRAINING):
+        imported = {name for module in modules() if is_within(module, package) for name in imports_of(module)}
+        assert imported
+        assert not {name for name in imported for later in TRAINING[place + 1 :] if is_within(name, later)}
+
+
+def test_the_released_path_of_a_scripts_session_still_works() -> None:
+    from peer.script.session import ScriptSession
+    from peer.train.script import session
+
+    assert session.ScriptSession is ScriptSession
 
 
 def test_the_kernel_imports_no_part() -> None:
@@ -266,6 +283,7 @@ def test_torch_stays_out_of_the_daemon() -> None:
         ("topology, topology.registry, topology.families", {"torch", "numpy", "networkx"}),
         ("peer.cli.status, peer.cli.run, peer.status.view", {"torch", "libp2p", "trio", "numpy"}),
         ("aggregation", {"torch", "numpy"}),
+        ("peer.train.trainer.kinds, peer.script.leader, peer.tasks.file", {"pyarrow", "pandas"}),
     ],
 )
 def test_a_fresh_process_imports_nothing_heavy(imported: str, unwanted: set[str]) -> None:

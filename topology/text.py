@@ -12,6 +12,7 @@ _MARKS = {  # longest first, because UTF-32's mark begins with UTF-16's
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _ARCHIVE = b"PK\x03\x04"
+DELIMITERS = "\t;|,"  # between the cells of a table
 HEAD_BYTES = 4096  # the part of a file that `encoding_of` examines
 
 

@@ -19,8 +19,8 @@ from netsim.demo.script import ScriptOptions, plan_script, run_script, site_name
 from peer.cli.scripts import WithScript
 from peer.config.peer_file import check_attack
 from peer.errors import ConfigError, need
-from peer.readers.changes import split_part
 from peer.system.atomic import plain_reason
+from peer.system.file_changes import split_part
 from topology.errors import ComponentError
 from topology.registry import ComponentSpec
 

@@ -19,9 +19,9 @@ from peer.config.peer_file import DataSettings
 from peer.errors import StoreError, TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import Offload
-from peer.readers.changes import Stamps, is_open_for_writing, stamps_of, version_of
 from peer.status.failures import RELOADING
 from peer.status.notices import Notices
+from peer.system.file_changes import Stamps, is_open_for_writing, stamps_of, version_of
 from peer.train.client.data_requests import Reload
 
 LOOK_S = 5.0

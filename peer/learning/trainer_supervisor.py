@@ -26,9 +26,9 @@ from peer.core.versions.position import Restart
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.evaluation.metrics import EvaluationResult
 from peer.learning.absences import Absences
-from peer.readers.changes import stamps_of
 from peer.status.device import State
 from peer.status.waiting import Wait, Waiting
+from peer.system.file_changes import stamps_of
 from peer.train.client import requests
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest

@@ -19,7 +19,7 @@ from pathlib import Path, PurePath
 from typing import Any, TextIO
 
 from peer.errors import ConfigError
-from peer.readers.changes import describe_unreadable, first_names, is_hidden, split_part
+from peer.system.file_changes import describe_unreadable, first_names, is_hidden, split_part
 from peer.train.local_task import note
 from topology.text import HEAD_BYTES, NotTextError, encoding_of
 

@@ -18,11 +18,11 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from peer.errors import ConfigError
-from peer.readers.changes import is_hidden, split_part
 from peer.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, note_left_out, suffix_of, text_chunks
 from peer.readers.formats.columnar import usable
 from peer.readers.formats.detection import ALL_SUFFIXES
-from peer.readers.sketches import file_marks
+from peer.system.file_changes import is_hidden, split_part
+from peer.train.data.sketches import file_marks
 
 if TYPE_CHECKING:
     from PIL import Image

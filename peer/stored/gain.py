@@ -10,8 +10,7 @@ from peer.config.peer_file import PeerFile
 from peer.evaluation.gain import Gain
 from peer.stored.model import StoredModel, in_order
 from peer.train.data.splits import split_data
-from peer.train.evaluation.alone import MAX_TESTED
-from peer.train.oracles.gain import as_array, baselines_for
+from peer.train.oracles.gain import MAX_TESTED, as_array
 
 BATCH_SIZE = 1024
 
@@ -26,5 +25,5 @@ def gain_on(stored: StoredModel, samples: Any, peer: PeerFile) -> Gain | None:
     task = stored.task
     train = split_data(task, peer.data, stored.edition, peer.store.folder / "snapshots").train
     tested = batches(samples, MAX_TESTED)
-    baselines = baselines_for(task, lambda count: batches(train, count), tested)
+    baselines = task.solo_training(lambda count: batches(train, count), tested).run()
     return baselines.compare(as_array(task, [task.answers(stored.model, batch) for batch in tested]))

@@ -1,4 +1,4 @@
-"""What a process needs from the operating system: crash-safe files, its limits, a quick start, and a C compiler.
+"""What a process needs from the operating system: safe writes, changed files, limits, a quick start, a C compiler.
 
 Read `atomic.py` first.
 """

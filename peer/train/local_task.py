@@ -37,9 +37,12 @@ from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
+    from numpy.typing import NDArray
     from torch import Tensor, nn
 
     from aggregation.param_space import ParamSpace
+    from peer.evaluation.gain import Gain
+    from peer.status.device import GainStatus
 
 
 LABELS = "labels"  # key of the targets in a mapping batch
@@ -146,6 +149,34 @@ class LocalStatistics(Protocol):
         """Move buffers of the model towards the statistics. Mixing then averages them."""
 
 
+TrainingBatches = Callable[[int], Iterable[Any]]
+"""Gives batches with up to a number of the site's training samples."""
+
+
+class ColumnSummary(NamedTuple):
+    """The facts about a table's columns that are compared when the data changes."""
+
+    ranges: dict[str, tuple[float, float]]  # of its numbers; NaN without values
+    misfits: dict[tuple[str, str], str]  # a sentence for each column and kind of cell that does not fit the swarm's
+
+
+class SoloModel(Protocol):
+    """The best model that a site has trained alone, with its answers to some test samples."""
+
+    def compare(self, answers: NDArray[Any]) -> Gain | None:
+        """Compare with the swarm's `answers`: probabilities [N, C] or amounts [N]. None if the samples cannot tell."""
+
+    def gain(self, answers: NDArray[Any], data: str) -> GainStatus | None:
+        """Return the comparison as the status has it. `data` names the samples."""
+
+
+class SoloTraining(NamedTuple):
+    """The training of a `SoloModel` on a copy of the samples, so another thread may run it."""
+
+    run: Callable[[], SoloModel]
+    size: int  # cells times classes
+
+
 class BatchLayout(NamedTuple):
     """Where a batch has its samples. By default, they are the first dimension of all its parts."""
 
@@ -161,6 +192,7 @@ class TaskTraits(NamedTuple):
     has_gain: bool = False  # a site can quickly fit a model alone, to compare the swarm's model with
     keeps_records_apart: bool = False  # in the loss of a batch, so one pass gives the gradient of each record
     trains_from_scratch: bool = False  # so steps may be stretched; a higher rate makes a pretrained model forget
+    is_pretrained: bool = False  # a built-in task for texts or images, whose samples are slow to read
 
 
 class LocalTask(ABC):
@@ -291,6 +323,18 @@ class LocalTask(ABC):
     def unlike(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[tuple[Topic, str] | str]:  # noqa: ARG002  the interface
         """Return a notice, or a line "name: detail", for each difference from the data that trained `model`."""
         return ()
+
+    def column_summary(self, training_batches: TrainingBatches) -> ColumnSummary:  # noqa: ARG002  the interface
+        """Return the facts about the columns of the loaded data. They are empty unless the task `has_columns`."""
+        return ColumnSummary({}, {})
+
+    def suffers_from_correlation(self, training_batches: TrainingBatches) -> bool:  # noqa: ARG002  the interface
+        """Return whether the columns of the loaded data are too strongly correlated for this model."""
+        return False
+
+    def solo_training(self, training_batches: TrainingBatches, test_batches: list[Any]) -> SoloTraining:
+        """Prepare the training of this site's model alone. Only a task that `has_gain` must implement this."""
+        raise NotImplementedError
 
     def has_own(self, name: str) -> bool:
         """Return whether the task overrides or adds the method `name`."""

@@ -19,10 +19,10 @@ from peer.errors import ConfigError
 from peer.learning.new_data import WRITER_S, DataWatcher
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import inline
-from peer.readers import changes as data_files
-from peer.readers.changes import stamps_of, version_of
 from peer.status.notices import Notices
 from peer.store.state_files import SUMMARY_FILE
+from peer.system import file_changes as data_files
+from peer.system.file_changes import stamps_of, version_of
 from peer.train.client import data_requests, event_requests
 from peer.train.client.data_requests import Reload
 from peer.train.client.settings import TrainConfig

@@ -1,7 +1,7 @@
 """Stamps change with the content of settings and data, and with nothing else."""
 
 from peer.config.swarm_file import MethodSettings, SwarmFile
-from peer.readers.changes import stamps_of
+from peer.system.file_changes import stamps_of
 from peer.train.data.digest import digest_of_files
 from peer.versions.posts import settings_stamp
 from topology.registry import ComponentSpec

@@ -30,7 +30,7 @@ from peer.errors import ConfigError
 from peer.evaluation.metrics import ClassRow, EvaluationResult
 from peer.evaluation.tables import Cells, write_table
 from peer.quoting import escape_unprintable
-from peer.readers.changes import split_part
+from peer.system.file_changes import split_part
 
 if TYPE_CHECKING:
     from peer.stored.model import StoredModel

@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from peer.errors import ConfigError
-from peer.readers.changes import split_part
 from peer.readers.files import (
     DAMAGED,
     TABLE_SUFFIXES,
@@ -24,9 +23,11 @@ from peer.readers.files import (
 )
 from peer.readers.formats.blocks import Block, blocks
 from peer.readers.formats.declared import by_name
-from peer.readers.formats.layout import DELIMITERS, CsvLayout, layout_in
+from peer.readers.formats.layout import CsvLayout, layout_in
 from peer.readers.formats.spreadsheets import sheet_chunks
 from peer.readers.formats.statistics import READERS, UNKNOWN_USES, Uses, statistics_chunks
+from peer.system.file_changes import split_part
+from topology.text import DELIMITERS
 
 MORE_SUFFIXES = (
     *(".xlsx", ".xlsm", ".xlsb", ".xls", ".ods", ".sav", ".zsav", ".por", ".dta", ".sas7bdat", ".xpt"),

@@ -18,8 +18,8 @@ from peer.config.column_map import key, on_one_line
 from peer.errors import ConfigError
 from peer.readers.formats.declared import Declared
 from peer.readers.numbers import MISSING
+from topology.text import DELIMITERS
 
-DELIMITERS = "\t;|,"
 HEAD_CHARS = (1 << 16, 1 << 20, 1 << 24)
 """The lengths of the text in which the layout is detected. The next one is tried below `MIN_HEAD_LINES` lines."""
 

@@ -16,10 +16,10 @@ from typing import Any
 
 from peer.config.units import FRACTION, SECONDS
 from peer.errors import ConfigError, need
-from peer.readers.changes import split_part
 from peer.readers.files import DAMAGED, cause_of, note_once, seekable
 from peer.readers.formats.declared import Declared
 from peer.readers.formats.sheet_survey import SheetSurvey, ods_surveys, xlsx_surveys
+from peer.system.file_changes import split_part
 
 MAX_UNPACKED_BYTES = 1 << 31
 _ROWS_AT_ONCE = 1000

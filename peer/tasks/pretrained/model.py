@@ -23,9 +23,9 @@ from transformers.utils.hub import cached_file
 
 from peer.errors import TrainerError
 from peer.readers.hub import prefer_cache
-from peer.readers.sketches import Sketches
 from peer.system.memory import memory_bytes
 from peer.tasks.pretrained import frozen_base
+from peer.train.data.sketches import Sketches
 from peer.train.local_task import FEATURES, LABELS
 from peer.train.team.task_files import why_model_is_missing
 

@@ -14,9 +14,9 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import Dataset, IterableDataset
 
-from peer.readers import sketches
 from peer.readers.media import ImageFile, documents
 from peer.system.memory import memory_bytes
+from peer.train.data import sketches
 from peer.train.data.fingerprints import hashes_of
 from peer.train.local_task import LABELS
 

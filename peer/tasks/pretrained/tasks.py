@@ -80,6 +80,8 @@ class PretrainedTask(LocalTask):
     few_steps: ClassVar[ComponentSpec] = ComponentSpec("between", {"least": 10, "most": 200})
     """The default step count if only a small part is sent. `most` limits the drift between devices' classes."""
 
+    traits = TaskTraits(is_pretrained=True)
+
     suits_bfloat16 = True
 
     config: Any
@@ -192,7 +194,7 @@ class ImageTask(PretrainedTask):
     takes nearly all of the time. The metric is accuracy.
     """
 
-    traits = TaskTraits(keeps_records_apart=True)
+    traits = TaskTraits(keeps_records_apart=True, is_pretrained=True)
 
     class Config(PretrainedConfig, frozen=True, kw_only=True):
         """The classes on which members agree, and the model."""
@@ -374,7 +376,7 @@ class TextTask(PretrainedTask):
     268. Each row of a device's files has a text and a label. Rows without a label are skipped. The metric is accuracy.
     """
 
-    traits = TaskTraits(keeps_records_apart=True)
+    traits = TaskTraits(keeps_records_apart=True, is_pretrained=True)
 
     class Config(PretrainedConfig, frozen=True, kw_only=True):
         """The classes on which members agree, and the model."""

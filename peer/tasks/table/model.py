@@ -15,16 +15,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import Dataset
 
 from aggregation.param_space import ParamSpace
-from peer.readers import sketches
 from peer.readers.spill import joined
 from peer.tasks.table.ridge import Ridges
 from peer.tasks.table.statistics import FilledCells, has_person
+from peer.train.data import sketches
 from peer.train.data.equal_rows import EqualRows, Ranking
 from peer.train.data.fingerprints import distinct_keys, mixed_bits
+from peer.train.data.person_rows import PersonRows
 from peer.train.data.splits import HASHED_AT_ONCE
+from peer.train.models.statistics import TrainsWithAverages
 
 if TYPE_CHECKING:
     from peer.tasks.table.rows import RowChunk
@@ -40,7 +41,7 @@ MISSING_RIDGE = 0.01  # the penalty on the squared weights of missing numbers
 MIN_SHARE = 1e-3  # of a part
 
 
-class ColumnEncoder(nn.Module):
+class ColumnEncoder(TrainsWithAverages):
     """Encodes rows [N, K] as features [N, width]. A row has `num_numbers` numbers, then category codes.
 
     Numbers are normalised by running statistics, which are mixed with the rest of the model. Training also uses the
@@ -316,7 +317,7 @@ def sorted_places(num_numbers: int, written: Mapping[str, Sequence[str]], space:
     return places
 
 
-class RowSet(Dataset[Any]):
+class RowSet(PersonRows):
     """Rows [N, K], with targets [N] or without, in memory or mapped into it."""
 
     def __init__(self, chunks: Iterable[RowChunk]) -> None:
@@ -361,7 +362,6 @@ class RowSet(Dataset[Any]):
 
     @cached_property
     def person_keys(self) -> NDArray[np.uint64]:
-        """A key for each row's person, [N], that changes with any row of that person."""
         contents_N = self._content_hashes()
         if self.persons is None:
             return distinct_keys(contents_N)
@@ -371,7 +371,6 @@ class RowSet(Dataset[Any]):
 
     @cached_property
     def is_extreme(self) -> NDArray[np.bool_]:
-        """Whether a row's target is an amount that is far from those of nearly all persons, [N]."""
         targets_N = self._parts[-1]
         if not targets_N.is_floating_point():
             return np.zeros(len(self), dtype=np.bool_)

@@ -14,11 +14,14 @@ from peer.tasks.table.config import TableTaskConfig
 from peer.train.client.notices import RECODE, Topic, not_measured, other_unit
 from peer.train.local_task import (
     Ask,
+    ColumnSummary,
     LocalStatistics,
     LocalTask,
     PersonBatches,
     Score,
+    SoloTraining,
     TaskTraits,
+    TrainingBatches,
     default_loss,
     note,
 )
@@ -199,6 +202,22 @@ class TableTask(LocalTask):
 
         config = self.config
         return summary(path, self.own_columns.meant(config.target_meaning), config.classes)
+
+    def column_summary(self, training_batches: TrainingBatches) -> ColumnSummary:
+        from peer.tasks.table.column_checks import ranges_of
+
+        misfits = {(one.column.meaning.name, one.kind): one.says for found in self.misfits.values() for one in found}
+        return ColumnSummary(ranges_of(self.config, training_batches), misfits)
+
+    def suffers_from_correlation(self, training_batches: TrainingBatches) -> bool:
+        from peer.tasks.table.column_checks import suffers_from_correlation
+
+        return suffers_from_correlation(self.config, training_batches)
+
+    def solo_training(self, training_batches: TrainingBatches, test_batches: list[Any]) -> SoloTraining:
+        from peer.tasks.table.alone import solo_training
+
+        return solo_training(self.config, training_batches, test_batches)
 
     def unlabelled(self, path: str) -> Any:
         return self._rows(path, with_targets=False)

@@ -13,7 +13,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
-from peer.readers.changes import Stamps, split_part, version_of
+from peer.system.file_changes import Stamps, split_part, version_of
 from peer.train.client.data_requests import DataDigest
 from peer.train.data.fingerprints import sample_hashes
 from peer.train.data.splits import LocalSets

@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from peer.readers import sketches
-from peer.readers.sketches import Sketches
+from peer.train.data import sketches
 from peer.train.data.loaders import MAX_KEPT_BYTES, bytes_of
 from peer.train.data.saved_split import PresentSamples
+from peer.train.data.sketches import Sketches
 
 MAX_HASHED = 100_000  # samples that are read one by one to recognise them later
 MAX_SKETCHED = 1_000_000

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.readers.sample_lists import read_sample_indices
+from peer.train.data.sample_lists import read_sample_indices
 
 _PUBLIC_SEED = 2024
 

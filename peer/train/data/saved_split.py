@@ -1,7 +1,7 @@
 """Keeps each sample on its side of the split, over all versions of a device's data.
 
     a known key                      the sample stays on its side
-    a match of a vanished sample     it takes that sample's side (`peer.readers.sketches`)
+    a match of a vanished sample     it takes that sample's side (`peer.train.data.sketches`)
     neither                          it is new, and its hash decides
 
 A new sample may still be an edited one, if training samples have vanished without a match. Its *doubt* is the chance
@@ -22,9 +22,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from peer.readers.sketches import NUM_CELLS, Sketches, matches
 from peer.store.record import read_record, write_record
 from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
+from peer.train.data.sketches import NUM_CELLS, Sketches, matches
 
 MIN_REMEMBERED = 1 << 20  # samples of earlier versions of the data; large sets keep twice their size
 CERTAIN = 255  # the doubt of a sample that was trained on
@@ -54,7 +54,7 @@ class _SketchFile(msgspec.Struct, frozen=True, array_like=True):
 class SavedSplit(msgspec.Struct, frozen=True, array_like=True):
     """The saved split of a device's data."""
 
-    version: str = ""  # of the files (`peer.readers.changes`)
+    version: str = ""  # of the files (`peer.system.file_changes`)
     since_s: float = 0.0  # Unix time at which that version was first loaded
     share: float = 0.0  # that is held out; with another share, the hashes decide again
     keys: bytes = b""  # uint64 for each known sample (`sample_keys`), those of the newest version first

@@ -23,7 +23,6 @@ from torch.utils.data.sampler import BatchSampler, RandomSampler, SequentialSamp
 from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.readers.sample_lists import read_sample_indices
 from peer.train.data.equal_rows import MIN_DIFFERENT
 from peer.train.data.fingerprints import (
     hashes_of,
@@ -31,6 +30,7 @@ from peer.train.data.fingerprints import (
     present_samples,
 )
 from peer.train.data.partition import split
+from peer.train.data.sample_lists import read_sample_indices
 from peer.train.data.saved_split import PresentSamples, SavedSplit
 from peer.train.local_task import LocalTask, targets_of
 

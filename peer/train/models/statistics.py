@@ -24,6 +24,12 @@ _WEIGHT = re.compile(r"(weights?|bias|kernel|gamma|beta|coef|intercept)(_|:0)?$"
 _STATISTIC = re.compile(r"(\b|_)(running|moving|mean|var|variance|std|counts?|counter|num|seen|steps?)(\b|_)[^./]*$")
 
 
+class TrainsWithAverages(nn.Module):
+    """A layer whose `norm` uses the members' averaged statistics also in training, so it needs no recalibration."""
+
+    norm: nn.BatchNorm1d | None
+
+
 class BoundedSpace(ParamSpace):
     """The layout `space`, in which the tensors of `bounds` count as buffers. Their entries must be within the bounds.
 

@@ -20,9 +20,9 @@ from torch.utils.data import Subset
 
 from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
-from peer.tasks.table.model import ColumnEncoder
 from peer.train.data.splits import is_indexable
 from peer.train.local_task import size_of
+from peer.train.models.statistics import TrainsWithAverages
 
 Choice = Literal["auto", "shared", "local"]
 """`shared`: the members' averages. `local`: recalibrated statistics. `auto`: the ones with the lower loss."""
@@ -67,12 +67,11 @@ def _after(layer: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:  # n
 def averaged_layers(model: nn.Module, space: ParamSpace) -> list[_NormBase]:
     """Return the layers that can be recalibrated, because their running statistics are the members' averages.
 
-    This excludes frozen layers, which keep the pretrained statistics, and `ColumnEncoder`, which trains with the
-    averages.
+    This excludes frozen layers, which keep the pretrained statistics, and each `TrainsWithAverages`.
     """
     exchanged = {segment.name for segment in space.segments}
     others = {layer for _, layer in frozen_layers(model)}
-    others |= {layer.norm for layer in model.modules() if isinstance(layer, ColumnEncoder) and layer.norm is not None}
+    others |= {one.norm for one in model.modules() if isinstance(one, TrainsWithAverages) and one.norm is not None}
     return [
         layer
         for name, layer in model.named_modules()

@@ -1,8 +1,6 @@
 """Checks a device's data whenever it is loaded, and compares it with the data before. Imports torch.
 
 The trainer saves a `DataSummary`, so a start makes the same checks as a reload.
-
-Shapes: K columns with numbers.
 """
 
 from __future__ import annotations
@@ -18,22 +16,17 @@ from numpy.typing import NDArray
 from peer.config.column_map import on_one_line
 from peer.config.editions import Edition
 from peer.errors import ConfigError
-from peer.readers.changes import Stamps, describe_unreadable
-from peer.readers.formats.cuts import proof_of_cut, with_whole_lines
 from peer.status.device import Notice
 from peer.store.record import read_record, write_record
 from peer.store.state_files import SUMMARY_FILE
-from peer.tasks.pretrained.tasks import PretrainedTask
-from peer.tasks.table.statistics import CORRELATED_CELLS, condition_of
-from peer.tasks.table.task import TableTask
+from peer.system.file_changes import Stamps, describe_unreadable
+from peer.train.data.cut_files import proof_of_cut, with_whole_lines
 from peer.train.data.leaks import leak_in
 from peer.train.data.saved_split import SavedSplit
 from peer.train.oracles.local import LocalOracle
 
 MIN_KEPT, MAX_GROWTH = 0.7, 3.0  # of the number of samples
 RANGE_FACTOR = 5.0  # by which a column's range may grow or shrink, and the ranges by which it may move
-MAX_ROWS = 1_000_000  # that are compared
-VERY_CORRELATED = 10_000.0  # from this `condition_of` on, a model without ridge regressions may be far behind
 NEW_SWARM = "A new swarm does better. Its founder runs `murmuration swarm new` without --from."
 MAX_NAMED = 5  # columns, or files
 
@@ -78,19 +71,13 @@ class DataSummary(msgspec.Struct, frozen=True, array_like=True):
 
     def next(self, oracle: LocalOracle, stamps: Stamps, version: str) -> DataSummary:
         """Return the summary of the samples in `oracle`, with their sharp differences from these."""
-        task = oracle.task
-        ranges, misfits = {}, {}
-        if isinstance(task, TableTask):
-            config = task.config
-            names = (*config.numbers, *([] if config.classes else [config.target]))
-            ranges = dict(zip(names, map(tuple, _ranges(oracle, len(config.numbers)).tolist()), strict=False))
-            misfits = {(one.column.meaning.name, one.kind): one for found in task.misfits.values() for one in found}
+        ranges, misfits = oracle.task.column_summary(oracle.training_batches)
         found = DataSummary(version, oracle.num_samples, with_whole_lines(stamps), ranges, frozenset(misfits))
         if self.version in ("", version):
             return msgspec.structs.replace(found, changes=self.changes)
         columns = {}
         if self.ranges or self.whole_files:  # an earlier release has saved no misfits
-            columns = {key[0]: one.says for key, one in misfits.items() if key not in self.misfits}
+            columns = {key[0]: says for key, says in misfits.items() if key not in self.misfits}
         ends = [
             f"{file} has lost its last line break, so check that its last line is whole"
             for file in self._without_line_break(stamps)[:MAX_NAMED]
@@ -115,38 +102,25 @@ def data_notices(
         yield Notice(topic="changed data", says=f"The new data differs sharply: {'; '.join(summary.changes)}.", do=do)
     if unreadable := describe_unreadable(paths):
         yield Notice(topic="unread data", says=f"{unreadable}.", do="Correct the permissions or links, or remove them.")
-    if leak := leak_in(oracle.sets, reads_samples=not isinstance(oracle.task, PretrainedTask)):
+    traits = oracle.task.traits
+    if leak := leak_in(oracle.sets, reads_samples=not traits.is_pretrained):
         do = "Name a separate test set as data.test in peer.toml."
-        if isinstance(oracle.task, TableTask):
+        if traits.has_columns:
             do += " Or name a column of patients or weeks with `swarm new --param person=COLUMN`."
-        elif not isinstance(oracle.task, PretrainedTask):
+        elif not traits.is_pretrained:
             do += " Or let groups(path) in the task's file name each sample's patient or week."
         yield Notice(topic="held-out data", says=f"Figures may be too high, because {leak}.", do=do)
-    if isinstance(oracle.task, TableTask) and not edition.splits_equal_rows:
-        yield from _risks_without_edition(oracle, oracle.task)
+    if traits.has_columns and not edition.splits_equal_rows:
+        yield from _risks_without_edition(oracle)
 
 
-def _risks_without_edition(oracle: LocalOracle, task: TableTask) -> Iterator[Notice]:
-    config = task.config
+def _risks_without_edition(oracle: LocalOracle) -> Iterator[Notice]:
     if oracle.sets.has_equal_records:
         says = "Different records have equal rows. This swarm holds out all of them or none, so its model may be poor."
         yield Notice(topic="equal rows", says=says, do=NEW_SWARM)
-    count = len(config.numbers + config.dates)
-    if count > 1 and config.with_linear and not (config.scales or config.correlated):
-        parts = [inputs[:, :count].cpu() for inputs, _ in oracle.training_batches(CORRELATED_CELLS // count)]
-        if parts and condition_of(np.concatenate(parts)) >= VERY_CORRELATED:
-            says = "Columns are strongly correlated, so this swarm's model may be worse than a ridge regression."
-            yield Notice(topic="correlated columns", says=says, do=NEW_SWARM)
-
-
-def _ranges(oracle: LocalOracle, num_numbers: int) -> NDArray[np.float64]:
-    """Return the lowest and the highest value of each number and of the target, [K + 1, 2]. NaN without values."""
-    low_K = high_K = np.full(num_numbers + 1, np.nan)
-    for inputs, targets in oracle.training_batches(MAX_ROWS):
-        values = np.column_stack([inputs[:, :num_numbers].cpu(), targets.cpu()])
-        low_K = np.fmin(low_K, np.fmin.reduce(values))
-        high_K = np.fmax(high_K, np.fmax.reduce(values))
-    return np.column_stack([low_K, high_K])
+    if oracle.task.suffers_from_correlation(oracle.training_batches):
+        says = "Columns are strongly correlated, so this swarm's model may be worse than a ridge regression."
+        yield Notice(topic="correlated columns", says=says, do=NEW_SWARM)
 
 
 def _differ(old: NDArray[np.float64], new: NDArray[np.float64]) -> bool:

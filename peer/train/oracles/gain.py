@@ -1,22 +1,21 @@
-"""Compares the swarm's table model with the best one that a site could train alone. Imports torch and scikit-learn."""
+"""Compares the swarm's table model with the best one that a site could train alone. Imports torch."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
 from concurrent import futures
-from functools import partial
 from typing import Any
 
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from peer.status.device import GainStatus
-from peer.tasks.table.task import TableTask
-from peer.train.evaluation.alone import MAX_CELLS, MAX_TESTED, Array, LocalBaselines, TableArrays
-from peer.train.local_task import Answers, LocalTask
+from peer.train.local_task import Answers, LocalTask, SoloModel
 from peer.train.oracles.local import LocalOracle
 
+MAX_TESTED = 10_000  # rows
 MAX_QUICK = 100_000  # cells times classes; a larger table can take minutes, in which the site would miss rounds
 
 
@@ -30,14 +29,14 @@ class TableGain:
         self._oracle = oracle
         self._test_name = test_name
         self._test_batches = test_batches
-        self._alternatives: futures.Future[LocalBaselines] = futures.Future()
-        fit, size = _prepare(oracle.task, oracle.training_batches, test_batches)
+        self._alternatives: futures.Future[SoloModel] = futures.Future()
+        fit, size = oracle.task.solo_training(oracle.training_batches, test_batches)
         if size <= MAX_QUICK:
             self._alternatives.set_result(fit())
         else:
             threading.Thread(target=self._fit, args=(fit,), name="alone", daemon=True).start()
 
-    def _fit(self, fit: Callable[[], LocalBaselines]) -> None:
+    def _fit(self, fit: Callable[[], SoloModel]) -> None:
         try:
             self._alternatives.set_result(fit())
         except Exception as error:  # `gain` raises it
@@ -60,31 +59,7 @@ class TableGain:
         return self._alternatives.result().gain(as_array(task, answers), self._test_name)
 
 
-def baselines_for(
-    task: LocalTask, training_batches: Callable[[int], Iterable[Any]], test_batches: list[Any]
-) -> LocalBaselines:
-    """Train the alternatives of a table. `training_batches` gives up to a number of the site's rows."""
-    fit, _ = _prepare(task, training_batches, test_batches)
-    return fit()
-
-
-def _prepare(
-    task: LocalTask, training_batches: Callable[[int], Iterable[Any]], test_batches: list[Any]
-) -> tuple[Callable[[], LocalBaselines], int]:
-    """Copy the rows. Return a function that trains on them, and their cells times classes."""
-    assert isinstance(task, TableTask)
-    config = task.config
-    num_numbers = len(config.numbers) + len(config.dates)
-    train = _table(training_batches(MAX_CELLS // (num_numbers + len(config.categories))))
-    fit = partial(LocalBaselines, train, _table(test_batches), num_numbers, len(config.classes))
-    return fit, train.inputs.size * max(1, len(config.classes))
-
-
-def as_array(task: LocalTask, batches: Iterable[Answers]) -> Array:
+def as_array(task: LocalTask, batches: Iterable[Answers]) -> NDArray[Any]:
     """Return a model's answers as probabilities [N, C] or amounts [N]."""
     scores = torch.cat([scores.cpu() for scores, _ in batches]).double()
     return (scores.softmax(1) if task.classes else scores).numpy()
-
-
-def _table(batches: Iterable[Any]) -> TableArrays:
-    return TableArrays(*(torch.cat(parts).cpu().numpy() for parts in zip(*batches, strict=True)))

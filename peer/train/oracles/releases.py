@@ -30,9 +30,9 @@ from peer.evaluation.histograms import Histogram
 from peer.evaluation.metrics import EvaluationResult
 from peer.store.record import read_record, write_record
 from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
-from peer.tasks.table.model import RowSet
 from peer.train.data.fingerprints import mixed_bits, sample_keys
 from peer.train.data.loaders import even_picks
+from peer.train.data.person_rows import PersonRows
 from peer.train.data.splits import LocalSets, is_indexable, subset_of
 
 Keys = NDArray[np.uint64]
@@ -126,7 +126,7 @@ class Releases:
     def training(self) -> Release:
         """The samples for the statistics in the model. There may be none."""
         samples = self._sets.train
-        if not isinstance(_whole(samples), RowSet):  # only tables have such statistics
+        if not isinstance(_whole(samples), PersonRows):  # only tables have such statistics
             return Release(samples)
         persons_N = self.persons_of(samples)
         chosen_P = self._recorded(TRAINING_RELEASES, np.unique(persons_N)[:MAX_SUMMARISED])
@@ -141,7 +141,7 @@ class Releases:
 
     def num_persons_in(self, samples: Any) -> int | None:
         """Return the number of persons in one of the sets, or None for a stream or a missing set."""
-        if isinstance(_whole(samples), RowSet):
+        if isinstance(_whole(samples), PersonRows):
             return len(np.unique(self.persons_of(samples)))
         return len(samples) if is_indexable(samples) else None
 
@@ -171,7 +171,7 @@ class Releases:
     def persons_of(self, samples: Any) -> Keys:
         """Return a key for the person of each sample in one of the sets."""
         whole = _whole(samples)
-        if isinstance(whole, RowSet):
+        if isinstance(whole, PersonRows):
             return whole.person_keys[_places(samples)]
         if samples is self._sets.unseen and self._sets.unseen_keys is not None:
             return self._sets.unseen_keys
@@ -246,7 +246,9 @@ def _places(samples: Any) -> NDArray[np.int64]:
 
 def _is_extreme(samples: Any) -> NDArray[np.bool_]:
     whole = _whole(samples)
-    return whole.is_extreme[_places(samples)] if isinstance(whole, RowSet) else np.zeros(len(samples), dtype=np.bool_)
+    return (
+        whole.is_extreme[_places(samples)] if isinstance(whole, PersonRows) else np.zeros(len(samples), dtype=np.bool_)
+    )
 
 
 def _evenly_spaced(values_N: NDArray[Any], count: int) -> NDArray[Any]:

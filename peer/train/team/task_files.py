@@ -22,8 +22,8 @@ from typing import NamedTuple
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, TrainerError, UnavailableError
-from peer.readers.changes import split_part
 from peer.release import VERSION
+from peer.system.file_changes import split_part
 from peer.train.local_task import LocalTask, check_hash
 from peer.train.task import tasks
 from peer.train.team.modules import NAME as MODULE_NAME

@@ -32,8 +32,8 @@ from aggregation.vector_pool import empty_like
 from peer.config.editions import edition_of
 from peer.core.sources import Source
 from peer.errors import StoreError, TrainerError
-from peer.readers.changes import stamps_of, version_of, written_stamps
 from peer.status.device import DataStatus
+from peer.system.file_changes import stamps_of, version_of, written_stamps
 from peer.train.client.notices import FROZEN, NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.data.saved_split import SavedSplit

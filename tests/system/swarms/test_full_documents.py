@@ -50,7 +50,7 @@ async def started_founder(world):
 
 def test_a_large_table_that_was_stuck_says_why_and_gets_its_version_after_the_update(tmp_path, monkeypatch):
     monkeypatch.setattr("peer.train.oracles.gain.MAX_QUICK", 10**9)  # a thread would not follow the virtual clock
-    monkeypatch.setattr("peer.train.evaluation.alone.MAX_BOOSTED", 0)  # to save time
+    monkeypatch.setattr("peer.tasks.table.alone.MAX_BOOSTED", 0)  # to save time
     classes = "a" * 15 + CLASSES
     test = add_rows(tmp_path / "test.csv", classes, 1000, 1)
     setting = Setting(1, "hops", [Site(classes, 6000), Site(classes, 4000)], options=(*SHORT, "--test", str(test)))

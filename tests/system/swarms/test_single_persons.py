@@ -48,7 +48,7 @@ EXTREME = {"weight": 251.3, "income": 21_345.0, "cost": 812_345.67}
 
 @pytest.fixture(autouse=True)
 def without_boosting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.train.evaluation.alone.MAX_BOOSTED", 0)  # the gain would take most of the time
+    monkeypatch.setattr("peer.tasks.table.alone.MAX_BOOSTED", 0)  # the gain would take most of the time
 
 
 class Received(NamedTuple):

@@ -13,15 +13,15 @@ from aggregation.sites import SiteRule
 from peer.config.peer_file import DataSettings
 from peer.planning.fitting import draft_settings
 from peer.planning.recipe_fits import needed_of_task
-from peer.readers.changes import stamps_of, version_of
 from peer.stored.audit import _NetworkParts
+from peer.system.file_changes import stamps_of, version_of
+from peer.tasks.table.alone import LocalBaselines
 from peer.tasks.table.model import ColumnEncoder
 from peer.tasks.table.network import Calendar
 from peer.tasks.table.statistics import FilledCells, quantiles_of
 from peer.tasks.table.task import TableTask
 from peer.train.client.data_requests import Reload
 from peer.train.client.version_requests import CompareWithAlone
-from peer.train.evaluation.alone import LocalBaselines
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
@@ -192,7 +192,7 @@ def test_rounds_continue_while_a_large_table_trains_alone(tmp_path, monkeypatch)
         return written(tmp_path / "d.csv", "glucose,cost", [(one, one / 50) for one, *_ in patients(num_rows)])
 
     monkeypatch.setattr("peer.train.oracles.gain.MAX_QUICK", 0)
-    monkeypatch.setattr("peer.train.oracles.gain.LocalBaselines", slow_baselines)
+    monkeypatch.setattr("peer.tasks.table.alone.LocalBaselines", slow_baselines)
     data = table(300)
     trainer = opened(founded({"target": "cost", "numbers": ["glucose"], "with_linear": True}, data), data)
     for num_rows in (400, 600):

@@ -10,10 +10,10 @@ import torch
 
 from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
-from peer.readers.changes import stamps_of, version_of
 from peer.readers.media import ImageFile
 from peer.store.record import write_record
 from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
+from peer.system.file_changes import stamps_of, version_of
 from peer.tasks.pretrained.sets import ImageSet, TextSet
 from peer.tasks.table.model import RowSet
 from peer.tasks.table.rows import RowChunk, TextChunk

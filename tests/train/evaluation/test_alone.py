@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from sklearn import metrics
 
-from peer.train.evaluation.alone import BOOSTING, LINEAR, LocalBaselines, TableArrays, estimate_of, margin_of, terms_of
+from peer.tasks.table.alone import BOOSTING, LINEAR, LocalBaselines, TableArrays, estimate_of, margin_of, terms_of
 
 
 def table(rows, seed, target):

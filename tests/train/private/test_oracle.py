@@ -13,8 +13,8 @@ import torch
 from msgspec.structs import replace
 
 from peer.errors import StoreError, TrainerError
-from peer.readers.changes import stamps_of, version_of
 from peer.store.privacy_ledger import LEDGER_FILE, NoisePlan, PrivacyLedger, open_ledger
+from peer.system.file_changes import stamps_of, version_of
 from peer.train.client.data_requests import Reload
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import EvaluateModel, RestoreModel, WriteModel

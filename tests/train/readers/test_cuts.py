@@ -2,7 +2,7 @@
 
 import pytest
 
-from peer.readers.formats.cuts import TAIL_BYTES, proof_of_cut
+from peer.train.data.cut_files import TAIL_BYTES, proof_of_cut
 
 LONG = "a,b,c\n" + "1,2,3\n" * (TAIL_BYTES // 5)
 WHOLE = [

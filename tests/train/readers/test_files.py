@@ -15,8 +15,8 @@ import pytest
 from peer.errors import ConfigError, TrainerError
 from peer.readers import hub as hub_module
 from peer.readers.files import files_of
-from peer.readers.sample_lists import read_sample_indices
 from peer.readers.tables import read_table
+from peer.train.data.sample_lists import read_sample_indices
 
 SAVED = {
     "lines": b"17\n0\n3\n3\n",

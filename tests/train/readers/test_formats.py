@@ -23,8 +23,8 @@ from pyarrow import feather, parquet
 
 from peer.config.column_map import SAME
 from peer.errors import ConfigError
-from peer.readers.changes import stamps_of
 from peer.readers.plain import Inputs, encoded_rows
+from peer.system.file_changes import stamps_of
 from peer.tasks.table.proposal import propose_columns
 from peer.tasks.table.rows import TableRows
 from peer.tasks.table.task import TableTask

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 from torch import Tensor
@@ -19,6 +18,7 @@ from peer.train.client.version_requests import (
     SnapshotScore,
 )
 from peer.train.oracles.base import GradientOracle, ProgressHook
+from peer.train.oracles.gain import TableGain
 from peer.train.oracles.local import LocalOracle
 from peer.train.oracles.site_evaluation import gain_over_alone, site_figures
 from peer.train.task import task_traits
@@ -27,9 +27,6 @@ from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import check_file, merged_model
-
-if TYPE_CHECKING:
-    from peer.train.oracles.gain import TableGain
 
 VERSION_WAIT_S = 10.0  # a third of the least time that the leader of a version waits for a site's figures
 
@@ -44,8 +41,6 @@ class SiteAlone:
 
     def gain_of(self, oracle: GradientOracle, x: Tensor, wait_s: float | None) -> Gain:
         """Wait up to `wait_s` for that training. Only one runs at a time, so one on earlier data must end first."""
-        from peer.train.oracles.gain import TableGain
-
         assert isinstance(oracle, LocalOracle), "the task is a table"
         with heartbeats(self._heartbeat, "training the model alone"):
             while self._fitted is None or self._fitted.wait(wait_s):

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import gc
 
-from peer.readers.changes import stamps_of, version_of
-from peer.tasks.table.task import TableTask
+from peer.system.file_changes import stamps_of, version_of
 from peer.train.client.data_requests import CountLabels, DataDigest, DigestData, LabelCounts, Reload, Reloaded
 from peer.train.client.requests import Handlers
 from peer.train.data.digest import digest_of_files, digest_of_rows, digest_of_sets
@@ -56,7 +55,7 @@ class DataRequests(Part):
         learner = self._learner
         oracle = learner.oracle
         with heartbeats(learner.heartbeat, "hashing data"):
-            if type(oracle) is LocalOracle and isinstance(learner.task, TableTask):
+            if type(oracle) is LocalOracle and oracle.task.traits.has_columns:
                 return DataDigest(digest_of_rows(oracle.all_batches()))
             version = learner.data.status.version
             files = learner.config.data.files

@@ -15,7 +15,7 @@ import os
 import re
 from collections.abc import Iterable
 
-from peer.readers.formats.layout import DELIMITERS
+from topology.text import DELIMITERS
 
 JSON_LINES = (".jsonl", ".ndjson")
 LINE_FORMATS = (".csv", ".tsv", *JSON_LINES)

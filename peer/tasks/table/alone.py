@@ -9,6 +9,8 @@ Shapes: N rows, K columns, C classes.
 from __future__ import annotations
 
 import warnings
+from collections.abc import Iterable
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,13 +23,14 @@ from peer.evaluation.gain import Gain
 from peer.evaluation.histograms import MAX_CLASSES, MIN_CLASS_ROWS, UNEQUAL, Z_95, IntervalEstimate, wilson_interval
 from peer.evaluation.metrics import ACCURACY, AUC, R2
 from peer.status.device import GainStatus
+from peer.tasks.table.config import TableTaskConfig
 from peer.tasks.table.statistics import summary_of
+from peer.train.local_task import SoloTraining, TrainingBatches
 
 Array = NDArray[Any]
 
 BOOSTING, LINEAR = "gradient boosting", "a linear model"
 MAX_CELLS = 5_000_000  # of the training rows, to bound time and memory
-MAX_TESTED = 10_000
 MAX_BOOSTED = 2000  # columns times classes; boosting takes minutes beyond that
 MAX_CATEGORIES = 250  # of a column; boosting allows no more
 MIN_STOPPING = 10  # rows of each class that early stopping needs
@@ -97,6 +100,18 @@ class LocalBaselines:
             data=data,
             margin=gain.difference.high - gain.difference.value,
         )
+
+
+def solo_training(config: TableTaskConfig, training_batches: TrainingBatches, test_batches: list[Any]) -> SoloTraining:
+    """Copy the rows of a table, and return the training of its `LocalBaselines`."""
+    num_numbers = len(config.numbers) + len(config.dates)
+    train = _arrays_of(training_batches(MAX_CELLS // (num_numbers + len(config.categories))))
+    run = partial(LocalBaselines, train, _arrays_of(test_batches), num_numbers, len(config.classes))
+    return SoloTraining(run, train.inputs.size * max(1, len(config.classes)))
+
+
+def _arrays_of(batches: Iterable[Any]) -> TableArrays:
+    return TableArrays(*(np.concatenate([part.cpu() for part in parts]) for parts in zip(*batches, strict=True)))
 
 
 def estimate_of(metric: str, terms_N: Array, targets_N: Array) -> IntervalEstimate:

@@ -1,0 +1,1 @@
+"""Keeps a released import path. The code for scripts is in `peer.script`."""
