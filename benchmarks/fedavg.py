@@ -10,7 +10,8 @@ writes, with only the seed, the number of rounds and `start_members` changed. Th
     unequal     one site of 5,000 images, and three of 100 with Dirichlet shares of labels
 
 The processor time is that of all processes, also Flower's server, from the end of round 2 until the end of the last
-round but one. Accuracy is the mean over the sites.
+round but one. `daemons_share` is the part of our time that the daemons take, without their trainers. Accuracy is the
+mean over the sites.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+import psutil
 
 from benchmarks.launcher import LISTEN, MURMURATION, Processes, output_of, processes
 from netsim.local_swarm import round_lines
@@ -56,6 +58,7 @@ class Result(NamedTuple):
     rounds: int | None
     cpu_s: float
     accuracies: list[float]
+    parents_cpu_s: float  # the part of `cpu_s` without child processes, which is that of the daemons in our swarm
 
 
 def write_splits(mnist: Path, out: Path) -> None:
@@ -99,21 +102,27 @@ def _one_large(train: Rows, labels: Rows, rng: np.random.Generator) -> list[Rows
     return [rng.permutation(train)[:5000], *small]
 
 
-def cpu_s_after(run: Processes, logs: Sequence[Path], rounds: int) -> float:
-    """Wait until all `logs` have this many rounds, and return the processor time of all processes so far."""
+def _wait_for(run: Processes, logs: Sequence[Path], rounds: int) -> None:
     run.until(lambda: all(len(list(round_lines(log))) >= rounds for log in logs), LOOK_S)
-    return sum(usage_of(process.pid).cpu_s for process in run.running)
+
+
+def cpu_s_after(run: Processes, logs: Sequence[Path], rounds: int) -> tuple[float, float]:
+    """Wait until all `logs` have this many rounds. Return the processor time so far, with and without children."""
+    _wait_for(run, logs, rounds)
+    parents = [psutil.Process(process.pid).cpu_times() for process in run.running]
+    return sum(usage_of(process.pid).cpu_s for process in run.running), sum(one.user + one.system for one in parents)
 
 
 def result_of(run: Processes, logs: Sequence[Path], field: str, rounds: int) -> Result:
     """Measure the run. `field` has the accuracy in the logs."""
     began_s = cpu_s_after(run, logs, FIRST_COUNTED)
-    cpu_s = (cpu_s_after(run, logs, rounds - 1) - began_s) / (rounds - 1 - FIRST_COUNTED)
-    cpu_s_after(run, logs, rounds)
+    ended_s = cpu_s_after(run, logs, rounds - 1)
+    cpu_s, parents_cpu_s = np.subtract(ended_s, began_s) / (rounds - 1 - FIRST_COUNTED)
+    _wait_for(run, logs, rounds)
     by_site = [[line[field] for line in round_lines(log)] for log in logs]
     accuracies = [statistics.fmean(of_round) for of_round in zip(*by_site, strict=True)]
     reached = (number for number, accuracy in enumerate(accuracies, 1) if accuracy >= TARGET)
-    return Result(next(reached, None), cpu_s, accuracies)
+    return Result(next(reached, None), cpu_s, accuracies, parents_cpu_s)
 
 
 @contextlib.contextmanager
@@ -210,6 +219,7 @@ def main() -> None:
                 for who, result in (("Flower", theirs[-1]), ("Murmuration", ours[-1])):
                     curve = " ".join(f"{100 * accuracy:.1f}" for accuracy in result.accuracies)
                     print(f"{name:<9} {seed} {who:<11} {result.cpu_s:.2f} s a round: {curve}", flush=True)
+                print(f"{name:<9} {seed} The daemons take {100 * ours[-1].parents_cpu_s / ours[-1].cpu_s:.1f} %.")
             figures[name] = {
                 "rounds": mean_rounds(ours),
                 "rounds_of_flower": mean_rounds(theirs),
@@ -217,6 +227,7 @@ def main() -> None:
                 "accuracy_of_flower": statistics.fmean(one.accuracies[-1] for one in theirs),
                 "cpu_to_same_accuracy": statistics.fmean(map(cost_of_same_accuracy, ours, theirs)),
                 "cpu_per_flower": sum(one.cpu_s for one in ours) / sum(one.cpu_s for one in theirs),
+                "daemons_share": statistics.median(one.parents_cpu_s / one.cpu_s for one in ours),
             }
     print(json.dumps(figures))
 
