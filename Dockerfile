@@ -66,7 +66,7 @@ COPY . .
 RUN /opt/murmuration/bin/pip install --no-deps --force-reinstall .
 
 # The final image has no compiler, so the C code of mixing is compiled here. An offline base may lack one too.
-RUN /opt/murmuration/bin/python -I -c "from peer.system.native import HASHING, MIXING; HASHING.compiled(); MIXING.compiled()" \
+RUN /opt/murmuration/bin/python -I -c "from peer.system.native import MIXING; MIXING.compiled()" \
     || [ -n "$PIP_NO_INDEX" ]
 
 FROM runtime AS trainer

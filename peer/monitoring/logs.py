@@ -113,7 +113,7 @@ def _rotating(path: Path) -> TextIO:
 def _console(stream: TextIO) -> list[Processor]:
     renderer = structlog.dev.ConsoleRenderer(
         colors=stream.isatty(),
-        exception_formatter=structlog.dev.plain_traceback,  # the pretty one needs rich
+        exception_formatter=structlog.dev.plain_traceback,
     )
     return [_sentence_before_fields, _visible_control_characters, renderer]
 

@@ -18,7 +18,6 @@ from pathlib import Path
 
 from aggregation.mixers import kernels
 from aggregation.vector_pool import LARGE_BYTES
-from peer.system import hashing
 
 FLAGS = ("-std=gnu11", "-O3", "-ffp-contract=off", "-fPIC", "-shared", "-pthread")
 BY_MACHINE = {"x86_64": ("-mavx2", "-mfma", "-mf16c")}  # processors from before 2013 run without the libraries
@@ -119,7 +118,6 @@ def _cache() -> Path:
 
 
 MIXING = Library("mixing", Path(kernels.__file__).parent)
-HASHING = Library("hashing", Path(hashing.__file__).parent)
 
 
 def keep_freed_memory() -> None:

@@ -1,21 +1,15 @@
-"""Chunks that are hashed side by side have the hashes of hashlib."""
+"""The hashes of a file's chunks do not depend on the sizes of the writes."""
 
 import hashlib
 import random
 
 import pytest
 
-from peer.system import hashing
 from peer.system.atomic import atomic_write
-from peer.system.native import HASHING
 
 
-@pytest.mark.parametrize("has_lanes", [False, True])
 @pytest.mark.parametrize("chunk_bytes", [64, 1000, 1 << 14])
-def test_any_writes_give_the_hashes_of_hashlib(tmp_path, monkeypatch, chunk_bytes, has_lanes):
-    if has_lanes and HASHING.loaded() is None:
-        pytest.skip(HASHING.why_none())
-    monkeypatch.setattr(hashing, "_library", HASHING.loaded() if has_lanes else None)
+def test_any_writes_give_the_hashes_of_hashlib(tmp_path, chunk_bytes):
     rng = random.Random(chunk_bytes)
     sizes = [count * chunk_bytes + rng.choice([0, 1, 63]) for count in range(40)]
     pieces = [kind(rng.randbytes(size)) for size in sizes for kind in (bytes, bytearray)]

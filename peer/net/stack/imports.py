@@ -6,8 +6,6 @@ works. `tests/net/stack/test_libp2p_imports.py` fails if a release of the librar
 
 A daemon therefore needs neither coincurve nor fastecdsa, and `deploy/install.py` leaves them out.
 
-structlog is loaded without rich, which it would use only for coloured tracebacks.
-
 The hook changes imports in the whole process, so only the commands install it. A program that imports `peer.net` gets
 it only where libp2p could not be imported otherwise.
 """
@@ -65,24 +63,10 @@ def lacks_unused() -> bool:
 
 class _Finder:
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        loader = _Loader if name in DEFERRED else _LoaderWithoutRich if name == "structlog" else None
-        spec = None if loader is None else PathFinder.find_spec(name, path, target)
-        if loader is not None and spec is not None and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = loader(name, spec.loader.path)
+        spec = PathFinder.find_spec(name, path, target) if name in DEFERRED else None
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _Loader(name, spec.loader.path)
         return spec
-
-
-class _LoaderWithoutRich(SourceFileLoader):
-    """Runs a module as if the optional package rich were not installed, unless it is already loaded."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        loaded: dict[str, Any] = sys.modules
-        loaded.setdefault("rich", None)  # Python raises `ImportError` for this value
-        try:
-            super().exec_module(module)
-        finally:
-            if loaded["rich"] is None:
-                del loaded["rich"]
 
 
 class _Loader(SourceFileLoader):

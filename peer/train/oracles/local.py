@@ -48,7 +48,7 @@ from peer.train.data.splits import LocalSets, is_indexable, unwrapped
 from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
 from peer.train.evaluation.micro_batches import in_micro_batches, micro_batches, terms_of
 from peer.train.failures import describe_error
-from peer.train.hardware import channels_last, max_pooling
+from peer.train.hardware import channels_last
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
 from peer.train.local_task import Answers, LocalStatistics, LocalTask, PersonBatches, size_of, targets_of
 from peer.train.models.frozen_statistics import FREE_ROUNDS, excess_of, next_usual_norm
@@ -122,7 +122,6 @@ class LocalOracle(GradientOracle):
             raise TrainerError(f"train.micro_batch: {NOT_CUT}")
         self._is_plain = self._is_stacked and not any(map(task.has_own, ("loss", "metric", "answers")))
         self._puts_channels_last = self._is_plain and channels_last.gains_from_it(model, device)
-        self._halving = max_pooling.halving_layers(model) if self._puts_channels_last else []
         tensors = tensors_of(sets.train) if self._is_plain and team is None else ()
         self._plain_at_once = evaluated_at_once(task, model, tensors, self.batch_size)
         self._binding = Binding(model, space)
@@ -409,8 +408,7 @@ class LocalOracle(GradientOracle):
             with in_micro_batches(self.task, self._model, batch, self._evaluated_at_once):
                 return self._computed(look, self._fastest(batch))
 
-        with max_pooling.without_places(self._halving):
-            return self._within_memory(in_pieces, batch)
+        return self._within_memory(in_pieces, batch)
 
     def _some(self, samples: Any, count: int, part: int = 0) -> Iterator[Any]:
         """Yield batches of `count` evenly spaced samples, or of the first ones of a stream. Every call gives the same.

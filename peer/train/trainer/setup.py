@@ -23,9 +23,8 @@ from peer.config.editions import edition_of
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
 from peer.store.tensor_file import snapshot_size
-from peer.system import hashing
 from peer.system.memory import is_ample
-from peer.system.native import HASHING, keep_freed_memory, speed_up_mixing
+from peer.system.native import keep_freed_memory, speed_up_mixing
 from peer.train.client.notices import NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import own_share, public_numbers
@@ -104,11 +103,9 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook = ignore, on_notic
 
 
 def tune_process(space: ParamSpace, *, is_ours: bool) -> None:
-    """Make hashes and temporary tensors cheaper. Only a large model justifies a change to a script's process."""
+    """Make temporary tensors cheaper. Only a large model justifies a change to a script's process."""
     model_bytes = snapshot_size(space.width)
     is_large = model_bytes >= vector_pool.LARGE_BYTES
-    if is_large:
-        hashing.use(HASHING.loaded())
     if (is_ours or is_large) and is_ample(max(model_bytes, vector_pool.LARGE_BYTES)):
         keep_freed_memory()
 

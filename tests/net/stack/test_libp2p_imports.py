@@ -17,7 +17,7 @@ from peer.net.libp2p_host import Libp2pTransport
 transport = Libp2pTransport(bytes(32), [])
 print(*sys.modules)
 
-import dns.asyncresolver, libp2p, rich, trio
+import dns.asyncresolver, libp2p, trio
 from libp2p.crypto.rsa import create_new_key_pair
 from libp2p.host import basic_host
 from libp2p.relay.circuit_v2 import CircuitV2Protocol
@@ -56,11 +56,3 @@ def test_unused_parts_are_loaded_on_first_use() -> None:
     assert done.returncode == 0, done.stderr
     assert "libp2p.host.basic_host" in done.stdout.split()
     assert not UNUSED & set(done.stdout.split())
-
-
-def test_a_command_logs_without_rich_and_can_still_import_it() -> None:
-    program = (
-        "import sys, peer.net.stack.imports as imports; imports.defer_unused(); import structlog;"
-        "assert 'rich' not in sys.modules; import rich.console"
-    )
-    subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[3], check=True)

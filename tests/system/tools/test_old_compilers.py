@@ -19,5 +19,5 @@ def test_each_library_compiles_and_loads(compiler, tmp_path, monkeypatch):
         pytest.skip(f"{compiler} is not installed")
     monkeypatch.setenv("CC", compiler)
     monkeypatch.setattr(native, "FLAGS", (*native.FLAGS, "-O0"))  # only faster
-    for library in (native.MIXING, native.HASHING, LIBRARY):
+    for library in (native.MIXING, LIBRARY):
         assert ctypes.CDLL(str(library.compiled(tmp_path))).runs_here() == (library.loaded() is not None)

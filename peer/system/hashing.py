@@ -1,27 +1,12 @@
-"""Hashes a file that is being written, whole or in chunks.
-
-Many servers with GPUs have processors without instructions for SHA. Hashing is then half of an exchange's cost, and
-hashlib cannot hash several chunks at once. `lanes.c` does that. Readers always verify with hashlib.
-"""
+"""Hashes a file that is being written, whole or in chunks."""
 
 from __future__ import annotations
 
-import ctypes
 import hashlib
 from typing import NamedTuple
 
-LANES, BLOCK_BYTES, DIGEST_BYTES = 16, 64, 32  # as in lanes.c
-MIN_LANES = 3  # hashlib is faster for fewer chunks
 WHOLE, UNHASHED = 0, None  # in place of a chunk's size
 _PIECE_BYTES = 1 << 20  # small enough to be still in the CPU cache between hashing and writing
-
-_library: ctypes.CDLL | None = None
-
-
-def use(library: ctypes.CDLL | None) -> None:
-    """Use this compiled `lanes.c` from now on. With None, hashlib does all the work."""
-    global _library
-    _library = library
 
 
 class ChunkHashes:
@@ -35,17 +20,10 @@ class ChunkHashes:
 
     def take(self, data: memoryview) -> int:
         """Hash the next bytes from the start of `data`, and return their number."""
-        size = self._chunk_bytes
-        count = 0 if self._filled_bytes or size % BLOCK_BYTES else min(LANES, len(data) // size)
-        if _library is not None and count >= MIN_LANES and not data.readonly:  # ctypes needs a writable buffer
-            digests = ctypes.create_string_buffer(count * DIGEST_BYTES)
-            _library.hash_chunks(ctypes.byref(ctypes.c_char.from_buffer(data)), count, size, digests)
-            self._digests += digests.raw
-            return count * size
-        piece = data[: size - self._filled_bytes]
+        piece = data[: self._chunk_bytes - self._filled_bytes]
         self._hash.update(piece)
         self._filled_bytes += len(piece)
-        if self._filled_bytes == size:
+        if self._filled_bytes == self._chunk_bytes:
             self._digests += self._hash.digest()
             self._hash, self._filled_bytes = hashlib.sha256(), 0
         return len(piece)
