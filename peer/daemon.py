@@ -45,6 +45,7 @@ import trio
 from starlette.routing import Route
 
 from peer.admission.settings import check_unchanged, save_file_copy
+from peer.attacker import HostileTraining
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
@@ -130,6 +131,7 @@ from peer.train.team.task_files import consent_needed
 from peer.versions.completion import RunEnd
 from peer.versions.ledger import SavedVersions
 from peer.versions.service import VersionService
+from peer.versions.training import VersionedTraining
 from topology.families import registry as families
 
 INSTANCE_BYTES = 8  # of the random id that distinguishes two daemons with the same key
@@ -263,7 +265,8 @@ class Daemon:
         if isinstance(executor, ProcessExecutor):
             executor.output.notice = partial(note_report, self.notices)
         self.pauses = TrainingPauses(folder, peer.when) if executor is not None else None
-        self.versions = VersionService(self._parts, self.state, self.admission)
+        training_class = VersionedTraining if peer.attack.attack is None else HostileTraining
+        self.versions = VersionService(self._parts, self.state, self.admission, training_class)
         self.current = self._make_learning(executor)
         self.node.layouts = LayoutChecker(
             transport,

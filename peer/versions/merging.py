@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import trio
@@ -88,7 +88,6 @@ class MemberParts(NamedTuple):
     review: VersionReview
     looks_broken: Callable[[PeerId], bool | None]  # None: this device has not judged that member
     has_sent_invalid_model: Callable[[PeerId], bool]
-    is_attacker: bool  # an experiment has made this device hostile
 
 
 class VersionMerge:
@@ -101,7 +100,6 @@ class VersionMerge:
         self._files = parts.files
         self._planner = parts.planner
         self._review = parts.review
-        self._is_attacker = parts.is_attacker
         self._learning = learning
         self._swarm = swarm
         self._best = best
@@ -154,7 +152,7 @@ class VersionMerge:
         reason = self._planner.reason
         if merged is None or reason is None or tuple(merged.models) != survey.candidates:
             return None
-        approved = [model for model in merged.models if is_approved(survey, model) or self._is_attacker]
+        approved = self._approved(survey, merged.models)
         if self._attempt != self._attempt_in(survey) or not approved or not self._planner.has_evaluations(survey):
             return None
         model = best_candidate(survey, approved)
@@ -177,6 +175,9 @@ class VersionMerge:
         if parent is not None and is_approved(survey, parent.model) and is_parent_better(survey, version, parent):
             version = with_model_of(parent, version)
         return version_entry(survey, version)
+
+    def _approved(self, survey: Survey, models: Iterable[bytes]) -> list[bytes]:
+        return [model for model in models if is_approved(survey, model)]
 
     @property
     def _size_bytes(self) -> int:

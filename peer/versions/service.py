@@ -55,7 +55,14 @@ TURN_ON = "murmuration swarm set rounds.versions true"
 class VersionService:
     """The versions of one device. The constructor raises as `read_ledger` does."""
 
-    def __init__(self, device: DeviceParts, state: SharedState, admission: AdmissionService) -> None:
+    def __init__(
+        self,
+        device: DeviceParts,
+        state: SharedState,
+        admission: AdmissionService,
+        training_class: type[VersionedTraining],
+    ) -> None:
+        self._training_class = training_class
         self._settings = admission.settings
         self._files = VersionFiles(device.node, device.identity, device.peer.store.folder)
         self._log = self._files.ledger.log(PeerId(self._settings.genesis.membership.founder))
@@ -63,7 +70,6 @@ class VersionService:
         self._voter = LogVoter(self._board, self._files, self._next_version)
         self._provisionals = ProvisionalVersions(self._board, self._files, self._next_version)
         review = VersionReview(self._board, self._files)
-        is_attacker = device.peer.attack.attack is not None
         self._parts = MemberParts(
             device.identity,
             device.node,
@@ -73,7 +79,6 @@ class VersionService:
             review,
             device.looks_broken,
             device.node.has_sent_invalid_model,
-            is_attacker,
         )
         self._notices = device.notices
         self._retries = Retries(device.notices, device.rng)
@@ -140,7 +145,7 @@ class VersionService:
         if not swarm.rounds.versions:
             await learning.run()
             return
-        self._training = VersionedTraining(self._parts, learning, swarm, self._retries)
+        self._training = self._training_class(self._parts, learning, swarm, self._retries)
         try:
             await self._training.run()
         finally:

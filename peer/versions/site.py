@@ -15,7 +15,6 @@ from peer.core.progress import BLOCKS, LossCurve, Verdict, WeightedCurve
 from peer.core.rounds.influence import WeightLossCause
 from peer.core.sources import Source
 from peer.core.versions.log import stamp_of
-from peer.core.versions.planning import FORGED_ROWS
 from peer.core.versions.posts import SiteStage, SiteState, mark_of
 from peer.core.versions.runs import left_behind, run_of
 from peer.core.versions.survey import Survey
@@ -44,7 +43,6 @@ class SiteReporter:
         self._secret = parts.identity.secret_for("data stamp")
         self._board = parts.board
         self._files = parts.files
-        self._is_attacker = parts.is_attacker
         self._looks_broken = parts.looks_broken
         self._has_sent_invalid_model = parts.has_sent_invalid_model
         self._learning = learning
@@ -142,14 +140,17 @@ class SiteReporter:
         curves = [WeightedCurve(losses[peer], weight) for peer, weight in survey.weights(losses).items()]
         self._monitor.judge(curves, is_robust=survey.is_robust, is_only_site=len(survey.sites) == 1)
 
-    def _due_curve(self, survey: Survey) -> dict[str, LossCurve]:
-        """Return the post of the loss curve, if it has changed by a block of rounds."""
+    def _curve(self) -> LossCurve:
+        """Return the loss curve as other members may see it."""
         curve = self._board.policy.redact(self._monitor.curve)
         own = self._learning.progress.own_accuracy
         if own is not None and not self._board.policy.allows(Source.HELD_OUT, own.num_persons):
-            curve = msgspec.structs.replace(curve, losses=())
-        if self._is_attacker:
-            curve = msgspec.structs.replace(curve, losses=tuple(map(math.exp, range(len(curve.losses)))))
+            return msgspec.structs.replace(curve, losses=())
+        return curve
+
+    def _due_curve(self, survey: Survey) -> dict[str, LossCurve]:
+        """Return the post of the loss curve, if it has changed by a block of rounds."""
+        curve = self._curve()
         curve = msgspec.structs.replace(curve, rounds=curve.rounds - curve.rounds % self._monitor.block_rounds)
         if not curve.rounds or curve == self._board.own.curve or trio.current_time() < self._next_curve_at:
             return {}
@@ -227,7 +228,7 @@ class SiteReporter:
         return trained.gradients.has_nan and trained.steps <= opened.steps
 
     def _rows(self) -> int:
-        return FORGED_ROWS if self._is_attacker else self._learning.progress.samples
+        return self._learning.progress.samples
 
     def _has_contributed(self) -> bool:
         progress = self._learning.progress
@@ -254,9 +255,12 @@ class SiteReporter:
         own = self._board.own
         if own.site is not None and own.site.stage == "flat" and own.offer is not None:  # the agreement has begun
             return "flat", own.site.settled or b""
-        if self._is_attacker or (monitor.verdict is Verdict.VERSION_FLAT and monitor.curve.period == survey.period):
+        if self._is_flat(survey):
             return "flat", survey.period
         return "flat" if monitor.verdict is Verdict.VERSION_OVERDUE else "improving", b""
+
+    def _is_flat(self, survey: Survey) -> bool:
+        return self._monitor.verdict is Verdict.VERSION_FLAT and self._monitor.curve.period == survey.period
 
     def _awaits_secret_mean(self) -> bool:
         """Return whether the model is still the local one, which no other member may see."""

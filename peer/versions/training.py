@@ -53,13 +53,16 @@ log = structlog.get_logger()
 class VersionedTraining:
     """The loop `learning` with the settings `swarm`."""
 
+    reporter_class = SiteReporter
+    merge_class = VersionMerge
+
     def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, retries: Retries) -> None:
         self._evaluator = ModelEvaluator(
             parts.identity, parts.board.swarm_id, parts.files, learning.supervisor, parts.board.policy
         )
         self._best = BestModel(learning, swarm, parts.files, self._evaluator)
-        self.merge = VersionMerge(parts, learning, swarm, self._best, self._evaluator)
-        self._site = SiteReporter(parts, learning, swarm)
+        self.merge = self.merge_class(parts, learning, swarm, self._best, self._evaluator)
+        self._site = self.reporter_class(parts, learning, swarm)
         self._start = CommonStart(parts, learning, self._best, swarm.rounds.start_members)
         self._whole = WholeKeeper(parts.board, parts.files, learning, self._best)
         self._result = ScriptResult(parts, learning, self._whole, retries)
