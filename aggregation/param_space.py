@@ -437,7 +437,8 @@ def _tensors(model: torch.nn.Module) -> Iterator[tuple[str, Tensor, Kind]]:
 
 
 def _kind(layer: torch.nn.Module, parameter: Tensor) -> Kind:
-    norms = (torch.nn.modules.batchnorm._NormBase, torch.nn.LayerNorm, torch.nn.GroupNorm, torch.nn.RMSNorm)
+    # torch has no public base of its norm layers, and other libraries derive theirs from this one.
+    norms = (torch.nn.modules.batchnorm._NormBase, torch.nn.LayerNorm, torch.nn.GroupNorm, torch.nn.RMSNorm)  # noqa: SLF001
     if isinstance(layer, norms):
         return "norm"
     if isinstance(layer, (torch.nn.Embedding, torch.nn.EmbeddingBag)):

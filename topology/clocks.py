@@ -116,13 +116,14 @@ class _Thinned(Clock[Node]):
         while True:
             k = self._num_seen
             self._num_seen += 1
-            if self._source._chance(k, self._purpose) <= self._probability:
+            if self._source._chance(k, self._purpose) <= self._probability:  # noqa: SLF001  a method for subclasses
                 self._numbers.append(k)
                 return self._source.event(k)
 
     def _chance(self, k: int, purpose: str) -> float:
         self.event(k)
-        return self._source._chance(self._numbers[k], f"{self._purpose} {purpose}")
+        # A method for subclasses.
+        return self._source._chance(self._numbers[k], f"{self._purpose} {purpose}")  # noqa: SLF001
 
 
 class Tick(NamedTuple, Generic[Node]):

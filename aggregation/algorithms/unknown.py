@@ -3,6 +3,8 @@
 Its shape, dtype and device are known. A view, a cast or a copy of it is unknown too.
 """
 
+# ruff: noqa: SLF001  `_Unknown` has only private names, because a public one would pass for a tensor's attribute
+
 from __future__ import annotations
 
 from collections.abc import Iterator

@@ -101,7 +101,7 @@ class Codec(ABC):
         Without a layout a vector is one tensor of one axis.
         """
         bound = copy.copy(self)
-        bound._space = space
+        bound._space = space  # noqa: SLF001  a copy of self
         return bound
 
     @abstractmethod

@@ -220,7 +220,7 @@ class LGreCo(Codec):
 
     def for_space(self, space: ParamSpace) -> Self:
         bound = super().for_space(space)
-        bound._fitted = [
+        bound._fitted = [  # noqa: SLF001  a copy of self
             (segment.span, [codec.for_space(_alone(segment.shape)) for codec in self._codecs])
             for segment in space.segments
             if segment.size

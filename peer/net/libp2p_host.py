@@ -173,9 +173,11 @@ class Libp2pTransport:
         return self.host.addresses()
 
     def set_handler(self, protocol: str, handler: StreamHandler) -> None:
-        self._set_handler(protocol, handler, self.traffic)
+        self.set_counted_handler(protocol, handler, self.traffic)
 
-    def _set_handler(self, protocol: str, handler: StreamHandler, traffic: Traffic) -> None:
+    def set_counted_handler(self, protocol: str, handler: StreamHandler, traffic: Traffic) -> None:
+        """Like `set_handler`, but the streams' bytes count in `traffic`."""
+
         async def handle(net_stream: INetStream) -> None:
             assert isinstance(net_stream, NetStream)
             stream = Libp2pStream(net_stream, traffic)
@@ -250,9 +252,10 @@ class Libp2pTransport:
         return self.swarm.has_answered(ID.from_string(peer))
 
     async def open_stream(self, peer: PeerId, protocol: str) -> Stream:
-        return await self._open_stream(peer, protocol, self.traffic)
+        return await self.open_counted_stream(peer, protocol, self.traffic)
 
-    async def _open_stream(self, peer: PeerId, protocol: str, traffic: Traffic) -> Stream:
+    async def open_counted_stream(self, peer: PeerId, protocol: str, traffic: Traffic) -> Stream:
+        """Like `open_stream`, but the stream's bytes count in `traffic`."""
         if protocol.startswith(OURS) and self.path(peer) == "limited":
             raise NetError(f"{peer} is reached only through a relay that is too small for models")
         try:
@@ -303,7 +306,7 @@ class _RelayTransport:
         return self._transport.addresses()
 
     def set_handler(self, protocol: str, handler: StreamHandler) -> None:
-        self._transport._set_handler(protocol, handler, self._traffic)
+        self._transport.set_counted_handler(protocol, handler, self._traffic)
 
     def remove_handler(self, protocol: str) -> None:
         self._transport.remove_handler(protocol)
@@ -312,7 +315,7 @@ class _RelayTransport:
         return await self._transport.dial_from_listener(address)
 
     async def open_stream(self, peer: PeerId, protocol: str) -> Stream:
-        return await self._transport._open_stream(peer, protocol, self._traffic)
+        return await self._transport.open_counted_stream(peer, protocol, self._traffic)
 
     def path(self, peer: PeerId) -> Path | None:
         return self._transport.path(peer)

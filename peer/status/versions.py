@@ -129,14 +129,14 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def figure(self) -> str:
         """The metric of `headline` in words, or ""."""
-        return self.headline._in_words() + ", perhaps too high" * self.headline.may_be_too_high
+        return self.headline.in_words() + ", perhaps too high" * self.headline.may_be_too_high
 
     @property
     def facts(self) -> str:
         """Its members, metric and hash in words."""
         return "; ".join(filter(None, [self.attendance, self.figure, f"hash {self.hash[:HASH_DIGITS]}"]))
 
-    def _in_words(self) -> str:
+    def in_words(self) -> str:
         if self.value is None:
             return ""
         data = "held-out rows" if self.is_held_out else "rows of the common test set"

@@ -319,7 +319,8 @@ class EncodedSnapshots:
     def columns(self, columns: slice) -> EncodedSnapshots:
         narrower = copy.copy(self)
         begin, end, _ = columns.indices(self.shape[2])
-        narrower._columns = slice(self._columns.start + begin, self._columns.start + end)
+        # A copy of self.
+        narrower._columns = slice(self._columns.start + begin, self._columns.start + end)  # noqa: SLF001
         return narrower
 
 

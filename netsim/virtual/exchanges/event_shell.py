@@ -27,7 +27,7 @@ class EventPeer(Peer[C]):
     daemon, a message that names vectors reaches the core only after they are fetched.
     """
 
-    __slots__ = ("_num_requests", "_unanswered", "_waiting", "journal", "trained_at")
+    __slots__ = ("_num_requests", "_waiting", "journal", "trained_at", "unanswered")
 
     protocol: EventPeers[Any]
 
@@ -36,7 +36,7 @@ class EventPeer(Peer[C]):
         self.journal = journal
         self.trained_at = math.inf
         self._waiting: dict[int, Message] = {}  # messages that wait for their vectors, by request id
-        self._unanswered: set[int] = set()  # requests whose transfer has not started
+        self.unanswered: set[int] = set()  # requests whose transfer has not started
         self._num_requests = 0
 
     @property
@@ -67,7 +67,7 @@ class EventPeer(Peer[C]):
         super().stop()
         self.trained_at = math.inf
         self._waiting.clear()
-        self._unanswered.clear()
+        self.unanswered.clear()
 
     def last_journal(self) -> Any:
         """Return the journal as it would be on disk."""
@@ -94,21 +94,21 @@ class EventPeer(Peer[C]):
             return
         self._num_requests += 1
         self._waiting[self._num_requests] = message
-        self._unanswered.add(self._num_requests)
+        self.unanswered.add(self._num_requests)
         wire = self.world.wire
         wire.send(self.index, sender, FileRequest(self._num_requests, vectors))
         patience_s = 2 * wire.latency_s(self.index, sender) + wire.silence_s
         self.world.queue.after(patience_s, self._give_up, sender, self._num_requests)
 
     def _give_up(self, sender: int, request_id: int) -> None:
-        if request_id in self._unanswered:
-            self._fetched(sender, request_id, False)
+        if request_id in self.unanswered:
+            self.fetched(sender, request_id, False)
 
     def receive(self, sender: int, message: Message) -> None:
         if isinstance(message, FileRequest):
             self._answer(sender, message)
         elif isinstance(message, FileRefused):
-            self._fetched(sender, message.request_id, False)
+            self.fetched(sender, message.request_id, False)
         else:
             super().receive(sender, message)
 
@@ -117,17 +117,17 @@ class EventPeer(Peer[C]):
         if not self.holds(version):
             self.world.wire.send(self.index, to, FileRefused(want.request_id, "unknown"))
             return
-        requester._unanswered.discard(want.request_id)  # the transfer starts
+        requester.unanswered.discard(want.request_id)  # the transfer starts
         learning.hold(version)
-        over = partial(requester._fetched, self.index, want.request_id)
+        over = partial(requester.fetched, self.index, want.request_id)
         transfer_model(self.world, version, learning.exchange_bytes, self.index, to, over)
 
-    def _fetched(self, sender: int, request_id: int, is_here: bool) -> None:
+    def fetched(self, sender: int, request_id: int, is_here: bool) -> None:
         if self.index in self.world.frozen:  # waits until the peer thaws
-            again = partial(self._fetched, sender, request_id, is_here)
+            again = partial(self.fetched, sender, request_id, is_here)
             self.world.queue.at(self.world.queue.now, again, owner=self.index)
             return
-        self._unanswered.discard(request_id)
+        self.unanswered.discard(request_id)
         message = self._waiting.pop(request_id, None)
         if message is None or self.core is None:
             return

@@ -24,7 +24,7 @@ from peer.train.task import Data, Task
 
 PIECE_SAMPLES = 32 * EVALUATION_BATCH  # rows x samples in one call; the outputs of 64 units take 8 MiB
 COUNTER = "num_batches_tracked"  # of batch normalisation; it only matters without a momentum, which vmap rejects
-_DROPOUTS = nn.modules.dropout._DropoutNd
+_DROPOUTS = nn.modules.dropout._DropoutNd  # noqa: SLF001  torch has no public base class
 
 Named = dict[str, Tensor]
 

@@ -357,5 +357,6 @@ def is_stacking_faster(stacked: StackedModel, model: nn.Module) -> bool:
     """
     if isinstance(stacked, StackedPerceptron):
         return True
-    has_kernels = any(isinstance(layer, nn.modules.conv._ConvNd | nn.RNNBase) for layer in model.modules())
+    # torch has no public base class of its convolutions.
+    has_kernels = any(isinstance(layer, nn.modules.conv._ConvNd | nn.RNNBase) for layer in model.modules())  # noqa: SLF001
     return stacked.space.width <= MAX_WIDTH and not has_kernels

@@ -112,7 +112,8 @@ def _legacy_result(like: tuple[Any, Any], node: int, reply: RecordDict) -> tuple
 
 def running_driver() -> Any:
     """Return the strategy or server whose loop the main thread runs, or None. Raises `UnsupportedError`."""
-    innermost = sys._current_frames()[threading.main_thread().ident or 0]
+    # Python documents it, and has no other way to another thread's stack.
+    innermost = sys._current_frames()[threading.main_thread().ident or 0]  # noqa: SLF001
     for frame, _ in reversed(list(traceback.walk_stack(innermost))):
         owner = frame.f_locals.get("self")
         if isinstance(owner, DefaultWorkflow):

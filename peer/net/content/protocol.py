@@ -163,8 +163,8 @@ class ContentServer:
         self._store = store
         self._permit = permit
         self._is_guest = is_guest
-        self._pace = pace or TransferDeadlines()
-        self._offload = offload
+        self.pace = pace or TransferDeadlines()
+        self.offload = offload
         self._places = UploadSlots(bounds)
         self._freed = ParkingLot()
         self._fault_log = FaultLog("content_fault")
@@ -177,7 +177,7 @@ class ContentServer:
     async def handle(self, stream: Stream) -> None:
         try:
             reader = MessageReader[FileRequest | ChunkRequest](stream, FileRequest | ChunkRequest)
-            with trio.fail_after(self._pace.stall_s):
+            with trio.fail_after(self.pace.stall_s):
                 want = await reader.receive()
             if isinstance(want, ChunkRequest):
                 raise FramingError("unexpected_message", "a request for chunks before one for a file")
@@ -213,7 +213,7 @@ class ContentServer:
         """Wait in the queue and send the client its position. Returns False after `MAX_QUEUED_S`."""
         latest = trio.current_time() + MAX_QUEUED_S
         while (place := self._places.num_before(upload)) and trio.current_time() < latest:
-            with trio.fail_after(self._pace.stall_s):
+            with trio.fail_after(self.pace.stall_s):
                 await send_message(stream, Queued(want.request_id, place))
             with trio.move_on_after(QUEUED_EVERY_S):
                 while self._places.num_before(upload):
@@ -221,7 +221,7 @@ class ContentServer:
         return not place
 
     async def _refuse(self, stream: Stream, want: FileRequest, reason: str) -> None:
-        with trio.fail_after(self._pace.stall_s):
+        with trio.fail_after(self.pace.stall_s):
             await send_message(stream, FileRefused(want.request_id, reason))
         await stream.aclose()
 
@@ -229,7 +229,7 @@ class ContentServer:
         self, stream: Stream, reader: MessageReader[FileRequest | ChunkRequest], want: FileRequest
     ) -> None:
         try:
-            block, held = await self._offload(self._open, want.sha256)
+            block, held = await self.offload(self._open, want.sha256)
         except StoreError:  # missing, evicted since the call of `permit`, or damaged
             await self._refuse(stream, want, "unknown")
             return
@@ -263,8 +263,8 @@ class _Upload:
         self._stream = stream
         self._reader = reader
         self._held = held
-        self._pace = server._pace
-        self._offload = server._offload
+        self._pace = server.pace
+        self._offload = server.offload
         self._uplink = server.uplink
         self._num_allowed = 2 * len(held.root.chunks) + SPARE_CHUNKS
 

@@ -124,7 +124,7 @@ class PunchedConnection(TcpConnection):
     @classmethod
     def accepted(cls, raw: TcpConnection, part: PunchRole) -> PunchedConnection:
         """Wrap a connection that our listener accepted before we sent our SYN."""
-        return cls(raw._stream, is_initiator=part is PunchRole.CLIENT)
+        return cls(raw._stream, is_initiator=part is PunchRole.CLIENT)  # noqa: SLF001  a field of the base class
 
     async def close(self) -> None:
         """Close when the remote has acknowledged all data, or after `DRAIN_S`."""

@@ -409,7 +409,7 @@ class Connection(SwarmConn):
 
     def _wrap(self, muxed_stream: IMuxedStream) -> NetStream:
         stream = NetStream(muxed_stream, self, None)
-        stream._state = StreamState.OPEN  # the async setter only adds a lock, which no other task can have yet
+        stream._state = StreamState.OPEN  # noqa: SLF001  the setter is async, only for a lock that is still free
         self.streams.add(stream)
         return stream
 

@@ -88,8 +88,8 @@ class Session(AioquicConnection):
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
-        self.tls._request_client_certificate = not self._is_client
-        self.tls._signature_algorithms = list(SIGNATURES)
+        self.tls._request_client_certificate = not self._is_client  # noqa: SLF001  aioquic has no such option
+        self.tls._signature_algorithms = list(SIGNATURES)  # noqa: SLF001  aioquic has no such option
         self._handshake_deadline = None
 
     # Private state of aioquic
@@ -97,8 +97,8 @@ class Session(AioquicConnection):
     @property
     def certificates(self) -> list[x509.Certificate]:
         """The remote's certificate chain."""
-        first = self.tls._peer_certificate
-        return [] if first is None else [first, *self.tls._peer_certificate_chain]
+        first = self.tls._peer_certificate  # noqa: SLF001  aioquic has no getter
+        return [] if first is None else [first, *self.tls._peer_certificate_chain]  # noqa: SLF001  as above
 
     @property
     def has_answered(self) -> bool:
@@ -113,7 +113,7 @@ class Session(AioquicConnection):
     @property
     def rtt_s(self) -> float:
         """The smoothed round trip, 0 before the first measurement."""
-        return float(self._loss._rtt_smoothed)
+        return float(self._loss._rtt_smoothed)  # noqa: SLF001  aioquic has no getter
 
     @property
     def end(self) -> ConnectionEnd | None:
@@ -155,7 +155,8 @@ class Session(AioquicConnection):
 
     def unacknowledged(self, stream_id: int) -> int:
         stream = self._streams.get(stream_id)
-        return stream.sender._buffer_stop - stream.sender._buffer_start if stream is not None else 0
+        # aioquic has no getter for the size of its send buffer.
+        return stream.sender._buffer_stop - stream.sender._buffer_start if stream is not None else 0  # noqa: SLF001
 
     def received(self, stream_id: int) -> int:
         """Return the highest offset that the remote has sent to, 0 for a stream that is gone."""
@@ -167,7 +168,8 @@ class Session(AioquicConnection):
         stream = self._streams.get(stream_id)
         if stream is None:
             return
-        if not stream.receiver.is_finished and stream.receiver._stop_error_code is None:
+        # aioquic does not show whether it has requested the stop already.
+        if not stream.receiver.is_finished and stream.receiver._stop_error_code is None:  # noqa: SLF001
             stream.receiver.stop(QuicErrorCode.NO_ERROR)
         if is_reset:
             stream.sender.reset(error_code=QuicErrorCode.NO_ERROR)

@@ -60,8 +60,8 @@ def load_pretrained(kind: str, config: Any, classes: Sequence[str] = ()) -> nn.M
         model.base_model.requires_grad_(requires_grad=False)
     if config.train == "all" and getattr(config, "batch_norm", "") == "frozen":
         for layer in model.modules():
-            if isinstance(layer, nn.modules.batchnorm._BatchNorm):  # without trained weights, its statistics stay too
-                layer.requires_grad_(requires_grad=False)
+            if isinstance(layer, nn.modules.batchnorm._BatchNorm):  # noqa: SLF001  torch has no public base class
+                layer.requires_grad_(requires_grad=False)  # without trained weights, its statistics stay too
     return _with_adapters(model, kind, config.rank, config.revision) if config.train == "lora" else model
 
 

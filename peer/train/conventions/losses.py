@@ -137,7 +137,7 @@ class LossGraph:
         found = {
             label: classes
             for label in (known if len(known) > 1 else labels)
-            if (classes := frozenset(LossGraph(*self._call, label)._single_classes(num_classes)))
+            if (classes := frozenset(LossGraph(*self._call, label).single_classes(num_classes)))
         }
         if not found:
             return self._by_order(labels_N, num_classes)
@@ -147,7 +147,7 @@ class LossGraph:
             return ""
         return "from 1" if all(label - 1 in classes for label, classes in found.items()) else "other"
 
-    def _single_classes(self, num_classes: int) -> Iterator[int]:
+    def single_classes(self, num_classes: int) -> Iterator[int]:
         """Yield the class of each operation that compares all its samples with the same one."""
         for use in self._uses:
             target = use.target if use.name in CLASSIFYING and use.signs == {1} else None

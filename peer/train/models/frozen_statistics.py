@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.batchnorm import _NormBase  # other libraries' layers derive from no public class
 from torch.utils.hooks import RemovableHandle
 
 STATISTICS = ("running_mean", "running_var")  # the buffers of a norm layer

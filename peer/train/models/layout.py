@@ -53,8 +53,9 @@ def unwrapped(layer: nn.Module) -> nn.Module:
     """Return a module tree without wrappers that shares all tensors with `layer`. `layer` is not changed."""
     if (inner := inner_of(layer)) is not None:
         return unwrapped(inner)
-    children = {name: child if child is None else unwrapped(child) for name, child in layer._modules.items()}
-    if all(child is layer._modules[name] for name, child in children.items()):
+    # `named_children` would leave out a layer that has two names.
+    children = {name: child if child is None else unwrapped(child) for name, child in layer._modules.items()}  # noqa: SLF001
+    if all(child is layer._modules[name] for name, child in children.items()):  # noqa: SLF001  as above
         return layer
     view = object.__new__(type(layer))
     vars(view).update(vars(layer), _modules=children)

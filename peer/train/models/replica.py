@@ -1,5 +1,7 @@
 """Builds a copy of a model's module tree, in which some tensors are replaced. Imports torch."""
 
+# ruff: noqa: SLF001  torch's public methods skip empty and tied entries, and run the hooks of registration
+
 from __future__ import annotations
 
 from collections.abc import Mapping

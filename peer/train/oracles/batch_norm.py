@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase  # other libraries' layers derive from no public class
 from torch.utils.data import Subset
 
 from aggregation.param_space import ParamSpace

@@ -180,7 +180,7 @@ class Learner:
     def norm(self) -> float:
         """The norm of the model's parameters, cached until they change. With pieces, it is measured once a cycle."""
         x = self.state.store["x"]
-        version = self.cycle if self.turns.has_pieces else x._version
+        version = self.cycle if self.turns.has_pieces else x._version  # noqa: SLF001  torch's only count of writes
         if self._cached_norm is None or self._cached_norm.of() is not x or self._cached_norm.version != version:
             self._cached_norm = _Norm(weakref.ref(x), version, norm(self.x, self.judged.parameters))
         return self._cached_norm.value

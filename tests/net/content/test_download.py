@@ -46,7 +46,7 @@ async def test_threads_do_the_same_work(make_stage, tmp_path):
     asker, giver = (await make_stage(2)).parties
     stored = giver.add(DATA)
     for party in (asker, giver):
-        party.fetcher._offload = party.server._offload = trio.to_thread.run_sync
+        party.fetcher._offload = party.server.offload = trio.to_thread.run_sync
     with trio.fail_after(20):
         assert await asker.get(stored.digest, giver) == DATA
 

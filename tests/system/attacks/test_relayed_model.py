@@ -16,7 +16,7 @@ async def test_a_model_goes_through_a_relay(start, nursery, tmp_path):
     """Links, and everything that rests on them, need not know how their bytes travel."""
     relay = await start(relays=RelayLimits(bytes_per_s=0))
     one, other = Peer(tmp_path, Limits()), Peer(tmp_path, Limits())
-    one.fetcher._pace = other.server._pace = TransferDeadlines()  # that of real peers: this is no attack
+    one.fetcher._pace = other.server.pace = TransferDeadlines()  # that of real peers: this is no attack
     for peer in (one, other):
         await nursery.start(peer.run)
     await reserve(other.transport, relay)

@@ -146,7 +146,7 @@ class _Messages:
 
     def columns(self, columns: slice) -> _Messages:
         narrower = copy.copy(self)
-        narrower._columns = self._within(columns)
+        narrower._columns = self._within(columns)  # noqa: SLF001  a copy of self
         return narrower
 
     def _within(self, columns: slice) -> slice:
@@ -247,9 +247,11 @@ class ChangeFormat(SnapshotFormat):
         base_1D = deltas.base_of(learner.state.store) if learner.method.features.changes else None
         if base_1D is None:
             return b""
-        if name is None or name.of() is not base_1D or (name.version, name.span) != (base_1D._version, piece.span):
+        # torch has no other count of the writes to a tensor.
+        if name is None or name.of() is not base_1D or (name.version, name.span) != (base_1D._version, piece.span):  # noqa: SLF001
             value = deltas.base_name(base_1D[0, piece.span], piece.space)
-            name = self._name = _Name(weakref.ref(base_1D), base_1D._version, piece.span, value)
+            # As above.
+            name = self._name = _Name(weakref.ref(base_1D), base_1D._version, piece.span, value)  # noqa: SLF001
         return name.value
 
     def message(self, st: Store, packed: Callable[[], Tensor]) -> Tensor:  # noqa: ARG002  `written` adds the squares

@@ -250,7 +250,7 @@ async def test_relays_are_not_chained(start):
     await reserve(second, relay)
     await hidden.dial(circuit(relay, second))
     hidden.reservations.set_candidates([f"/ip4/127.0.0.1/tcp/1/p2p/{second.peer_id}"])
-    stream = await hidden._open_stream(second.peer_id, "/libp2p/circuit/relay/0.2.0/hop", hidden.traffic)
+    stream = await hidden.open_counted_stream(second.peer_id, "/libp2p/circuit/relay/0.2.0/hop", hidden.traffic)
     await stream.send_all(b"\x02\x08\x00")
     assert await stream.receive_some(100) == bytes.fromhex("05 0802 28ca01")  # STATUS, PERMISSION_DENIED = 202
     assert second.hop.num_reservations == 0
