@@ -283,6 +283,7 @@ class Daemon:
         self.reporting = self._make_reporting(executor)
         self._history = MetricsHistory(
             folder / HISTORY_FILE,
+            self.reporting.figures,
             self.reporting.status,
             self.members,
             self._findings,
@@ -563,6 +564,7 @@ class Daemon:
         self.reporting.note_round()
         self._alone.note_round()
         self._history.note_round()
+        self.versions.note_round()
 
     def _on_duplicate_key(self) -> None:
         """Stop, because another device used our key first, and both would sign conflicting entries."""

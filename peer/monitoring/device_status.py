@@ -34,7 +34,7 @@ from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import LearningProgress
 from peer.monitoring.gradient_notices import note_gradients
-from peer.monitoring.metrics_history import LOOK_S
+from peer.monitoring.metrics_history import LOOK_S, Figures
 from peer.monitoring.notice_texts import note_labels, notices_of_data, why_labels_are_unchecked
 from peer.monitoring.outlier_notices import note_outliers
 from peer.monitoring.transfer_notice import TransferNotice
@@ -238,8 +238,7 @@ class StatusReporter:
     @property
     def _features(self) -> Features:
         """The features in effect, as the trainer has last reported them."""
-        progress = self._learning.progress if self._learning is not None else self._relay
-        reported = progress.trained or progress.opened
+        reported = self._progress.trained or self._progress.opened
         return (reported and reported.features) or features_of(self._swarm)
 
     @property
@@ -301,7 +300,7 @@ class StatusReporter:
     @property
     def metric(self) -> str:
         """The name of the task's metric."""
-        return (self._learning.progress if self._learning is not None else self._relay).metric
+        return self._progress.metric
 
     def _name(self, peer: PeerId) -> str:
         """Return the name that a member gives itself, or the end of its peer id."""
@@ -309,14 +308,47 @@ class StatusReporter:
         text = None if state is None else state.documents.entries(public_key_of(peer)).get(("member", "name"))
         return short_id(peer) if text is None else str(read("member", "name", text))
 
+    @property
+    def _progress(self) -> LearningProgress:
+        return self._learning.progress if self._learning is not None else self._relay
+
+    @property
+    def _held_back(self) -> Waiting:
+        return self._pauses.wait if self._pauses is not None and self._progress.state != "stopping" else Waiting()
+
+    @property
+    def _saved_round(self) -> int | None:
+        saved = self._progress.saved_round
+        return None if saved is None else saved // self._gossip_steps
+
+    def figures(self) -> Figures:
+        """Return the part of the status that describes the training."""
+        progress = self._progress
+        opened, trained = progress.opened, progress.trained
+        return Figures(
+            state="waiting" if self._held_back else progress.state,
+            round=(self._learning.round if self._learning is not None else 0) or self._saved_round or 0,
+            metric=progress.metric,
+            accuracy_local=trained.accuracy if trained is not None else None,
+            accuracy_mixed=self._accuracy_mixed(progress),
+            has_common_test=opened is None or opened.has_common_test,
+            common=None if self._common.num_apart or self.is_apart else self._common.newest,
+            loss=trained.loss if trained is not None else None,
+            learning_rate=trained.learning_rate if trained is not None else None,
+            disagreement=progress.mixed.disagreement if progress.mixed is not None else None,
+            samples=opened.data.samples if opened is not None and opened.data is not None else None,
+            num_members=len(self._node.membership.members()),
+            bytes_in=self._transport.traffic.bytes_in,
+            bytes_out=self._transport.traffic.bytes_out,
+            trainer_pid=self._executor.pid if isinstance(self._executor, ProcessExecutor) else None,
+        )
+
     def status(self) -> Status:
         now = trio.current_time()
-        node = self._node
-        progress = self._learning.progress if self._learning is not None else self._relay
-        held_back = self._pauses.wait if self._pauses is not None and progress.state != "stopping" else Waiting()
+        node, progress, figures = self._node, self._progress, self.figures()
+        held_back = self._held_back
         wait = held_back or progress.wait
         neighbours = self._neighbours(now, progress)
-        saved_round = progress.saved_round // self._gossip_steps if progress.saved_round is not None else None
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
         site_gain = None if self._site_gain is None else self._site_gain.newest
         members_apart = max(self._common.num_apart, self.is_apart)
@@ -328,22 +360,22 @@ class StatusReporter:
             agent=AGENT,
             pid=os.getpid(),
             uptime_s=now - self._started,
-            state="waiting" if held_back else progress.state,
+            state=figures.state,
             waiting_for=wait.sentence,
             wait_reason=wait.reason.value,
             wait_detail=wait.detail,
             held_back=bool(held_back),
             not_judged=self._pauses.unknown if self._pauses is not None else (),
-            round=(self._learning.round if self._learning is not None else 0) or saved_round or 0,
+            round=figures.round,
             total_rounds=self._swarm.rounds.total,
-            metric=progress.metric,
-            accuracy_local=progress.trained.accuracy if progress.trained is not None else None,
-            accuracy_mixed=self._accuracy_mixed(progress),
+            metric=figures.metric,
+            accuracy_local=figures.accuracy_local,
+            accuracy_mixed=figures.accuracy_mixed,
             is_mixed=self._num_mixed > 0 or (progress.mixed is not None and progress.mixed.num_mixed > 0),
             accuracy_own=progress.own_accuracy.value if progress.own_accuracy is not None else None,
             ranked=progress.own_accuracy.ranked if progress.own_accuracy is not None else None,
-            has_common_test=progress.opened is None or progress.opened.has_common_test,
-            common=None if members_apart else self._common.newest,
+            has_common_test=figures.has_common_test,
+            common=figures.common,
             gain=None if members_apart else self._common.gain or site_gain,
             members_apart=int(members_apart),
             sites_count=how_sites_count(self._swarm),
@@ -353,22 +385,22 @@ class StatusReporter:
             rounds_without_mix=self._rounds_without_mix,
             round_time=progress.round_time,
             why_not_common=self._common.disclosure.why_hidden,
-            loss=progress.trained.loss if progress.trained is not None else None,
-            learning_rate=progress.trained.learning_rate if progress.trained is not None else None,
+            loss=figures.loss,
+            learning_rate=figures.learning_rate,
             data=progress.opened.data if progress.opened is not None else None,
-            disagreement=progress.mixed.disagreement if progress.mixed is not None else None,
+            disagreement=figures.disagreement,
             num_neighbours_linked=sum(row.linked for row in neighbours),
             num_neighbours=len(neighbours),
             num_links=len(node.links.peers()),
-            num_members=len(node.membership.members()),
+            num_members=figures.num_members,
             neighbours=neighbours,
-            bytes_in=self._transport.traffic.bytes_in,
-            bytes_out=self._transport.traffic.bytes_out,
+            bytes_in=figures.bytes_in,
+            bytes_out=figures.bytes_out,
             mixed_age_mean_s=sum(mixed_ages) / len(mixed_ages) if mixed_ages else None,
             mixed_age_max_s=max(mixed_ages, default=None),
             trainer=self._trainer(progress),
             saved=SavedStatus(
-                round=saved_round,
+                round=self._saved_round,
                 age_s=now - progress.saved_at if progress.saved_at is not None else None,
                 error=progress.save_error,
             ),

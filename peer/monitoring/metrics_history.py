@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -14,7 +15,7 @@ import trio
 from peer.evaluation.metrics import ACCURACY
 from peer.learning.held_out import HeldOutMetric
 from peer.net.transport import Offload
-from peer.status.device import Finding, Status
+from peer.status.device import CommonStatus, Finding, State, Status
 from peer.status.history import Point, RoundHistory, finite
 from peer.status.members import PeerList
 from peer.status.picture import SwarmGraph
@@ -22,17 +23,41 @@ from peer.status.view import View, view_of
 from peer.store.daily_totals import DailyCounter, counts_of
 
 LOOK_S = 2.0
-ROUND_S = 0.1  # the least time between two points, because each needs a status
+ROUND_S = 0.1  # the least time between two points
 MEMBERS_S = 60.0  # members publish their metrics at most this often
 WRITE_S = 900.0
 
 
+class Figures(NamedTuple):
+    """The cheap fields of `Status` that the history records."""
+
+    state: State
+    round: int
+    metric: str
+    accuracy_local: float | None
+    accuracy_mixed: float | None
+    has_common_test: bool
+    common: CommonStatus | None
+    loss: float | None
+    learning_rate: float | None
+    disagreement: float | None
+    samples: int | None
+    num_members: int
+    bytes_in: int
+    bytes_out: int
+    trainer_pid: int | None
+
+
 class MetricsHistory:
-    """Samples `status`, `members` and `common` every few seconds. `findings` returns the problems in a status."""
+    """Samples `figures`, `members` and `common` every few seconds.
+
+    Only `view` needs the whole `status`, and its problems, which `findings` returns.
+    """
 
     def __init__(
         self,
         path: Path,
+        figures: Callable[[], Figures],
         status: Callable[[], Status],
         members: Callable[[], PeerList],
         findings: Callable[[Status], Sequence[Finding]],
@@ -41,6 +66,7 @@ class MetricsHistory:
     ) -> None:
         self._common, self._graph = common, graph
         self.history = RoundHistory(path)
+        self._figures = figures
         self._status, self._members, self._findings = status, members, findings
         self._count = DailyCounter(self.history.day, {os.getpid(): counts_of(os.getpid())})
         self._day = self.history.day
@@ -62,34 +88,34 @@ class MetricsHistory:
 
     def look(self) -> None:
         """Take one sample."""
-        status, now = self._status(), trio.current_time()
-        pids = [os.getpid(), *([status.trainer.pid] if status.trainer.pid else [])]
+        figures, now = self._figures(), trio.current_time()
+        pids = [os.getpid(), *([figures.trainer_pid] if figures.trainer_pid else [])]
         counts = [(pid, counts_of(pid)) for pid in pids]
-        self._day = self._count.add(time.time(), status.bytes_in, status.bytes_out, counts)
+        self._day = self._count.add(time.time(), figures.bytes_in, figures.bytes_out, counts)
         if now - self._asked_at >= MEMBERS_S:
             self._asked_at = now
             values = (row.accuracy for row in self._members().peers if row.state == "alive")
-            self._others = tuple(value for value in values if value is not None and _is_possible(status.metric, value))
-        if status.state in ("starting", "stopping"):
+            self._others = tuple(value for value in values if value is not None and _is_possible(figures.metric, value))
+        if figures.state in ("starting", "stopping"):
             return
-        self._common.look(status.round)
-        self._add(status)
+        self._common.look(figures.round)
+        self._add(figures)
 
     def note_round(self) -> None:
         """Add the point of the round that has just ended."""
         if trio.current_time() - self._added_at >= ROUND_S:
             self._added_at = trio.current_time()
-            self._add(self._status())
+            self._add(self._figures())
 
-    def _add(self, status: Status) -> None:
-        own = finite(status.accuracy_mixed)
-        all_ = (own, *self._others) if own is not None and self._others and status.has_common_test else ()
+    def _add(self, figures: Figures) -> None:
+        own = finite(figures.accuracy_mixed)
+        all_ = (own, *self._others) if own is not None and self._others and figures.has_common_test else ()
         mean = sum(all_) / len(all_) if all_ else None
-        if not status.has_common_test and status.common is not None:
-            mean = finite(status.common.value)
+        if not figures.has_common_test and figures.common is not None:
+            mean = finite(figures.common.value)
         points = self.history.points
-        # A point keeps the figures of its local steps, because the status may already have those of the next round.
-        point = points[-1] if points and points[-1].round == status.round else _of_local_steps(status)
+        # A point keeps the figures of its local steps, because the newest ones may be those of the next round.
+        point = points[-1] if points and points[-1].round == figures.round else _of_local_steps(figures)
         self.history.add(
             msgspec.structs.replace(
                 point,
@@ -107,19 +133,19 @@ class MetricsHistory:
         return view_of(status, members, findings, self._day, self.history.points, time.time(), self._graph())
 
 
-def _of_local_steps(status: Status) -> Point:
+def _of_local_steps(figures: Figures) -> Point:
     def digits(value: float | None) -> float | None:
         return None if finite(value) is None else float(f"{value:.4g}")
 
     return Point(
         at_s=0,
-        round=status.round,
-        accuracy_local=_short(finite(status.accuracy_local)),
-        loss=digits(status.loss),
-        learning_rate=digits(status.learning_rate),
-        disagreement=digits(status.disagreement),
-        samples=None if status.data is None else status.data.samples,
-        members=status.num_members,
+        round=figures.round,
+        accuracy_local=_short(finite(figures.accuracy_local)),
+        loss=digits(figures.loss),
+        learning_rate=digits(figures.learning_rate),
+        disagreement=digits(figures.disagreement),
+        samples=figures.samples,
+        members=figures.num_members,
     )
 
 

@@ -66,7 +66,7 @@ LATE_EVALUATION = "evaluation/late"  # of the current version
 WHOLE, OPEN_CHOICE = "whole", "open-choice"
 SPARE_BYTES = 256  # that evaluations leave free, because the vote grows after them
 LOOK_S = 1.0  # a survey is repeated after this time, because time limits pass without an event
-PAUSE_S = 0.05  # between two surveys, so that a burst of changes stays cheap
+PAUSE_S = 0.05  # between two calls of the waiting steps, so that a burst of changes stays cheap
 
 
 def settings_stamp(swarm: SwarmFile) -> bytes:
@@ -103,6 +103,7 @@ class PostBoard:
         self._read: dict[PublicKey, tuple[Entries, PeerId, MemberPosts]] = {}
         self._of_settings: tuple[SwarmFile, bytes, bytes, SiteRule | None, Features] | None = None
         self._surveyed: tuple[object, Survey] | None = None
+        self._has_news = trio.Event()  # for `wake_steps`
         self._changed = trio.Event()
 
     @property
@@ -126,14 +127,22 @@ class PostBoard:
             await self._state.changed.wait()
             self.note_change()
 
+    async def wake_steps(self) -> None:
+        """Wake all waiting steps together after a change, and at least every `LOOK_S`, until cancelled."""
+        while True:
+            with trio.move_on_after(LOOK_S):
+                await self._has_news.wait()
+            self._changed.set()
+            self._has_news, self._changed = trio.Event(), trio.Event()
+            await trio.sleep(PAUSE_S)
+
     def note_change(self) -> None:
-        """Wake all waiting steps, because one of them may have work."""
-        self._changed.set()
-        self._changed = trio.Event()
+        """Let all waiting steps run soon, because one of them may have work."""
+        self._has_news.set()
 
     async def changed(self) -> None:
         """Return when the survey or the local state may have changed."""
-        await _wait_for(self._changed)
+        await self._changed.wait()
 
     def watcher(self) -> Callable[[], Awaitable[None]]:
         """Return a `changed` for one repeated step. It also notices the changes that came while that step ran."""
@@ -141,7 +150,7 @@ class PostBoard:
 
         async def changed() -> None:
             nonlocal unseen
-            await _wait_for(unseen)
+            await unseen.wait()
             unseen = self._changed
 
         return changed
@@ -243,12 +252,6 @@ def fits(evaluation: SignedEvaluation, room_bytes: int) -> bool:
     """Return whether members accept this post, and it takes at most `room_bytes` of a document."""
     text = _packed(evaluation)
     return len(text.strip('"')) <= MAX_PACKED_LENGTH and document_bytes({_key(PARENT_EVALUATION): text}) <= room_bytes
-
-
-async def _wait_for(change: trio.Event) -> None:
-    await trio.sleep(PAUSE_S)
-    with trio.move_on_after(LOOK_S):
-        await change.wait()
 
 
 def _key(name: str) -> tuple[str, str]:

@@ -109,14 +109,15 @@ class VersionService:
         """Follow the log and keep its models, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._board.follow_posts)
-            if self._settings.genesis.task.name != SCRIPT_TASK:
+            nursery.start_soon(self._board.wake_steps)
+            if self._settings.genesis.task.name == SCRIPT_TASK:
+                nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
+                for compare in (self._position.compare_trained, self._position.name_outages, self._compare_buffers):
+                    nursery.start_soon(self._retries.repeat, compare, self._board.changed, PUBLISHING)
+            else:
                 await self._until_on()
             nursery.start_soon(self._run.watch_failures)
             nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._position.compare_trained, self._board.changed, PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._position.name_outages, self._board.changed, PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._compare_buffers, self._board.changed, PUBLISHING)
             await self._until_on()
             for step in (
                 self._vote,
@@ -150,6 +151,11 @@ class VersionService:
             await self._training.run()
         finally:
             self._training = None
+
+    def note_round(self) -> None:
+        """Note that a gossip step has ended."""
+        if self._training is not None:
+            self._training.note_round()
 
     def _next_version(self, survey: Survey) -> LogEntry | None:
         return self._training.merge.entry(survey) if self._training else None

@@ -25,7 +25,7 @@ from peer.core.sources import Source
 from peer.core.versions.choice import is_outweighed
 from peer.core.versions.log import Version
 from peer.errors import ConfigError, StoreError
-from peer.learning.protocols.rounds import lacking_sites
+from peer.learning.protocols.rounds import RoundLearning, lacking_sites
 from peer.learning.shell import LearningLoop
 from peer.quoting import escape_unprintable
 from peer.status.waiting import Wait
@@ -44,7 +44,7 @@ from peer.versions.site import SiteReporter
 from peer.versions.start import CommonStart
 from peer.versions.whole import WholeKeeper
 
-ROUND_LOOK_S = 0.1
+ROUND_LOOK_S = 0.1  # the least time between two looks for a new round
 CATCH_UP_S = 30.0  # the longest wait for missed entries before the first round
 
 log = structlog.get_logger()
@@ -77,6 +77,7 @@ class VersionedTraining:
         self._until_done = retries.until_done
         self._watching = trio.Lock()
         self._watched_round = -1
+        self._round_ended = trio.Event()
 
     @property
     def is_checking(self) -> bool:
@@ -112,7 +113,8 @@ class VersionedTraining:
                 await supervisor.aclose()  # otherwise the loop does that
                 raise
             self._site.training_era = self._board.log.era
-            nursery.start_soon(self._repeat, self._watch_rounds, partial(trio.sleep, ROUND_LOOK_S))
+            nursery.start_soon(self._repeat, self._watch_rounds, self._next_round)
+            nursery.start_soon(self._repeat, self._watch_rounds, self._board.watcher())  # for a new period
             nursery.start_soon(self._end_at_version, nursery.cancel_scope)
             if self._swarm.task.name == SCRIPT_TASK and not traits_of(self._swarm.protocol.name).mixes_in_rounds:
                 supervisor.script_awaits_version = True
@@ -302,6 +304,17 @@ class VersionedTraining:
         progress.note_mixed(mixed)
         self._note_round(mixed.round)
         await self._learning.forget_exchanges()
+
+    def note_round(self) -> None:
+        """Note that a gossip step has ended."""
+        self._round_ended.set()
+
+    async def _next_round(self) -> None:
+        """Return when a round may have ended. Only a loop of common rounds reports that."""
+        await trio.sleep(ROUND_LOOK_S)
+        if isinstance(self._learning, RoundLearning):
+            await self._round_ended.wait()
+            self._round_ended = trio.Event()
 
     async def _watch_rounds(self) -> None:
         async with self._watching:

@@ -17,7 +17,7 @@ import trio
 from peer.cli import curves
 from peer.cli.main import exit_code_of
 from peer.control.client import NoDaemonError
-from peer.monitoring.metrics_history import MetricsHistory
+from peer.monitoring.metrics_history import Figures, MetricsHistory
 from peer.monitoring.trackers import CurveRow, Tracker
 from peer.status.device import DataStatus, Status
 from peer.status.history import Point, Points, Since
@@ -142,13 +142,18 @@ def test_a_figure_that_changes_after_the_last_round_is_sent_again():
     assert [row.values for row in tracker.rows] == [{"loss": 1.0, "accuracy": 0.5}, {"accuracy": 0.9}]
 
 
+def no_status():
+    pytest.fail("a point needs no whole status")
+
+
 async def test_a_point_keeps_the_loss_of_its_round(tmp_path, autojump_clock):
-    status, common = STATUS, SimpleNamespace(look=lambda _: None)
-    history = MetricsHistory(tmp_path / "history", lambda: status, lambda: SimpleNamespace(peers=()), list, common)
+    figures = Figures("training", 0, "accuracy", 0.5, 0.5, True, None, None, 1e-7, None, 100, 1, 0, 0, None)
+    common, members = SimpleNamespace(look=lambda _: None), SimpleNamespace(peers=())
+    history = MetricsHistory(tmp_path / "history", lambda: figures, no_status, lambda: members, list, common)
     for round in (1, 2):
-        status = msgspec.structs.replace(status, round=round, loss=1 / round, learning_rate=1e-7)
+        figures = figures._replace(round=round, loss=1 / round)
         history.note_round()
-        status = msgspec.structs.replace(status, loss=float("nan"))  # of the next local steps
+        figures = figures._replace(loss=float("nan"))  # of the next local steps
         await trio.sleep(1.0)
         history.look()
     found = [(point.round, point.loss, point.learning_rate) for point in history.history.points]
