@@ -55,7 +55,14 @@ TURN_ON = "murmuration swarm set rounds.versions true"
 class VersionService:
     """The versions of one device. The constructor raises as `read_ledger` does."""
 
-    def __init__(self, device: DeviceParts, state: SharedState, admission: AdmissionService) -> None:
+    def __init__(
+        self,
+        device: DeviceParts,
+        state: SharedState,
+        admission: AdmissionService,
+        training_class: type[VersionedTraining],
+    ) -> None:
+        self._training_class = training_class
         self._settings = admission.settings
         self._files = VersionFiles(device.node, device.identity, device.peer.store.folder)
         self._log = self._files.ledger.log(PeerId(self._settings.genesis.membership.founder))
@@ -63,7 +70,6 @@ class VersionService:
         self._voter = LogVoter(self._board, self._files, self._next_version)
         self._provisionals = ProvisionalVersions(self._board, self._files, self._next_version)
         review = VersionReview(self._board, self._files)
-        is_attacker = device.peer.attack.attack is not None
         self._parts = MemberParts(
             device.identity,
             device.node,
@@ -73,7 +79,6 @@ class VersionService:
             review,
             device.looks_broken,
             device.node.has_sent_invalid_model,
-            is_attacker,
         )
         self._notices = device.notices
         self._retries = Retries(device.notices, device.rng)
@@ -104,14 +109,15 @@ class VersionService:
         """Follow the log and keep its models, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._board.follow_posts)
-            if self._settings.genesis.task.name != SCRIPT_TASK:
+            nursery.start_soon(self._board.wake_steps)
+            if self._settings.genesis.task.name == SCRIPT_TASK:
+                nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
+                for compare in (self._position.compare_trained, self._position.name_outages, self._compare_buffers):
+                    nursery.start_soon(self._retries.repeat, compare, self._board.changed, PUBLISHING)
+            else:
                 await self._until_on()
             nursery.start_soon(self._run.watch_failures)
             nursery.start_soon(self._retries.repeat, self._run.publish, self._run.outdated, PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._position.compare_trained, self._board.changed, PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._position.name_outages, self._board.changed, PUBLISHING)
-            nursery.start_soon(self._retries.repeat, self._compare_buffers, self._board.changed, PUBLISHING)
             await self._until_on()
             for step in (
                 self._vote,
@@ -140,11 +146,16 @@ class VersionService:
         if not swarm.rounds.versions:
             await learning.run()
             return
-        self._training = VersionedTraining(self._parts, learning, swarm, self._retries)
+        self._training = self._training_class(self._parts, learning, swarm, self._retries)
         try:
             await self._training.run()
         finally:
             self._training = None
+
+    def note_round(self) -> None:
+        """Note that a gossip step has ended."""
+        if self._training is not None:
+            self._training.note_round()
 
     def _next_version(self, survey: Survey) -> LogEntry | None:
         return self._training.merge.entry(survey) if self._training else None
