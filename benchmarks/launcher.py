@@ -17,11 +17,12 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from netsim.local_swarm import LocalDaemon, SwarmError, die_with_parent
+from netsim.local_swarm import LocalDaemon, SwarmError
 from peer.config.net_settings import DiscoverySettings, NetSettings, ReachSettings
 from peer.config.reading import read_peer_file
 from peer.config.template import peer_toml
 from peer.identity import Identity
+from peer.system.platforms import die_with_parent
 
 MURMURATION = (sys.executable, "-P", "-m", "peer.cli.main")
 LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")

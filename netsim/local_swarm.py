@@ -7,7 +7,6 @@ are in separate sessions, so Ctrl-C in the terminal reaches only their parent. T
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import signal
 import socket
@@ -41,19 +40,11 @@ from peer.core.messages import Grant
 from peer.errors import MurmurationError
 from peer.identity import Identity
 from peer.status.device import Status
-from peer.system.platforms import stop_signals
+from peer.system.platforms import die_with_parent, stop_signals
 from topology.registry import ComponentSpec
 
-_PR_SET_PDEATHSIG = 1  # linux/prctl.h
-_LIBC = ctypes.CDLL(None)
 START_S = 300.0
 ON_LOOPBACK = PeerFile(net=NetSettings(profile="local"))
-
-
-def die_with_parent() -> None:
-    """Have the kernel kill this process when its parent ends for any reason. Only on Linux."""
-    if sys.platform == "linux":
-        _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 class Killable(Protocol):

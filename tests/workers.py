@@ -19,7 +19,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from netsim.experiments.cores import usable_cores
-from netsim.local_swarm import die_with_parent
+from peer.system.platforms import die_with_parent
 
 FORK = get_context("fork")
 CLEAN_UP_S = 60.0

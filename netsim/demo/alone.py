@@ -17,12 +17,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from netsim.local_swarm import die_with_parent
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import SwarmFile
 from peer.evaluation.metrics import AUC
 from peer.identity import Identity
+from peer.system.platforms import die_with_parent
 from peer.train.client.version_requests import CompareWithAlone
 from peer.train.task import public_task, task_traits
 

@@ -60,7 +60,7 @@ def local_workers(count: int, *, is_command: bool = True) -> Iterator[Executor]:
 
     Only a command imports torch for its workers. In a user's program, that torch would keep its single thread.
     """
-    from netsim.local_swarm import die_with_parent
+    from peer.system.platforms import die_with_parent
 
     with _one_thread():  # the runs are parallel already
         forks = "torch" not in sys.modules and _has_one_thread()

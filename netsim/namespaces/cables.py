@@ -208,7 +208,7 @@ class CableProcess:
 
     def __enter__(self) -> CableProcess:
         # Imported here, so that the cable process and the container router do not load the daemon's modules.
-        from netsim.local_swarm import die_with_parent
+        from peer.system.platforms import die_with_parent
 
         if self._names:
             self._process = subprocess.Popen(  # noqa: S603  # our own program

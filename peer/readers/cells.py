@@ -65,7 +65,7 @@ class Cells:
         return self._declared.get(key(name), Declared())
 
     def look(self, rows: RecordBatch, names: Iterable[str | int]) -> None:
-        """Detect the decimal mark in the columns `names`. Call this for each piece before `amounts`.
+        """Detect the decimal mark in the columns `names`. Call this for each chunk before `amounts`.
 
         A column with evidence uses its mark. The other columns use that of the majority.
         """

@@ -11,7 +11,7 @@ from peer.config.column_map import OwnColumn
 from peer.readers.meaning import value_options
 
 MAX_CODES, LARGEST_CODE = 12, 99
-FIRST_TALLIED, LATER_TALLIED = 4096, 128  # numbers of a column's first piece, and of each other one
+FIRST_TALLIED, LATER_TALLIED = 4096, 128  # numbers of a column's first chunk, and of each other one
 MIN_REPEATS = 3  # of a missing code with fewer than three digits
 _NINES = (9, 77, 88, 97, 98, 99, 777, 888, 997, 998, 999, 999.9, 8888, 9998, 9999, 99_999, 999_999, 9_999_999)
 MISSING_CODES = (-1, -7, -8, *_NINES, *(-code for code in _NINES))

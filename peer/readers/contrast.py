@@ -14,7 +14,7 @@ from PIL import Image, ImageOps
 MAX_PIXELS = 250_000_000  # the largest cameras have 200 million
 MAX_16_BIT = 65_535
 CLIPPED = 0.1  # percent of the pixels at each end, so that a few hot pixels do not set the range
-PIECE = 1 << 20  # values that are converted at once, and about as many decide the range
+BLOCK = 1 << 20  # values that are converted at once, and about as many decide the range
 BRIGHT = 192  # a drawing without darker pixels would vanish on white
 
 
@@ -39,9 +39,9 @@ def _stretched(values: NDArray[Any]) -> NDArray[np.uint8]:
     """Scale the range of `values` to 0..255. NaN becomes 0."""
     low, high = _range_of(values.reshape(-1))
     scaled = np.zeros(values.size, dtype=np.uint8)
-    for start in range(0, values.size if low < high else 0, PIECE):
-        chunk = values.reshape(-1)[start : start + PIECE].astype(np.float64).clip(low, high)
-        scaled[start : start + PIECE] = np.nan_to_num((chunk - low) / (high - low) * 255).round()
+    for start in range(0, values.size if low < high else 0, BLOCK):
+        chunk = values.reshape(-1)[start : start + BLOCK].astype(np.float64).clip(low, high)
+        scaled[start : start + BLOCK] = np.nan_to_num((chunk - low) / (high - low) * 255).round()
     return scaled.reshape(values.shape)
 
 
@@ -49,7 +49,7 @@ def _range_of(values: NDArray[Any]) -> tuple[float, float]:
     finite = values[np.isfinite(values)] if values.dtype.kind == "f" else values
     if not finite.size:
         return 0.0, 0.0
-    known = _without_fill(finite[:: finite.size // PIECE | 1])
+    known = _without_fill(finite[:: finite.size // BLOCK | 1])
     low, high = map(float, np.percentile(known, [CLIPPED, 100 - CLIPPED], method="nearest"))
     return (low, high) if low < high else (float(finite.min()), float(finite.max()))  # a few marks on a plain ground
 

@@ -156,7 +156,7 @@ def seekable(path: Path) -> Any:
         return content
 
 
-PIECE_CHARS = 1 << 20
+CHUNK_CHARS = 1 << 20
 _WESTERN = "murmuration-western"
 _WORD_BYTES = 20
 _western_words: list[str] = []
@@ -166,14 +166,14 @@ _MAX_RUN = 3  # consecutive non-ASCII bytes; Western languages have no more, and
 
 
 def text_chunks(path: Path) -> Iterator[str]:
-    """Yield a file's text in pieces, with line feeds as line ends. Raises `ConfigError` if it is not text.
+    """Yield a file's text in chunks, with line feeds as line ends. Raises `ConfigError` if it is not text.
 
     The file may be compressed, and in UTF-8, UTF-16 or cp1252. cp1252 is logged, because it may be another code page.
     """
     with unpacked(path) as file:
         try:
             with _as_text(file, path) as text:
-                while chunk := text.read(PIECE_CHARS):
+                while chunk := text.read(CHUNK_CHARS):
                     if _western_words:
                         _report_cp1252(path, _western_words.pop())
                     yield chunk.replace("\0", "")
@@ -185,7 +185,7 @@ def text_chunks(path: Path) -> Iterator[str]:
 
 
 def lines_of(chunks: Iterable[str], path: Path, most: int) -> Iterator[str]:
-    """Yield the lines of a text that is split into arbitrary pieces. Raises `ConfigError` beyond `most` characters."""
+    """Yield the lines of a text that is split into arbitrary chunks. Raises `ConfigError` beyond `most` characters."""
     rest: list[str] = []
     for chunk in chunks:
         first, *others = chunk.split("\n")

@@ -28,7 +28,7 @@ TWO_CODES = 1.5  # three times the largest spread of two neighbouring codes
 CENTRAL = 0.35  # the median of a small table may be any value that has this share of the rows on both sides
 COMMON_CODES = 0.15  # quantiles may hide codes that fewer of the rows have
 NUM_QUANTILES = 64  # the most that a swarm has of one column
-SAMPLED = 128  # numbers of each piece of a column
+SAMPLED = 128  # numbers of each chunk of a column
 MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
 
 

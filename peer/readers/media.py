@@ -59,7 +59,7 @@ def _is_number(word: str) -> bool:
 
 
 def documents(path: str, column: str) -> Iterator[Iterator[str]]:
-    """Yield each plain file, and each cell of `column` in a table, as pieces of text that end between words."""
+    """Yield each plain file, and each cell of `column` in a table, as chunks of text that end between words."""
     for file in document_files(path):
         if is_table(file):
             from peer.readers.tables import read_table  # imports pyarrow
@@ -73,7 +73,7 @@ def documents(path: str, column: str) -> Iterator[Iterator[str]]:
 
 
 def _between_words(chunks: Iterator[str]) -> Iterator[str]:
-    """Move the end of each piece back to the last space or line break."""
+    """Move the end of each chunk back to the last space or line break."""
     rest = ""
     for chunk in chunks:
         text = rest + chunk

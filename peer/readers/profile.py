@@ -360,7 +360,7 @@ def counts_in(path: str, column: str) -> dict[str, int]:
 
 
 def profiles(path: str, max_chunks: int | None = None) -> list[ColumnProfile]:
-    """Profile each named column from all rows, or from the first `max_chunks` pieces.
+    """Profile each named column from all rows, or from the first `max_chunks` chunks.
 
     Raises `ConfigError` if `path` is not a table or has no rows.
     """

@@ -20,14 +20,14 @@ from numpy.typing import NDArray
 from peer.errors import ConfigError
 from peer.system.memory import memory_bytes
 
-TABLE_SHARE = 1 / 8  # of the memory; joining the pieces needs as much again
+TABLE_SHARE = 1 / 8  # of the memory; joining the chunks needs as much again
 
 Parts = Sequence[NDArray[Any] | None]
 """Arrays with one entry for each row."""
 
 
 def joined(chunks: Iterable[Parts]) -> list[NDArray[Any] | None]:
-    """Concatenate each part of all pieces. Empty without pieces. Raises `ConfigError` if the disk is full."""
+    """Concatenate each part of all chunks. Empty without chunks. Raises `ConfigError` if the disk is full."""
     room_bytes = memory_bytes() * TABLE_SHARE
     chunks = iter(chunks)
     kept: list[Parts] = []

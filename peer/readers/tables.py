@@ -1,4 +1,4 @@
-"""Reads tables of all formats in pieces, and chooses their columns by name. Imports pyarrow."""
+"""Reads tables of all formats in chunks, and chooses their columns by name. Imports pyarrow."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from peer.readers.formats.json_rows import json_records
 from peer.readers.formats.statistics import Uses
 
 MAX_COLUMNS = 50_000
-DELIMITER, LINES = b"delimiter", b"lines"  # keys of a piece's metadata; the lines of a CSV file are counted so far
+DELIMITER, LINES = b"delimiter", b"lines"  # keys of a chunk's metadata; the lines of a CSV file are counted so far
 
 
 class TableChunk(NamedTuple):
@@ -43,11 +43,11 @@ def read_table(
     amounts: Collection[str] = (),
     coded: Collection[str] = (),
 ) -> Iterator[TableChunk]:
-    """Yield the rows of one or several files in pieces, with all columns or only `columns`.
+    """Yield the rows of one or several files in chunks, with all columns or only `columns`.
 
     Columns are matched by name, in any case and order. Empty rows are kept, except at the end. Raises `ConfigError` if
     a column is missing. The `optional` columns follow the others, and are empty in a file that lacks them. `amounts`
-    and `coded` are as in `Uses`. The metadata of each piece has the facts that its file declares.
+    and `coded` are as in `Uses`. The metadata of each chunk has the facts that its file declares.
     """
     for file in table_files(path):
         partition = partition_of(file, path)
@@ -145,7 +145,7 @@ def _read_json(file: Path) -> Iterator[RecordBatch]:
 
 
 def _read_delimited(file: Path, form: str, wanted: Collection[str], uses: Uses) -> Iterator[RecordBatch]:
-    """Yield the rows of a CSV file in pieces. Every cell is text, or null if it is empty. Unnamed columns are "".
+    """Yield the rows of a CSV file in chunks. Every cell is text, or null if it is empty. Unnamed columns are "".
 
     Trailing empty rows, which spreadsheets add, are dropped. Python reads the file and passes whole rows to pyarrow.
     pyarrow's streaming reader uses a thread, which hangs a program that exits before the end of the file.

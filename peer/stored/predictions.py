@@ -65,8 +65,8 @@ def with_ids(answers: Iterable[Cells], path: str, column: str) -> Iterator[Cells
     """Append the `column` of the table in `path` to the answers for its rows. Raises `ConfigError`."""
     from peer.readers.tables import read_table
 
-    pieces = (rows.column(0).cast("string").fill_null("").to_pylist() for _, rows in read_table(path, [column]))
-    ids = chain.from_iterable(pieces)
+    chunks = (rows.column(0).cast("string").fill_null("").to_pylist() for _, rows in read_table(path, [column]))
+    ids = chain.from_iterable(chunks)
     for cells in answers:
         if column in cells:
             raise ConfigError(f"--id {column}: the answers have a column of this name; rename it in the table")

@@ -129,9 +129,9 @@ class HashingWriter(FileHash):
 
     def _take(self, view: memoryview) -> int:
         count = super()._take(view)
-        piece = view[:count]
-        while piece:
-            piece = piece[self._disk.write(self._fd, piece) :]
+        block = view[:count]
+        while block:
+            block = block[self._disk.write(self._fd, block) :]
         return count
 
 
@@ -148,7 +148,7 @@ def atomic_write(
 ) -> FileDigest:
     """Replace `path` with `content`, atomically and durably.
 
-    `content` is either bytes or a function that writes them in pieces, which avoids a large copy. On any failure the
+    `content` is either bytes or a function that writes them in blocks, which avoids a large copy. On any failure the
     old file stays and the temporary one is removed. The function's exceptions propagate.
     `durable=False` skips both fsyncs, so after a power failure the file may be damaged or missing.
     `FileHash` describes `chunk_bytes`.

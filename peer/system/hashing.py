@@ -6,7 +6,7 @@ import hashlib
 from typing import NamedTuple
 
 WHOLE, UNHASHED = 0, None  # in place of a chunk's size
-_PIECE_BYTES = 1 << 20  # small enough to be still in the CPU cache between hashing and writing
+_BLOCK_BYTES = 1 << 20  # small enough to be still in the CPU cache between hashing and writing
 
 
 class ChunkHashes:
@@ -20,13 +20,13 @@ class ChunkHashes:
 
     def take(self, data: memoryview) -> int:
         """Hash the next bytes from the start of `data`, and return their number."""
-        piece = data[: self._chunk_bytes - self._filled_bytes]
-        self._hash.update(piece)
-        self._filled_bytes += len(piece)
+        block = data[: self._chunk_bytes - self._filled_bytes]
+        self._hash.update(block)
+        self._filled_bytes += len(block)
         if self._filled_bytes == self._chunk_bytes:
             self._digests += self._hash.digest()
             self._hash, self._filled_bytes = hashlib.sha256(), 0
-        return len(piece)
+        return len(block)
 
     def digests(self) -> bytes:
         """Return the concatenated hashes. The last chunk may be shorter."""
@@ -60,10 +60,10 @@ class FileHash:
         """Hash the first bytes of `view`, and return their number."""
         if self._chunks is not None:
             return self._chunks.take(view)
-        piece = view[:_PIECE_BYTES]
+        block = view[:_BLOCK_BYTES]
         if self._whole is not None:
-            self._whole.update(piece)
-        return len(piece)
+            self._whole.update(block)
+        return len(block)
 
     def written(self) -> FileDigest:
         """Return size and hashes."""

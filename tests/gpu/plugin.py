@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from netsim.local_swarm import die_with_parent
+from peer.system.platforms import die_with_parent
 from tests.gpu import NoGpuError, environment
 
 _processes: dict[str, ProcessPoolExecutor] = {}

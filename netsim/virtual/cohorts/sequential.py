@@ -29,10 +29,10 @@ from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng
 from aggregation.stages.reach import RoundLength
 from aggregation.store import Store
-from netsim.local_swarm import die_with_parent
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.stacked.training import finite_rows
 from peer.errors import TrainerError
+from peer.system.platforms import die_with_parent
 from peer.train.data.seeding import all_seeded
 from peer.train.failures import as_trainer_error
 from peer.train.models.personal import PersonalLayers

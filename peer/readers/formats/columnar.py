@@ -32,7 +32,7 @@ def chooser(names: Iterable[str]) -> Callable[[str], bool]:
 
 
 def columnar_chunks(file: Path, form: str, is_wanted: Callable[[str], bool]) -> Iterator[RecordBatch]:
-    """Yield the rows of a file in pieces. A column that is not wanted is empty. Raises `ConfigError`."""
+    """Yield the rows of a file in chunks. A column that is not wanted is empty. Raises `ConfigError`."""
     need("pyarrow")
     import pyarrow
 

@@ -49,7 +49,7 @@ def statistics_chunks(file: Path, form: str, uses: Uses) -> tuple[list[str], dic
         elif name in labels:
             facts[place] = Declared(labels={category_key(code): label for code, label in labels[name].items()})
     applied = {name: words for name, words in labels.items() if key(name) not in uses.coded}
-    return about.column_names, facts, _labelled_chunks(_pieces(source, file, form, about, uses), applied, uses)
+    return about.column_names, facts, _labelled_chunks(_chunks(source, file, form, about, uses), applied, uses)
 
 
 def _durations(about: Any, uses: Uses) -> list[str]:
@@ -63,10 +63,10 @@ def _durations(about: Any, uses: Uses) -> list[str]:
 
 
 def _labelled_chunks(
-    pieces: Iterator[dict[str, list[Any]]], labels: Mapping[str, Mapping[Any, str]], uses: Uses
+    chunks: Iterator[dict[str, list[Any]]], labels: Mapping[str, Mapping[Any, str]], uses: Uses
 ) -> Iterator[str]:
     words: dict[str, Mapping[Any, str]] = {}
-    for columns in pieces:
+    for columns in chunks:
         for name in labels.keys() & columns.keys():
             if name not in words:
                 words[name] = _words_for(labels[name], columns[name], is_amount=key(name) in uses.amounts)
@@ -74,7 +74,7 @@ def _labelled_chunks(
         yield from csv_chunks(zip(*columns.values(), strict=False))
 
 
-def _pieces(source: Any, file: Path, form: str, about: Any, uses: Uses) -> Iterator[dict[str, list[Any]]]:
+def _chunks(source: Any, file: Path, form: str, about: Any, uses: Uses) -> Iterator[dict[str, list[Any]]]:
     """Yield the cells of some rows by column. The library knows few of Stata's dates, and cuts durations to a day."""
     size = max(1, _CELLS_AT_ONCE // max(1, len(about.column_names)))
     for offset in itertools.count(0, size):

@@ -37,11 +37,11 @@ class SampleChunk(Protocol):
 
 
 P = TypeVar("P", bound=SampleChunk)
-Joined = Callable[[list[P]], Any]  # joins pieces into an indexable set
+Joined = Callable[[list[P]], Any]  # joins chunks into an indexable set
 
 
 def fitting_set(chunks: Iterable[P], joined: Joined[P], *, in_order: bool = False) -> Any:
-    """Return `joined(pieces)` if the pieces fit into memory, and a `ShuffledStream` otherwise."""
+    """Return `joined(chunks)` if the chunks fit into memory, and a `ShuffledStream` otherwise."""
     windows = _windows(chunks, _memory(SET_SHARE))
     whole = next(windows, [])
     if next(windows, None) is None:
@@ -71,7 +71,7 @@ def _memory(share: float) -> int:
 
 
 def _windows(chunks: Iterable[P], most: int) -> Iterator[list[P]]:
-    """Group pieces into windows of at most `most` bytes."""
+    """Group chunks into windows of at most `most` bytes."""
     window: list[P] = []
     taken = 0
     for chunk in chunks:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from peer.tasks.pretrained.tasks import LanguageTask, PretrainedTask, TextTask
 
 NUM_TEXTS = 500  # that are examined
-NUM_PER_PIECE = 100
+NUM_PER_CHUNK = 100
 MANY_UNKNOWN = 0.05  # share of tokens; English texts have almost none
 MOSTLY_UNKNOWN = 0.5
 MULTILINGUAL_LANGUAGE_MODEL = "Qwen/Qwen2.5-0.5B"
@@ -26,8 +26,8 @@ def texts_in(path: str, column: str) -> list[str]:
     """Return some texts from all parts of a table's column."""
     from peer.readers.tables import read_table  # imports pyarrow
 
-    pieces = (rows.column(0).drop_null() for _, rows in read_table(path, [column]))
-    return _some(str(text) for piece in pieces for text in piece[:: len(piece) // NUM_PER_PIECE | 1].to_pylist())
+    chunks = (rows.column(0).drop_null() for _, rows in read_table(path, [column]))
+    return _some(str(text) for chunk in chunks for text in chunk[:: len(chunk) // NUM_PER_CHUNK | 1].to_pylist())
 
 
 def _some(texts: Iterable[str]) -> list[str]:
@@ -42,10 +42,10 @@ def described_texts(task: TextTask, path: str, instead: str, *, is_new: bool, is
     rows = TextRows(task.config, path, task.own_columns)
     labels: list[int] = []
     texts: list[str] = []
-    for piece in rows:
-        assert piece.labels is not None
-        labels += piece.labels.tolist()
-        texts += piece.texts[:: len(piece.texts) // NUM_PER_PIECE | 1].to_pylist()
+    for chunk in rows:
+        assert chunk.labels is not None
+        labels += chunk.labels.tolist()
+        texts += chunk.texts[:: len(chunk.texts) // NUM_PER_CHUNK | 1].to_pylist()
     left_out = f"; {rows.num_left_out:,} rows lack a text or a class" if rows.num_left_out else ""
     yield f"read    {len(labels):,} texts: {class_sizes(task.classes, labels)}{left_out}"
     yield from _on_tokens(task, _some(texts), instead, is_new=is_new, is_english=is_english)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class TextRows:
-    """Reads the texts in `path` in pieces. Each pass reads the files again.
+    """Reads the texts in `path` in chunks. Each pass reads the files again.
 
     Rows without a text or a label are skipped and counted. Raises `ConfigError`, with file and column, for invalid
     cells.

@@ -19,7 +19,7 @@ from peer.readers.codes import as_codes
 from peer.readers.profile import MAX_DIFFERENT, ColumnProfile, profiles
 from peer.tasks.table.rows import read_columns
 
-MAX_PIECES = 20  # matching reads this number of pieces, each of about 65,000 rows
+MAX_CHUNKS = 20  # matching reads this number of chunks, each of about 65,000 rows
 
 NOTATIONS = (
     (("no", "yes"), ("false", "true"), ("0", "1"), ("n", "y"), ("f", "t")),
@@ -42,7 +42,7 @@ class Match(NamedTuple):
 
 def match(path: str, wanted: Mapping[str, SwarmColumn], given: ColumnMap) -> Match:
     """Match the table in `path` to the swarm's columns. The map `given` has priority. Raises `ConfigError`."""
-    found = {key(profile.name): profile for profile in profiles(path, MAX_PIECES) if profile.name}
+    found = {key(profile.name): profile for profile in profiles(path, MAX_CHUNKS) if profile.name}
     names = [profile.name for profile in found.values()]
     columns, missing = _columns(wanted, names, given)
     renamed = ColumnMap(columns, given.values)
@@ -125,7 +125,7 @@ def _values_in(path: str, columns: Sequence[OwnColumn]) -> list[list[str]]:
     """Return one spelling of each value in each column, after labels and given matches have been applied."""
     found: list[dict[str, str]] = [{} for _ in columns]
     amounts = [own.name for own in columns if own.meaning.words is None]
-    for _, rows in itertools.islice(read_columns(path, columns, amounts=amounts), MAX_PIECES if columns else 0):
+    for _, rows in itertools.islice(read_columns(path, columns, amounts=amounts), MAX_CHUNKS if columns else 0):
         for values, column, own in zip(found, rows.columns, columns, strict=True):
             known = numbered(own.meaning.words or ())
             for text in categories(column)[0] if len(values) < MAX_DIFFERENT else ():

@@ -55,7 +55,7 @@ def amounts_in(path: str, person: str, column: str) -> FilledCells:
 
 
 def _with_persons(path: str, columns: Sequence[str], person: str) -> Iterator[tuple[Path, RecordBatch, Persons]]:
-    """Yield pieces of `columns` with their file and persons. A row without a person counts as one."""
+    """Yield chunks of `columns` with their file and persons. A row without a person counts as one."""
     num_read = 0
     for file, rows in read_table(path, columns, [person] if person else []):
         persons_N = np.arange(num_read, num_read + len(rows), dtype=np.uint64)

@@ -25,8 +25,8 @@ from peer.tasks.table.config import TableTaskConfig
 from peer.tasks.table.rows import read_columns
 from peer.train.local_task import note
 
-MAX_PIECES = 8
-MAX_TIMES = 500  # of each piece, from which a zone is inferred
+MAX_CHUNKS = 8
+MAX_TIMES = 500  # of each chunk, from which a zone is inferred
 SMALLEST, LARGEST = 1e-6, 1e15  # beyond them, a column's variance is lost in single precision
 COMMON_ZONES = (
     *("Europe/Berlin", "Europe/London", "Europe/Athens", "Australia/Sydney", "Pacific/Auckland"),
@@ -44,7 +44,7 @@ def recorded_meanings(params: Mapping[str, Any], path: str) -> dict[str, Any]:
     columns = [SAME.own(name, params.get("missing", {}).get(name, ())) for name in (*amounts, *dates, *words)]
     recorder = _Recorder()
     readers: dict[Path, Cells] = {}
-    for file, rows in itertools.islice(read_columns(path, columns, amounts=amounts), MAX_PIECES):
+    for file, rows in itertools.islice(read_columns(path, columns, amounts=amounts), MAX_CHUNKS):
         cells = readers.setdefault(file, Cells(file))
         cells.look(rows, range(len(amounts)))
         given = iter(rows.columns)

@@ -43,7 +43,7 @@ MAX_WARNINGS = 20
 def read_columns(
     path: str, columns: Sequence[OwnColumn], optional: Sequence[str] = (), amounts: Sequence[str] = ()
 ) -> Iterator[TableChunk]:
-    """Yield the rows in `path` in pieces, with `columns` in order and the swarm's values in the cells.
+    """Yield the rows in `path` in chunks, with `columns` in order and the swarm's values in the cells.
 
     Raises `ConfigError` if a column is missing. `optional` and `amounts` are as in `read_table`.
     """
@@ -80,7 +80,7 @@ class RowChunk(NamedTuple):
 
 
 class TableRows:
-    """Reads the rows in `path` in pieces. Each pass reads the files again.
+    """Reads the rows in `path` in chunks. Each pass reads the files again.
 
     Raises `ConfigError`, with file and column, for invalid cells. Skipped rows and unknown categories are counted.
     After a pass, `misfits` has the columns that do not fit. `usual` replaces the schema's sizes of numbers.

@@ -115,9 +115,9 @@ def shards_split(labels: Labels, of: int, shards_per_peer: int, seed: int) -> li
     rng = np.random.RandomState([seed & 0xFFFFFFFF, seed >> 32])
     shuffled = rng.permutation(len(labels))
     by_label = shuffled[np.argsort(labels[shuffled], kind="stable")]
-    pieces = np.array_split(by_label, of * shards_per_peer)
-    order = rng.permutation(len(pieces))
-    return [np.sort(np.concatenate([pieces[p] for p in order[share::of]])) for share in range(of)]
+    shards = np.array_split(by_label, of * shards_per_peer)
+    order = rng.permutation(len(shards))
+    return [np.sort(np.concatenate([shards[p] for p in order[share::of]])) for share in range(of)]
 
 
 def groups_split(groups: Labels, of: int, seed: int) -> list[Indices]:

@@ -31,7 +31,7 @@ Sketches = NDArray[np.uint16]
 NUM_CELLS = 32
 MAX_ENTRIES = 256  # of one array in a sample; they are evenly spaced
 CONTENT_CELLS = 20  # of a file; they come first, because equal content counts more than an equal name
-PIECE_BYTES = 4096  # from the middle of a file
+BLOCK_BYTES = 4096  # from the middle of a file
 AT_ONCE = 4096
 KEPT = 0.75  # the assumed chance that an edit keeps a cell
 MIN_ODDS = 4.0  # of a match against chance
@@ -68,10 +68,10 @@ def of_texts(texts: Iterable[str]) -> Sketches:
 
 
 def file_marks(stem: str, file: IO[bytes]) -> tuple[int, int]:
-    """Return hashes of a piece of a file's content, and of its name without the suffix."""
+    """Return hashes of a block of a file's content, and of its name without the suffix."""
     size_bytes = file.seek(0, io.SEEK_END)
     file.seek(size_bytes // 2)
-    return zlib.crc32(b"%d %b" % (size_bytes, file.read(PIECE_BYTES))), zlib.crc32(stem.encode(errors="replace"))
+    return zlib.crc32(b"%d %b" % (size_bytes, file.read(BLOCK_BYTES))), zlib.crc32(stem.encode(errors="replace"))
 
 
 def of_files(marks: Iterable[tuple[int, int]]) -> Sketches:

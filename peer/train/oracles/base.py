@@ -362,7 +362,7 @@ Scores = Callable[[nn.Module], Tensor]
 
 def scores_on(inputs: Tensor) -> Scores:
     """Return `Scores` for the samples `inputs` of a public set."""
-    return lambda model: torch.cat([model(piece) for piece in torch.split(inputs, AT_ONCE)])
+    return lambda model: torch.cat([model(chunk) for chunk in torch.split(inputs, AT_ONCE)])
 
 
 def scores_on_file(task: LocalTask, count: int, device: torch.device) -> Scores:
@@ -378,8 +378,8 @@ def scores_on_file(task: LocalTask, count: int, device: torch.device) -> Scores:
         raise TrainerError("task.public: data() must return a list or a Dataset with samples, not a stream")
     collate = task.collate if loader is None else loader.collate_fn
     starts = range(0, count, AT_ONCE)
-    pieces = [[samples[k % len(samples)] for k in range(start, min(start + AT_ONCE, count))] for start in starts]
-    batches = [to_device(collate(piece), device) for piece in pieces]
+    chunks = [[samples[k % len(samples)] for k in range(start, min(start + AT_ONCE, count))] for start in starts]
+    batches = [to_device(collate(chunk), device) for chunk in chunks]
     return lambda model: torch.cat([task.answers(model, batch).scores for batch in batches])
 
 

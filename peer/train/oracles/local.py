@@ -283,14 +283,14 @@ class LocalOracle(GradientOracle):
 
     def _accumulate(self, batch: Any, *, learns: bool) -> Tensor:
         """Compute the loss and the gradients of a batch by accumulating its micro-batches."""
-        pieces = list(micro_batches(batch, self._at_once)) if self._at_once < self.batch_size else [batch]
-        terms = [terms_of(piece, self._model) for piece in pieces] if len(pieces) > 1 else [1.0]
+        chunks = list(micro_batches(batch, self._at_once)) if self._at_once < self.batch_size else [batch]
+        terms = [terms_of(chunk, self._model) for chunk in chunks] if len(chunks) > 1 else [1.0]
         total = torch.zeros((), device=self._device)
-        for piece, count in zip(pieces, terms, strict=True):
+        for chunk, count in zip(chunks, terms, strict=True):
             if not count:  # its mean loss would be NaN
                 continue
-            loss = self._computed(self.task.loss, piece)
-            if len(pieces) > 1:
+            loss = self._computed(self.task.loss, chunk)
+            if len(chunks) > 1:
                 loss = loss * (count / sum(terms))
             if learns:
                 loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
@@ -402,13 +402,13 @@ class LocalOracle(GradientOracle):
             return look(self._model, batch)
 
     def _evaluated(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
-        """Return `look(model, batch)`. The model is in evaluation mode, and computes pieces that fit into memory."""
+        """Return `look(model, batch)`. The model is in evaluation mode, and computes chunks that fit into memory."""
 
-        def in_pieces() -> Found:
+        def in_chunks() -> Found:
             with in_micro_batches(self.task, self._model, batch, self._evaluated_at_once):
                 return self._computed(look, self._fastest(batch))
 
-        return self._within_memory(in_pieces, batch)
+        return self._within_memory(in_chunks, batch)
 
     def _some(self, samples: Any, count: int, part: int = 0) -> Iterator[Any]:
         """Yield batches of `count` evenly spaced samples, or of the first ones of a stream. Every call gives the same.

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from netsim.local_swarm import LocalDaemon, die_with_parent
+from netsim.local_swarm import LocalDaemon
 from netsim.namespaces import spaces
 from netsim.namespaces.daemons import events, num
 from netsim.namespaces.lab import LabNetwork, lab
@@ -27,6 +27,7 @@ from netsim.namespaces.plan import HostPlan, Nat, Plan, RouterPlan
 from peer.config.template import change_setting
 from peer.core.routing.reachability import ReachStatus
 from peer.identity import peer_id_of, public_key_in
+from peer.system.platforms import die_with_parent
 from tests.waiting import OTHERS_GUARD_S
 
 IPFS = shutil.which("ipfs") or shutil.which("ipfs", path=Path(sys.prefix) / "kubo" / "bin")

@@ -80,7 +80,7 @@ def test_bars_in_a_text_are_no_separator(title: list[str], write: Write) -> None
 
 def test_a_row_beyond_the_limit_is_an_error(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocks, "MAX_ROW_CHARS", 1000)
-    monkeypatch.setattr(files, "PIECE_CHARS", 100)
+    monkeypatch.setattr(files, "CHUNK_CHARS", 100)
     monkeypatch.setattr(layout, "HEAD_CHARS", (100,))
     with pytest.raises(ConfigError, match=":62: a row has more than 1,000 characters"):
         columns_of(write(["city,age,cost", *COSTS, "a,1," + "1" * 2000, *COSTS]))

@@ -183,7 +183,7 @@ def test_folders_and_patterns_are_many_files_each_in_its_own_form(tmp_path: Path
 
 
 def test_long_files_are_read_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(text, "PIECE_CHARS", 1 << 12)
+    monkeypatch.setattr(text, "CHUNK_CHARS", 1 << 12)
     (tmp_path / "long.csv").write_text("town,seen,level\n" + "".join(f'"a\n{n}",,{n}\n' for n in range(20_000)))
     pieces = [batch.num_rows for _, batch in read_table(str(tmp_path / "long.csv"))]
     assert len(pieces) > 10
