@@ -12,6 +12,7 @@ import trio
 import murmuration
 from peer.errors import TrainerError
 from peer.train.client.requests import Mix, Train
+from peer.train.models.frozen_statistics import FREE_ROUNDS
 from tests.system.trainers.test_script import Device
 from tests.train.forked import fork_trainers
 from tests.train.samples import slot_of, values
@@ -76,6 +77,23 @@ async def test_rounds_are_epochs_and_validation_sees_the_shared_model(
     assert [steps for steps, _ in rounds] == [3, 6, 9]
     validated = dict.fromkeys(float(line.split()[1]) for line in device.lines if line.startswith("validated"))
     assert list(validated)[1:4] == pytest.approx([weights for _, weights in rounds])  # the stop may add a validation
+
+
+async def test_frozen_statistics_change_only_in_the_first_rounds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str
+) -> None:
+    monkeypatch.setenv("STATISTICS", "frozen")
+    device = Device(tmp_path, script, local_steps=2)
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        models = []
+        for number in range(FREE_ROUNDS + 2):
+            (trained,) = await device.rounds(number, number + 1)
+            models.append(values(trained.path).copy())
+        await device.aclose()
+    num_parameters = 7  # the statistics follow them
+    assert len({tuple(model[num_parameters:]) for model in models}) == FREE_ROUNDS
+    assert len({tuple(model[:num_parameters]) for model in models}) == len(models)
 
 
 @pytest.mark.slow

@@ -9,15 +9,20 @@ from torch import nn
 
 import murmuration
 
+statistics = os.environ.get("STATISTICS")
+
 
 class Line(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         self.layer = nn.Linear(2, 1)
+        self.norm = nn.BatchNorm1d(2) if statistics else None
 
     def training_step(self, batch):
         if str(trainer.global_step) == os.environ.get("KILL"):
             os.kill(os.getpid(), 9)
+        if self.norm and batch.ndim > 1:
+            batch = batch + self.norm(batch)
         return ((self.layer(batch) - 2.0) ** 2).mean()
 
     def validation_step(self, batch):
@@ -45,7 +50,7 @@ trainer = lightning.Trainer(
     logger=False,
     enable_checkpointing=False,
     enable_progress_bar=False,
-    callbacks=[murmuration.lightning_callback(), *[stopping] * validates],
+    callbacks=[murmuration.lightning_callback(statistics=statistics or "shared"), *[stopping] * validates],
 )
 print("loss", model.training_step(point).item())
 trainer.fit(model, torch.utils.data.DataLoader([point] * 24, batch_size=4), torch.utils.data.DataLoader([point]))

@@ -2,6 +2,7 @@
 """The Trainer of transformers: 4 epochs of 3 steps. `SITE` chooses the data, and `KILL` a step that never ends.
 
 `VALIDATES`: an evaluation follows each step, with early stopping.
+`STATISTICS`: that argument of the callback. The model then also has BatchNorm.
 """
 
 import os
@@ -12,17 +13,22 @@ from torch import nn
 
 import murmuration
 
+statistics = os.environ.get("STATISTICS")
+
 
 class Line(nn.Module):
     def __init__(self):
         super().__init__()
         self.layer = nn.Linear(2, 1)
+        self.norm = nn.BatchNorm1d(2) if statistics else None
 
     def forward(self, inputs, labels):
         if str(trainer.state.global_step) == os.environ.get("KILL"):
             os.kill(os.getpid(), 9)
         if not self.training:
             print("validated", self.layer.weight.sum().item())
+        if self.norm and inputs.ndim > 1:
+            inputs = inputs + self.norm(inputs)
         return {"loss": nn.functional.mse_loss(self.layer(inputs), labels)}
 
 
@@ -43,7 +49,7 @@ settings = transformers.TrainingArguments(
     use_cpu=True,
     disable_tqdm=True,
 )
-callbacks = [murmuration.callback(), *[transformers.EarlyStoppingCallback(1)] * validates]
+callbacks = [murmuration.callback(statistics=statistics or "shared"), *[transformers.EarlyStoppingCallback(1)] * validates]
 trainer = transformers.Trainer(model, settings, train_dataset=samples, eval_dataset=samples[:1], callbacks=callbacks)
 print("loss", model(point, torch.tensor([2.0]))["loss"].item())
 trainer.train()
