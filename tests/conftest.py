@@ -24,7 +24,14 @@ from tests.quick import changed_files
 if TYPE_CHECKING:
     from tests.processes.devices import Devices
 
-pytest_plugins = ["tests.workers", "tests.leftovers", "tests.scheduler", "tests.processor_seconds", "tests.gpu.plugin"]
+pytest_plugins = [
+    "tests.workers",
+    "tests.leftovers",
+    "tests.scheduler",
+    "tests.shares",
+    "tests.processor_seconds",
+    "tests.gpu.plugin",
+]
 
 # The same examples in every run, and no limits of time; to look for others: --hypothesis-profile default.
 hypothesis.settings.load_profile("ci")

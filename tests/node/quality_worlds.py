@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import structlog
+import torch
 import trio
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -34,6 +35,7 @@ from peer.cli.swarm.new import new
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.reading import read_swarm_file
 from peer.stored.model import GivenSnapshot, evaluate_set, load_model
+from peer.train.data.splits import split_data
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import version_worlds, worlds
 from tests.node.version_worlds import VersionedDevice, identity_of
@@ -59,14 +61,18 @@ def add_rows(path, classes, count, seed):
     return path
 
 
+def is_bayes_right(inputs, labels, classes):
+    """Return whether the best possible classifier is right, for each row of `add_rows` with these `classes`."""
+    counts = torch.tensor([classes.count(one) for one in CLASSES])
+    return (counts.log() + DISTANCE * inputs).argmax(1) == labels
+
+
 def bayes_accuracy(path, classes):
-    """Return the accuracy of the best possible classifier on rows of `add_rows`."""
-
-    def is_right(*cells):
-        odds = {one: classes.count(one) * math.exp(DISTANCE * float(cells[CLASSES.index(one)])) for one in classes}
-        return max(odds, key=odds.get) == cells[-1]
-
-    return statistics.fmean(is_right(*row.split(",")) for row in path.read_text().splitlines()[1:])
+    """Return the accuracy of the best possible classifier on a file of `add_rows`."""
+    rows = [line.split(",") for line in path.read_text().splitlines()[1:]]
+    inputs = torch.tensor([[float(cell) for cell in row[:-1]] for row in rows])
+    labels = torch.tensor([CLASSES.index(row[-1]) for row in rows])
+    return float(is_bayes_right(inputs, labels, classes).float().mean())
 
 
 class Site(NamedTuple):
@@ -211,10 +217,13 @@ class World:
                 version_worlds.check_versions(self.devices)
                 return (devices or self.online)[0].saved().default
 
+    def load(self, path):
+        peer = PeerFile(store=StoreSettings(folder=self.folder / "empty"))
+        return load_model(peer, self.devices[0].plan.swarm, GivenSnapshot(path))
+
     def accuracies(self, path, sites):
         """Return the accuracy of a model's file on the fresh rows of each site."""
-        peer = PeerFile(store=StoreSettings(folder=self.folder / "empty"))
-        stored = load_model(peer, self.devices[0].plan.swarm, GivenSnapshot(path))
+        stored = self.load(path)
         fresh = (stored.task.data(str(self.fresh[site.index])) for site in sites)
         return [evaluate_set(stored, rows, "fresh", FRESH_ROWS).value for rows in fresh]
 
@@ -259,7 +268,29 @@ def check_quality(world, version):
         if sum(one.is_present for one in earlier.contributors) == len(world.devices):  # others specialise on some sites
             before = world.accuracies(saved.path(earlier), world.devices)
             assert min(map(float.__sub__, found, before)) > -CLEARLY, f"a site is forgotten: {found}, before {before}"
-    check_figure(world, version)
+    check_paired_figure(world, version)
+
+
+def check_paired_figure(world, version):
+    """As `check_figure`, but without the luck of the draw, so its margin is narrower.
+
+    A hundred held-out rows can be five points easier than fresh ones, which no swarm can know. The best possible
+    classifier shows that. Only the rows on which it differs from the version then add to the error of the figure.
+    """
+    saved = world.members[0].saved()
+    row, stored = saved.row(version), world.load(saved.path(version))
+    classes = "".join(site.classes * site.rows for site in world.setting.sites)  # as often as in all rows
+    by_site = []
+    for device in world.members:
+        sets = split_data(stored.task, device.peer.data, stored.edition, device.peer.store.folder / "snapshots")
+        held_out, (inputs, labels) = sets.held_out[:], stored.task.data(str(world.fresh[device.index]))[:]
+        is_right = stored.task.answers(stored.model.eval(), (inputs, labels)).scores.argmax(1) == labels
+        is_best_right = is_bayes_right(inputs, labels, classes)
+        luck = is_bayes_right(*held_out, classes).float().mean() - is_best_right.float().mean()
+        by_site.append([is_right.float().mean() + luck, (is_right != is_best_right).float().mean()])
+    weights = [world.setting.sites[device.index].rows for device in world.members]
+    expected, differing = (statistics.fmean(values, weights) for values in zip(*by_site, strict=True))
+    assert abs(row.value - expected) <= 3 * math.sqrt(differing / row.rows), f"{row.figure}, but {expected}"
 
 
 def check_figure(world, version):

@@ -49,7 +49,10 @@ settings = transformers.TrainingArguments(
     use_cpu=True,
     disable_tqdm=True,
 )
-callbacks = [murmuration.callback(statistics=statistics or "shared"), *[transformers.EarlyStoppingCallback(1)] * validates]
+callbacks = [
+    murmuration.callback(statistics=statistics or "shared"),
+    *[transformers.EarlyStoppingCallback(1)] * validates,
+]
 trainer = transformers.Trainer(model, settings, train_dataset=samples, eval_dataset=samples[:1], callbacks=callbacks)
 print("loss", model(point, torch.tensor([2.0]))["loss"].item())
 trainer.train()
