@@ -14,6 +14,7 @@ from peer.net.transport import inline
 from peer.state.shared_state import WallClock
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Train
+from peer.versions.best import BestModel
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import worlds
 from tests.node.version_worlds import VersionedDevice, identity_of
@@ -83,6 +84,25 @@ def test_no_step_of_a_version_waits_for_a_timer(monkeypatch):
         nursery.cancel_scope.cancel()
 
     play(story, 2)
+
+
+def test_the_best_model_is_checked_after_each_round_and_rarely_in_between(monkeypatch):
+    looks = []
+
+    async def counted(best):
+        looks.append(best._learning.round)
+
+    async def story(nursery, job):
+        nursery.start_soon(job.submit)
+        await trio.sleep(5)
+        monkeypatch.setattr("peer.versions.posts.LOOK_S", 50.0)
+        await trio.sleep(10 * Worker.steps_s)
+        nursery.cancel_scope.cancel()
+
+    monkeypatch.setattr(BestModel, "look", counted)
+    play(story, 1, total=100, start_members=1)
+    assert sorted(set(looks)) == list(range(looks[0], looks[-1] + 1))
+    assert 8 <= len(set(looks)) <= len(looks) < 30
 
 
 def test_sites_and_a_relay_end_with_one_version_after_a_cancelled_job():
