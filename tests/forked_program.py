@@ -37,15 +37,20 @@ def become(program: Callable[[], int], *, keeps: Sequence[int] = ()) -> NoReturn
         faulthandler.enable(sys.stderr)
         code = program()
     except SystemExit as end:
-        if end.code:
-            print(end.code, file=sys.stderr)  # noqa: T201
-        code = 1 if end.code else 0
+        code = end.code or 0
+        if not isinstance(code, int):
+            print(code, file=sys.stderr)  # noqa: T201
+            code = 1
     except BaseException as error:  # a panic in Rust code is one, and so is a group with an interrupt in it
-        sys.last_value = error
-        traceback.print_exc()
+        traceback.print_exception(error)
     finally:
-        atexit._run_exitfuncs()
-        os._exit(code)
+        end_forked(code)
+
+
+def end_forked(code: int) -> NoReturn:
+    """Run the program's exit handlers, and end. Python's own end would finalize the objects of the tests."""
+    atexit._run_exitfuncs()
+    os._exit(code)
 
 
 def _release_inherited_files(keeps: Sequence[int]) -> None:

@@ -23,6 +23,7 @@ class Edition:
     """The behaviours of an edition, and its values for `[method]`. The defaults are those of a file without the key."""
 
     ends_process: bool = False  # of a script, once it has judged the version; only with --until-done or in a demo
+    always_ends_process: bool = False  # also under a plain `run`
     shares_runs: bool = False  # a changed script joins the others' run, or waits for them to begin a new one
     remembers_sites: bool = False  # an early end follows the others' rate, and the last model of all sites competes
     renews_squares: bool = False  # a large script that has missed rounds sends Adam's squares out of turn
@@ -80,7 +81,9 @@ _FIRST = Edition(
     tasks_without_values=("table",),
 )
 
-_SECOND = replace(_FIRST, repeats_epochs=True, loop_gives_epochs=True, mixes_frozen_statistics=True)
+_SECOND = replace(
+    _FIRST, always_ends_process=True, repeats_epochs=True, loop_gives_epochs=True, mixes_frozen_statistics=True
+)
 
 EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: _SECOND}
 

@@ -33,6 +33,7 @@ from peer.flower.wire import END, EVALUATE, TRAIN, Arrays, ClientResult, Proceed
 from peer.identity import public_key_in
 from peer.script.flower.client import ClientModel, checked_arrays, client_evaluation, join_as
 from peer.script.flower.steps import FlowerClient
+from peer.script.observer.interpreter import note_last_line
 from peer.script.session import RoundsOver, ScriptSession
 from peer.store.app_reports import SavedReports
 from peer.store.state_files import FLOWER_STATE_FILE
@@ -197,3 +198,4 @@ def main(peer_file: str) -> None:
     if [array.shape for array in app.instruction.initial] != [array.shape for array in start]:
         raise ConfigError(f"{peer.flower.app}: its arrays have other shapes than the swarm's; use the founder's app")
     AppRounds(app, start, peer.store.folder, shares_metrics=shares_metrics).run()
+    note_last_line(0, None)

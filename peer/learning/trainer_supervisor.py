@@ -418,7 +418,7 @@ class TrainerSupervisor:
         return opened
 
     def _note_crash(self, error: TrainerError) -> None:
-        if isinstance(self.executor, ScriptExecutor) and self.executor.is_restarting:
+        if isinstance(self.executor, ScriptExecutor) and (self.executor.is_restarting or self.executor.has_left):
             self.progress.num_breaks += 1
             return
         self.progress.num_failures += 1

@@ -71,6 +71,7 @@ _TRAINING = {
     "start_kept": "The script keeps its first weights, which seem to be trained. Other sites may have different ones.",
     "start_not_fetched": "No member has sent the swarm's first weights, so the script begins with its own.",
     "script_failed": "The training script has failed after its loop. The next start repeats its last lines.",
+    "evaluate_failed": "The script's `evaluate` has failed after its last line, so this site judges no further model.",
     "script_restarts": "The training script is far from the swarm's position, and starts again there.",
     "script_goes_back": "Other sites are far behind, so the training script repeats its epochs since their position.",
     "script_fitted": "The rounds follow the training script.",

@@ -1,7 +1,7 @@
 """Makes a team's training script the trainer of a device.
 
     lifecycle, leader  the phases of the process as a core without I/O, and its shell
-    observer/          all hooks and searches: optimizers, batches, loaders, the loop's start, signals and the exit code
+    observer/          all hooks and searches: optimizers, batches, loaders, the loop's start, signals and the end
     plan               a pure function from the settings and these facts to the features of a round
     position/, state   the place in the loop, the schedulers, loaders and frozen layers there, and their saved state
     pooling/           `all_gather` and its helpers, which reach `peer/pooling/` in the daemon by a second socket

@@ -5,9 +5,10 @@
     encores an empty file, if a restarted script has failed before its first step (`Guidance.wants_encores`)
     waypoint-N  an earlier `state` after N steps, which the script loads to go back (`Directions`)
     run     the name of this attempt, if an earlier one has trained the model (`peer.core.versions.runs`)
+    first-model  the weights at `join`, if a stand-in needs them for public copies
     layout  the names and shapes of the exchanged tensors, and the local buffers of losses, for `export`
 
-All but the last belong to one script with its arguments. A changed script keeps only the current model.
+All but the last two belong to one script with its arguments. A changed script keeps only the current model.
 
 The state folder has a copy of each layout under its hash. So a version stays readable without the trainer's folder.
 """
@@ -35,6 +36,7 @@ from peer.train.client.outcome import ScriptEndRecord
 
 FOLDER = "script"  # inside the trainer's folder
 LAYOUT = "layout"
+FIRST_MODEL = "first-model"
 NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes the files of its attempt
 LAYOUT_COPIES = "layouts"  # beside the trainer's folder
 WAYPOINT = ".waypoint-"

@@ -4,7 +4,8 @@
     step     counts a step; after the last step of a round, it answers the daemon until the next round starts
     finish   answers without local steps until the model is final
     stop     lets the script take one more step if its state is open, and then saves without that step
-    exit     answers without local steps, if the daemon has not yet released the process
+    end      answers without local steps after the last line, if the daemon has not yet released the process
+    exit     saves instead, if no `script_runner` has reported that line; the daemon then judges the exit code
 
 So the script needs only one thread, and the daemon sees the same protocol as from `peer.train.trainer.worker`.
 """
@@ -28,7 +29,7 @@ from peer.core.versions.position import Position, Restart
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.script.lifecycle import NEXT, NO_STEP, Event, Lifecycle, Phase
 from peer.script.local_buffers import ConstantBuffers
-from peer.script.observer.interpreter import SignalWatch, at_exit, with_exit_code
+from peer.script.observer import interpreter
 from peer.script.position.place import Guidance
 from peer.script.process import (
     RankCommand,
@@ -48,7 +49,7 @@ from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import Train, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import describe_error, describe_exit
-from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand, leave
+from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand
 
 
 class LeaderSession(ScriptSession):
@@ -74,11 +75,13 @@ class LeaderSession(ScriptSession):
         fatal = (RuntimeError,) if self._has_ranks else ()
         self._service = CommandServer(self._channel, self._new_trainer, fatal, self._resume)
         self._commands = self._channel.commands()
-        self._life, self._signals = Lifecycle(ScriptEndRecord()), SignalWatch()
+        self._life, self._signals = Lifecycle(ScriptEndRecord()), interpreter.SignalWatch()
         self._pending: protocol.Command | None = None  # the command that waits for the current local steps
         self._is_ahead = False  # with pieces: all processes continue their steps, unless `_collect` interrupts them
         self._final: Tensor | None = None  # the model [D] for the last lines, which a version does not replace
         self._failure = ""
+        self._steps_in_main_thread = False
+        self._lacks_exit_code = False
         self._config: TrainConfig | None = None
         self._saved: SavedLoop | None = None
         self._buffers: ConstantBuffers | None = None  # from the moment when the checkpoint is loaded
@@ -92,7 +95,8 @@ class LeaderSession(ScriptSession):
             self._site.guide(Guidance(is_over=True, has_loop_ended=self._end.has_loop_ended))
             self._site.broadcast(RankCommand.START)  # the script runs an encore, or a step whose `step` call ends it
         self._may_unwind = True
-        at_exit(self._at_exit)
+        interpreter.after_last_line(self._after_last_line)
+        interpreter.at_exit(self._at_exit)
 
     def finish(self) -> None:
         command, cursor = self._pending, self._state.cursor
@@ -125,6 +129,7 @@ class LeaderSession(ScriptSession):
         self.notice(MISSED, f"This site has missed {what}: {error}.")
 
     def _take_step(self, loss: Tensor | float) -> None:
+        self._steps_in_main_thread = interpreter.is_main_thread()
         if (command := self._pending) is not None:
             super()._take_step(loss)
             if isinstance(command, protocol.Close):
@@ -295,7 +300,7 @@ class LeaderSession(ScriptSession):
         """Answer the daemon until it requests local steps, or until the script must leave its loop."""
         self._pending = None
         while self._life.answers_daemon:
-            command = next(self._commands, None) or leave()
+            command = next(self._commands, None) or interpreter.end_without_unwinding()
             if isinstance(command, protocol.Close):
                 if not self._begin_last_step(command):
                     self._close(command)
@@ -405,40 +410,22 @@ class LeaderSession(ScriptSession):
         self._trainer.note_running()
         return True
 
-    def _at_exit(self) -> None:
-        if self._life.has_begun_last_lines and (name := self._signals.take()):  # a handler may exit with code 0
-            self._failure = f"{name} has interrupted the script's last lines"
-            self._report()
-        if self._life.phase in NEXT:  # otherwise the daemon has no further commands
-            with_exit_code(self._exit)
-
-    def _exit(self, code: int | None, error: BaseException | None) -> None:
+    def _after_last_line(self, code: int, error: BaseException | None) -> None:
         """Judge the script's end. Keep answering unless the loop has failed, because a version needs its figures."""
         command, is_in_loop = self._pending, not self._life.has_begun_last_lines
-        failure = self._failure or self._interruption(is_exiting=True)
-        if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
-            failure = describe_error(error)
-        elif code and not is_in_loop:
+        if is_in_loop and not self._steps_in_main_thread and interpreter.has_other_threads():
+            return  # one of them may run the loop; Python waits for it before `_at_exit`
+        failure = self._note_exit(code, error)
+        if self._life.phase not in NEXT:
+            return
+        if code and not (is_in_loop or failure):
             failure = f"the script {describe_exit(code)}"
-        elif is_in_loop and not (code or failure) and self._has_no_steps:
-            failure = NO_STEP
-        self._state.cursor.encore.end()
-        if isinstance(command, protocol.Close):
-            self._site = self._site.alone()
-            self._close_after_loop(command, is_interrupted=code != 0 or bool(failure))
-            return
-        if code is None and not failure:
-            self._leave_unjudged()
-            return
         has_failed = code or failure or (is_in_loop and command is None)
-        if code and is_in_loop and self._saved and self._state.steps and not self._state.cursor.has_stepped:
-            self._saved.request_encores()
         self._note(Event.FAILS if has_failed else Event.EXITS, failure)
         if self._life.phase is not Phase.SERVING:
             return
-        is_current = command is not None and self._site.update_alone()
-        self._site = self._site.alone()
-        self._trainer.note_exit(can_evaluate=not self._has_ranks)
+        interpreter.flush_files()
+        is_current = self._continue_alone(can_evaluate=not self._has_ranks)
         if command is None:
             self._trainer.end_loop()
             self._checkpoint()
@@ -446,18 +433,61 @@ class LeaderSession(ScriptSession):
             self._end_loop(command, is_current=is_current)
         self._answer()
 
-    def _leave_unjudged(self) -> None:
+    def _at_exit(self) -> None:
         """Save and end, so that the daemon sees the exit code. A stand-in replaces a script that has finished."""
-        self._report(lacks_exit_code=True)
-        self._trainer.drop()
+        if self._life.phase is Phase.SERVING:  # a signal has ended the answers
+            return
+        error = interpreter.uncaught_error()
+        failure = self._note_exit(None if error is None else 1, error)
+        if self._life.phase not in NEXT:
+            return
+        if not self._life.has_begun_last_lines and (error or failure or self._pending is None):
+            self._note(Event.FAILS, failure)
+            return
+        self._lacks_exit_code = True
+        self._report()
+        is_current = self._continue_alone(can_evaluate=False)
+        request = self._pending.request if isinstance(self._pending, protocol.RunRequest) else None
+        self._trainer.end_for_stand_in(request if is_current else None)
         self._service.close()
+
+    def _note_exit(self, code: int | None, error: BaseException | None) -> str:
+        """Return why the script has not finished, or "". Report that at once if its last lines have failed."""
+        command, is_in_loop = self._pending, not self._life.has_begun_last_lines
+        if not is_in_loop and (name := self._signals.take()):  # a handler may exit with code 0
+            failure = f"{name} has interrupted the script's last lines"
+        else:
+            failure = self._failure or self._interruption(is_exiting=True)
+        if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
+            failure = describe_error(error)
+        elif is_in_loop and not (code or failure) and self._has_no_steps:
+            failure = NO_STEP
+        if not is_in_loop and failure and not self._failure and self._life.phase is not Phase.STOPPED:
+            self._failure = failure[: protocol.MAX_TEXT]
+            self._report()
+        if self._life.phase not in NEXT:  # the daemon has no further commands
+            return failure
+        self._state.cursor.encore.end()
+        if isinstance(command, protocol.Close):
+            self._site = self._site.alone()
+            self._close_after_loop(command, is_interrupted=code != 0 or bool(failure))
+        elif code != 0 and is_in_loop and self._saved and self._state.steps and not self._state.cursor.has_stepped:
+            self._saved.request_encores()
+        return failure
+
+    def _continue_alone(self, *, can_evaluate: bool) -> bool:
+        """Let the other ranks end. Return whether the site's model has the steps of the pending command."""
+        is_current = self._pending is not None and self._site.update_alone()
+        self._site = self._site.alone()
+        self._trainer.note_exit(can_evaluate=can_evaluate)
+        return is_current
 
     def _note(self, event: Event, failure: str = "") -> None:
         self._life.note(event)
         self._failure = self._failure or failure[: protocol.MAX_TEXT]
         self._report()
 
-    def _report(self, *, lacks_exit_code: bool = False) -> None:
+    def _report(self) -> None:
         if self._service.trainer is None or self._saved is None:
             return
         handover = handover_of(self._script, self._trainer.learner, self._saved.opened)
@@ -468,7 +498,7 @@ class LeaderSession(ScriptSession):
             failure=self._failure,
             handover=handover,
             attempt=self._saved.files.attempt,
-            lacks_exit_code=lacks_exit_code,
+            lacks_exit_code=self._lacks_exit_code,
             waypoint=self._saved.waypoint,
             pass_steps=self._state.cursor.place.pass_steps,
         )
@@ -505,7 +535,7 @@ class LeaderSession(ScriptSession):
 
     def _copy_state(self) -> Callable[[], None]:
         assert self._saved is not None, "the trainer is open"
-        return self._saved.copy(self._end, with_state=not self._life.has_begun_last_lines)
+        return self._saved.copy(self._end, with_state=not (self._life.has_begun_last_lines or self._lacks_exit_code))
 
     @property
     def _trainer(self) -> ScriptTrainer:

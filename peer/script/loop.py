@@ -21,6 +21,8 @@ from peer.script.process import swapped
 from peer.script.scores import ScoreDirection
 from peer.script.script import Script
 from peer.train.client.notices import DOUBTED_SCORE, NoticeHook
+from peer.train.client.protocol import MAX_TEXT
+from peer.train.failures import describe_error, traceback_tail
 from peer.train.models.modes import rewriting
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, ignore
 from peer.train.oracles.site_statistics import SiteStatistics
@@ -89,9 +91,10 @@ class ScriptLoop(GradientOracle):
     def accuracy(self, x: Tensor) -> Accuracy:
         try:
             return Accuracy(None, self._result(x))
-        except Exception:
+        except Exception as error:
             if not self.has_exited:
                 raise
+            self._on_notice("evaluate_failed", traceback_tail(error, MAX_TEXT) or describe_error(error))
             self.stop_evaluating()
             return Accuracy(None)
 

@@ -294,7 +294,8 @@ class _Group:
             (f"{prefix}.{name}".lstrip("."), buffer)
             for prefix, layer in plain.named_modules(remove_duplicate=False)
             for name, buffer in layer.named_buffers(recurse=False)
-            if name not in layer._non_persistent_buffers_set and buffer.layout == torch.strided
+            if name not in layer._non_persistent_buffers_set  # noqa: SLF001 - `state_dict` would run the script's hooks
+            and buffer.layout == torch.strided
         ]
         return dict(chain(plain.named_parameters(remove_duplicate=False), buffers))
 

@@ -12,14 +12,16 @@ from msgspec.structs import replace
 from torch import nn
 
 from peer.errors import StoreError
-from peer.script.files import ScriptFiles, ScriptLayout, copy_layout, script_hash
+from peer.script.files import FIRST_MODEL, ScriptFiles, ScriptLayout, copy_layout, script_hash
 from peer.script.local_buffers import loss_file
 from peer.script.loop import ScriptLoop
 from peer.script.process import ScriptProcess
 from peer.script.trainer import ScriptTrainer
+from peer.system.atomic import atomic_write
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import TrainerOpened
 from peer.train.failures import describe_error
+from peer.train.tensors import tensor_file
 from peer.train.trainer.checkpoint import heartbeats
 
 
@@ -42,6 +44,8 @@ class SavedLoop:
             files.name_attempt(is_trained=bool(opened.steps or opened.round))
             files.write_layout(self._layout)
             copy_layout(config.folder)
+            if (first := trainer.learner.setup.first_model) is not None:
+                atomic_write(files.folder / FIRST_MODEL, tensor_file({"x": first}).write)
         except StoreError as error:
             notice("script_not_saved", str(error))
         try:

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from peer.errors import TrainerError
 from peer.script.moving_average import MovingAverage, following
+from peer.script.observer.interpreter import end_without_unwinding
 from peer.script.observer.source import loop_start, reading_place
 from peer.script.position.loaders import Batches
 from peer.script.process import Modules, RankCommand, as_one_module, unwrap_model
@@ -26,7 +27,6 @@ from peer.script.script import Evaluate
 from peer.script.state import LoopState
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.modes import evaluating
-from peer.train.trainer.worker import leave
 
 T = TypeVar("T")
 
@@ -181,7 +181,7 @@ class ScriptSession:
         Also skip it inside `join`, because the `finally` of a finished script could overwrite its files.
         """
         if self._is_stopped or not self._may_unwind:
-            leave()
+            end_without_unwinding()
         self._is_stopped = True
         raise SystemExit
 

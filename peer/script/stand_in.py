@@ -13,11 +13,13 @@ from typing import Any, cast
 
 import msgspec
 import torch
+from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from aggregation.param_space import ParamSpace, Segment
 from peer.core.layouts import ModelLayout
 from peer.errors import TrainerError
+from peer.script.files import FIRST_MODEL, FOLDER
 from peer.script.loop import ScriptLoop
 from peer.script.parts.result_check import ResultCheck
 from peer.script.script import Script
@@ -84,6 +86,8 @@ class StandInTrainer(ScriptTrainer):
         torch.set_num_threads(config.train.threads)
         loop = ScriptLoop(self._script, space, config.batch_size, on_notice)
         setup = script_setup(config, self._script, space, loop, self._given.bounds)
+        if setup.first_model is not None:
+            setup.first_model.copy_(load_file(config.folder / FOLDER / FIRST_MODEL)["x"])
         return dataclasses.replace(setup, local=_SavedState(setup.model, space))
 
     def _own_parts(self) -> list[NewPart]:
@@ -122,12 +126,13 @@ class _SavedState(LocalState):
         self._saved = {name: tensor.clone() for name, tensor in saved.items()}
 
 
+def new_trainer(channel: worker.DaemonChannel, command: OpenTrainer) -> StandInTrainer:
+    """Return the stand-in for the script of `command`."""
+    return StandInTrainer(command.config, command.handover, on_progress=channel.progress, on_notice=channel.notice)
+
+
 def main(arguments: list[str]) -> int:
     """Serve the daemon as `peer.train.trainer.worker` does."""
-
-    def new_trainer(channel: worker.DaemonChannel, command: OpenTrainer) -> StandInTrainer:
-        return StandInTrainer(command.config, command.handover, on_progress=channel.progress, on_notice=channel.notice)
-
     return worker.main(arguments, new_trainer)
 
 

@@ -398,11 +398,19 @@ class ScriptTrainer:
         self.following.note_end()
 
     def note_exit(self, *, can_evaluate: bool) -> None:
-        """Note that the script has run its last lines. Errors of its `evaluate` no longer count."""
+        """Note that the script has run its last lines. An error of its `evaluate` then only ends its scores."""
         self._background.wait()
         self._loop.has_exited = True
         if not can_evaluate:
             self._loop.stop_evaluating()
+
+    def end_for_stand_in(self, request: AnyRequest | None) -> None:
+        """End the loop without an answer to `request`. The next checkpoint has its steps, if they belong to a round."""
+        self.end_loop()
+        if isinstance(request, Train | TrainFrom) and self.has_new_steps:
+            self.do(request)
+        else:
+            self.drop()
 
     def checkpoint(self) -> None:
         """Write a checkpoint now, unless that would lose local steps. Raises `StoreError`."""

@@ -71,7 +71,10 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "`murmuration swarm new NEW_DIR --from DIR --newest-edition`.",
     ),
     "unjudged": ScriptFlaw(
-        "", "the script had ended, so it could not judge this version", "Test the export on the rows there."
+        "",
+        "the script had ended, so it could not judge this version",
+        "Test the export on the rows there. If a site has joined after the end, train again at all sites with "
+        "`murmuration run DIR --new-run -- COMMAND`.",
     ),
 }
 

@@ -13,13 +13,14 @@ from unittest.mock import patch
 
 import trio
 
-from peer.script import leader, session
+from peer.script import leader, session, stand_in
+from peer.script.observer import interpreter
 from peer.script.process import ScriptProcess
 from peer.script.script import Script
 from peer.script.state import LoopState
 from peer.train.client import protocol
 from peer.train.client.script_executor import ScriptExecutor
-from peer.train.trainer.worker import DaemonChannel
+from peer.train.trainer.worker import DaemonChannel, _serve
 
 _local = threading.local()
 
@@ -68,15 +69,17 @@ def _leave():
 def scripts_in_threads():
     """Replace all that a session needs from its process."""
     with (
+        patch.object(leader, "DaemonChannel", _Channel),
         patch.multiple(
-            leader,
-            DaemonChannel=_Channel,
+            interpreter,
             SignalWatch=lambda: SimpleNamespace(take=str),
-            at_exit=lambda handler: _local.handlers.append(handler),
-            with_exit_code=lambda handler: handler(0, None),
-            leave=_leave,
+            after_last_line=lambda handler: _local.handlers.append(handler),
+            at_exit=lambda handler: None,
+            flush_files=lambda: None,
+            has_other_threads=lambda: False,
+            end_without_unwinding=_leave,
         ),
-        patch.object(session, "leave", _leave),
+        patch.object(session, "end_without_unwinding", _leave),
     ):
         yield
 
@@ -119,7 +122,7 @@ class ThreadProcess:
                 with contextlib.suppress(SystemExit):
                     main(self)
                 for handler in _local.handlers:
-                    handler()
+                    handler(0, None)
         except Exception as error:
             self._error = error
         self.returncode = -9 if self._is_killed else 0
@@ -205,5 +208,8 @@ class ThreadScript(ScriptExecutor):
         async def start_script(output, script, folders, on_report, environment):
             return self._new_process(output, on_report)
 
-        with patch("peer.train.client.script_executor.WorkerProcess.start_script", start_script):
+        async def start(output, worker):
+            return ThreadProcess(lambda process: _serve(_Channel(process), stand_in.new_trainer), output, None)
+
+        with patch.multiple("peer.train.client.script_executor.WorkerProcess", start_script=start_script, start=start):
             return await super()._start()

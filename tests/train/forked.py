@@ -7,9 +7,9 @@ ways. Only the start of a new Python is left out: that takes two seconds, and `t
 
 from __future__ import annotations
 
+import ctypes
 import importlib
 import os
-import runpy
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -20,7 +20,8 @@ import pytest
 import trio
 
 import peer.train.trainer.rounds  # noqa: F401  imports torch, for all processes
-from tests.forked_program import become
+from peer.train.client import script_runner
+from tests.forked_program import become, end_forked
 
 # Otherwise the first CSV file that a test reads makes pyarrow keep a pipe, which it closes and reopens at each fork.
 pyarrow.enable_signal_handlers(False)
@@ -38,14 +39,16 @@ async def _open_process(start: Any, command: Sequence[str], **options: Any) -> t
             become, partial(importlib.import_module(command[-2]).main, [str(connection)]), keeps=[connection]
         )
     else:
-        _, script = command
-        work = partial(become, partial(_run_script, script, options["env"]))
+        _, runner, script = command
+        work = partial(become, partial(_run_script, [runner, script], options["env"]))
     process: trio.Process = await start(command, **options, preexec_fn=work)
     return process
 
 
-def _run_script(script: str, environment: dict[str, str]) -> int:
+def _run_script(arguments: list[str], environment: dict[str, str]) -> int:
     os.environ.update(environment)
-    sys.argv = [script]
-    runpy.run_path(script, run_name="__main__")
+    sys.argv = arguments
+    sys.path.insert(0, "")  # the runner replaces it
+    ctypes.pythonapi.Py_Exit = end_forked  # the real one would finalize the objects of the tests
+    script_runner.main()
     return 0

@@ -24,7 +24,6 @@ from peer.train.client.requests import A, Train, TrainerRequest, TrainFrom
 from peer.train.client.settings import TrainConfig
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import with_huge_tensors
-from peer.train.oracles.base import ignore
 from peer.train.trainer.setup import Setup
 
 
@@ -48,8 +47,10 @@ class OneStep(RoundLength):
 class ClientLoop(ScriptLoop):
     """Evaluates with the client's figures."""
 
-    def __init__(self, script: Script, space: ParamSpace, batch_size: int, client: FlowerClient) -> None:
-        super().__init__(script, space, batch_size, ignore)
+    def __init__(
+        self, script: Script, space: ParamSpace, batch_size: int, client: FlowerClient, on_notice: NoticeHook
+    ) -> None:
+        super().__init__(script, space, batch_size, on_notice)
         self._measure = client.measure
 
     def _result(self, x: Tensor) -> EvaluationResult | None:
@@ -98,11 +99,11 @@ class ClientTrainer(ScriptTrainer):
             answer = replace(answer, samples=self._examples[self.learner.round])
         return cast(A, answer)
 
-    def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:  # noqa: ARG002  the interface
+    def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:
         space = with_huge_tensors(self._script.model, config, space)
         if not config.task.params.get("flower"):  # the swarm's id covers the code of an app
             check_same_model(config, self._script, space)
-        loop = ClientLoop(self._script, space, config.batch_size, self._client)
+        loop = ClientLoop(self._script, space, config.batch_size, self._client, on_notice)
         return script_setup(config, self._script, space, loop, self._client.bounds)
 
     def _own_parts(self) -> list[NewPart]:

@@ -11,13 +11,16 @@ import io
 import os
 import signal
 import sys
-import warnings
+import threading
 from collections.abc import Callable, Iterator
-from types import FrameType, ModuleType
-from typing import Any
+from types import FrameType
+from typing import Any, NoReturn
 
 ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGPROF", "SIGVTALRM")  # no request to end
-COPY_LIMIT_S = 60
+
+OnLastLine = Callable[[int, BaseException | None], None]
+
+_after_last_line: dict[int, OnLastLine] = {}  # by process id, because forked children have a copy
 
 
 class SignalWatch:
@@ -69,43 +72,45 @@ def at_exit(handler: Callable[[], None]) -> None:
     atexit.register(lambda: handler() if os.getpid() == pid else None)
 
 
-def with_exit_code(handler: Callable[[int | None, BaseException | None], None]) -> None:
-    """Call `handler` with the code and the error with which Python is ending. Call this last in an exit handler.
+def after_last_line(handler: OnLastLine) -> None:
+    """Call `handler` with the script's exit code and uncaught error, if `peer.train.client.script_runner` runs it."""
+    _after_last_line[os.getpid()] = handler
 
-    Python shows no exit handler the code of a `SystemExit`. So a forked copy of the process ends first, and shows it.
-    The code is None if that copy fails.
+
+def note_last_line(code: int, error: BaseException | None) -> None:
+    """Call this after the script's last line, and before Python begins to end."""
+    if (handler := _after_last_line.pop(os.getpid(), None)) is not None:
+        handler(code, error)
+
+
+def is_main_thread() -> bool:
+    """Return whether the caller runs in the thread of the script's top level."""
+    return threading.current_thread() is threading.main_thread()
+
+
+def has_other_threads() -> bool:
+    """Return whether Python would wait for a thread before it ends."""
+    return any(not one.daemon and one is not threading.current_thread() for one in threading.enumerate())
+
+
+def uncaught_error() -> BaseException | None:
+    """In an exit handler, return the error that has ended the script.
+
+    A library that only prints an error sets `sys.last_value` too. But that traceback lacks the outermost frame.
     """
-    _flush_files()
-    if (error := getattr(sys, "last_value", None)) is not None:
-        handler(1, error)
-        return
-    code = -1
-    with contextlib.suppress(OSError, RuntimeError), warnings.catch_warnings(action="ignore"):  # of other threads
-        if not (copy := os.fork()):
-            _end_without_effects()
-            return
-        code = os.waitstatus_to_exitcode(os.waitpid(copy, 0)[1])
-    handler(code if code >= 0 else None, None)
+    traceback = getattr(sys, "last_traceback", None)
+    return sys.last_value if traceback is not None and traceback.tb_frame.f_back is None else None
 
 
-def _end_without_effects() -> None:
-    """Keep the end of this copy from running exit handlers, finalizers or the destructors of native libraries."""
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(COPY_LIMIT_S)
-    gc.unfreeze()
-    kept = gc.get_objects()
-    kept += [object.__getattribute__(one, "__dict__").copy() for one in kept if issubclass(type(one), ModuleType)]
-    kept.append(kept)
-    gc.freeze()  # so nothing frees that cycle
-    atexit._clear()
-    sys.stdout = sys.stderr = None
-    libc = ctypes.CDLL(None)
-    if hasattr(libc, "on_exit"):  # only glibc has it
-        libc.on_exit(libc._exit, None)
+def end_without_unwinding() -> NoReturn:
+    """End as Python does after a last line, with code 0. Unlike `SystemExit`, this runs no `except` or `finally`."""
+    if is_main_thread():  # any other would wait for that one
+        ctypes.pythonapi.Py_Exit(0)
+    os._exit(0)
 
 
-def _flush_files() -> None:
-    """Flush the files that the script has left open, because the handler may delay Python's end."""
+def flush_files() -> None:
+    """Flush the files that the script has left open, because its process will not end yet."""
     for file in gc.get_objects():
         if type(file) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
             with contextlib.suppress(OSError, ValueError):  # it is closed

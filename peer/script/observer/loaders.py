@@ -34,7 +34,7 @@ class _Loader(NamedTuple):
     @property
     def given(self) -> int:
         batches = self.batches()
-        return 0 if batches is None else batches._num_yielded
+        return 0 if batches is None else batches._num_yielded  # noqa: SLF001 - torch has no public count
 
 
 class LoaderWatch:
@@ -71,13 +71,14 @@ class LoaderWatch:
 
     def _as_training_loader(self, batches: Batches) -> _Loader | None:
         with Attempt():  # a stream has no length
-            sampler, length = batches._index_sampler, _length_of(batches, self._samples // self._num_processes)
+            sampler, dataset = batches._index_sampler, batches._dataset  # noqa: SLF001 - no public way to its loader
+            length = _length_of(batches, self._samples // self._num_processes)
             size = (getattr(sampler, "batch_size", 0) or 0) * self._num_processes
-            if not (size and _is_known(sampler)) and len(batches._dataset) != self._samples:  # type: ignore[arg-type]
+            if not (size and _is_known(sampler)) and len(dataset) != self._samples:  # type: ignore[arg-type]
                 return None
             if length and (not size or abs(length * size - self._samples) < size):
                 size = size or math.ceil(self._samples / length)
-                return _Loader(weakref.ref(batches), size, length, batches._num_yielded)
+                return _Loader(weakref.ref(batches), size, length, batches._num_yielded)  # noqa: SLF001 - as in `given`
         return None
 
 

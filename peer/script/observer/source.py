@@ -29,13 +29,13 @@ class LoopStart(NamedTuple):
 
 def reading_place(depth: int) -> tuple[CodeType, int]:
     """Return the instruction that reads `swarm.steps`, `depth` frames above the caller."""
-    frame = sys._getframe(depth + 1)
+    frame = sys._getframe(depth + 1)  # noqa: SLF001 - Python documents it
     return frame.f_code, frame.f_lasti
 
 
 def loop_start(depth: int) -> LoopStart | None:
     """Return the loop of the code that reads `swarm.steps`, `depth` frames above the caller, or None without proof."""
-    frame = sys._getframe(depth + 1)
+    frame = sys._getframe(depth + 1)  # noqa: SLF001 - Python documents it
     source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
     with Attempt():  # the file may have changed
         return _Flow(ast.parse(source), frame.f_lineno, frame.f_globals | dict(frame.f_locals)).loop()

@@ -164,7 +164,7 @@ def scheduler_of(part: object) -> LRScheduler | None:
 def _schedulers_in(part: object) -> Iterator[LRScheduler]:
     scheduler = scheduler_of(part)
     if isinstance(scheduler, ChainedScheduler):  # it has no counter
-        yield from scheduler._schedulers
+        yield from scheduler._schedulers  # noqa: SLF001 - torch has no public list of them
     elif scheduler is not None and _only_counts(scheduler):
         yield scheduler
 

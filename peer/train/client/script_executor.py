@@ -4,8 +4,10 @@
     release    it has judged the version, so it saves, runs its last lines and ends as in plain Python
     later      our own worker stands in, because a restart of the script could overwrite its files
 
-That needs `Edition.ends_process` and `may_end`, because later versions are worse without the script's figures.
-Otherwise the last lines run at once, and the process then answers until the daemon stops.
+That needs `Edition.always_ends_process`, or `Edition.ends_process` and `may_end`. Otherwise the last lines run at once,
+and the process then answers until the daemon stops.
+
+A process can answer after its last line only under `script_runner`. Behind a wrapper, it saves and ends there.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import AnyRequest, TrainerAck, TrainerOpened
+from peer.train.client.script_runner import with_runner
 from peer.train.client.settings import TrainConfig
 from peer.train.client.worker_process import WorkerProcess
 from peer.train.failures import describe_script_end
@@ -63,9 +66,12 @@ class ScriptExecutor(ProcessExecutor):
         self._report = protocol.ScriptReport()
         self._attempt = b""  # of `steps` and `position`
         self._release: protocol.Release | None = None  # until its answer
+        self._has_stand_in = False
         self._is_over = False  # the script was told that the model is final
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
-        self._ends_process = may_end and edition_of(config).ends_process
+        self._last_position: Position | None = None  # it counts only if the script has finished
+        edition = edition_of(config)
+        self._ends_process = edition.always_ends_process or (may_end and edition.ends_process)
 
     @property
     def pid(self) -> int | None:
@@ -88,6 +94,11 @@ class ScriptExecutor(ProcessExecutor):
     def has_finished_loop(self) -> bool:
         """Whether the loop has ended by itself, and the script has got its final model or begun its last lines."""
         return self.has_loop_ended and (self._is_over or self._report.has_begun_last_lines)
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the script has just ended behind a wrapper, so that a stand-in must take its last request."""
+        return self._report.lacks_exit_code and self._has_ended and not self._has_stand_in
 
     @property
     def pass_steps(self) -> int:
@@ -178,21 +189,20 @@ class ScriptExecutor(ProcessExecutor):
         return is_released or self._report.end.has_exited or self._report.end.has_failed
 
     async def _start(self) -> WorkerProcess:
-        if self._has_ended:
+        self._has_stand_in = self._has_ended
+        if self._has_stand_in:
             return await WorkerProcess.start(self.output, STAND_IN)
         self.num_starts += 1
         self.is_restarting = False
         self.output.kept.clear()
         self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
         self._script = await WorkerProcess.start_script(
-            self.output, self._command, self.socket_places, self._take_news, self.environment
+            self.output, with_runner(self._command), self.socket_places, self._take_news, self.environment
         )
         return self._script
 
     async def _open(self, worker: WorkerProcess, patience: SilenceTimeout, handover: bytes = b"") -> TrainerOpened:
-        opened = await super()._open(worker, patience, handover if worker is self._script else self._report.handover)
-        self._ends_process &= not opened.initial  # only the script has the first model, which public copies need
-        return opened
+        return await super()._open(worker, patience, handover if worker is self._script else self._report.handover)
 
     async def _end_training(self, script: WorkerProcess) -> None:
         total_rounds, self._is_over = self._config.total_rounds, True
@@ -224,10 +234,10 @@ class ScriptExecutor(ProcessExecutor):
         self._release, self._worker, self.state = None, None, "stopped"
 
     def _take_news(self, news: protocol.ScriptNews) -> None:
-        if isinstance(news, protocol.PositionReport):
-            self.position = position = news.position
-            self.steps = round(position.steps + position.pace * (position.cycle == 1))
-            self.on_position()
+        if isinstance(news, protocol.PositionReport) and self._report.lacks_exit_code:
+            self._last_position = news.position
+        elif isinstance(news, protocol.PositionReport):
+            self._take_position(news.position)
         elif isinstance(news, protocol.BufferReport):
             self.constant_buffers = news.constant
         elif isinstance(news, protocol.ScoreQuestion):
@@ -240,6 +250,11 @@ class ScriptExecutor(ProcessExecutor):
             log.info("script_restarts")
         else:
             self._take_report(news)
+
+    def _take_position(self, position: Position) -> None:
+        self.position, self._last_position = position, None
+        self.steps = round(position.steps + position.pace * (position.cycle == 1))
+        self.on_position()
 
     def _take_report(self, report: protocol.ScriptReport) -> None:
         before, self._report = self._report.end, report
@@ -257,6 +272,8 @@ class ScriptExecutor(ProcessExecutor):
         report = self._report
         if report.lacks_exit_code and returncode == 0 and not report.has_begun_last_lines:
             report = replace(report, end=replace(report.end, has_loop_ended=True), has_begun_last_lines=True)
+            if self._last_position is not None:
+                self._take_position(self._last_position)
         if returncode is None or not report.has_begun_last_lines or report.end.has_failed:
             return
         if report.end.has_exited and not 0 < returncode < BY_SIGNAL:
@@ -282,7 +299,9 @@ class ScriptExecutor(ProcessExecutor):
         return ConfigError(message)  # a restart would fail in the same way
 
     async def _end(self) -> None:
-        if self._worker is self._script:
+        if (script := self._script) is self._worker:
+            if script is not None and self._report.lacks_exit_code and not script.is_lost:
+                await script.listen()  # only the end of its wrapper has the code
             self._release, self._worker = None, None
             await self._end_script()
         await super()._end()

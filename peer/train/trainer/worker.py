@@ -9,7 +9,6 @@ imports it at once. It has a second argument: the descriptor for the output of a
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import gc
 import importlib
@@ -25,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -162,22 +161,11 @@ def main(arguments: list[str], new_trainer: NewTrainer | None = None) -> int:
     temporary: list[Path] = []
     end_with_daemon(connection, temporary)
     channel = DaemonChannel(connection)
-    try:
+    with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # the daemon has ended while we were answering
         if len(arguments) > 1:
             _start_prewarmed(channel, int(arguments[1]), temporary)
         _serve(channel, new_trainer or _new_trainer)
-    except (BrokenPipeError, ConnectionResetError):
-        return 0  # the daemon has ended while we were answering
-    else:
-        leave()
-
-
-def leave() -> NoReturn:
-    """Run the exit handlers and exit at once. A normal shutdown of torch takes another 0.4 s."""
-    atexit._run_exitfuncs()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(0)
+    return 0
 
 
 def end_with_daemon(connection: socket.socket, temporary: Sequence[Path] = ()) -> None:
@@ -185,8 +173,9 @@ def end_with_daemon(connection: socket.socket, temporary: Sequence[Path] = ()) -
 
     A thread waits for that, because the main thread may be inside a training step. PR_SET_PDEATHSIG does not work here:
     it fires when the parent *thread* ends, and the daemon starts processes from trio's thread pool.
+    The thread has its own descriptor, because Python may close `connection` before it has ended.
     """
-    threading.Thread(target=_wait_and_end, args=(connection.fileno(), temporary), daemon=True).start()
+    threading.Thread(target=_wait_and_end, args=(os.dup(connection.fileno()), temporary), daemon=True).start()
 
 
 def _wait_and_end(fd: int, temporary: Sequence[Path]) -> None:

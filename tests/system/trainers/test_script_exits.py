@@ -1,6 +1,7 @@
 """Real interpreters end in each way, and get the verdict, the files and the exit handlers of plain Python."""
 
 import gzip
+import math
 import stat
 import sys
 from contextlib import aclosing
@@ -15,12 +16,16 @@ from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Mix, Train
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.client.script_socket import SOCKET_VARIABLE, ScriptSocket, connect_to_daemon
+from peer.train.client.version_requests import EvaluateModel, WriteModel
 from tests.system.trainers.test_script import SCRIPTS, config
+from tests.train.samples import values
 
 pytestmark = pytest.mark.processes
 
 LAUNCHERS = {
-    "python": ["sh", "-c", 'true | python "$@"', "sh"],  # its standard input is a pipe, as under srun
+    "python": ["python"],
+    "wrapper": ["sh", "-c", 'true | python "$@"', "sh"],  # its standard input is a pipe, as under srun
+    "pipe": ["sh", "-c", 'python "$@" | cat', "sh"],  # it hides the exit code
     "torchrun": ["torchrun", "--standalone", "--nproc-per-node", "2"],
 }
 FAILURES = {"code": "exited with code 3|ChildFailedError", "exception": "ValueError: no shard", "SIGTERM": "step 7"}
@@ -32,15 +37,23 @@ def _in_own_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
 
 
-def device_for(launcher, style, ending, edition=1):
+def device_for(launcher, style, ending, edition=2):
     command = [*LAUNCHERS[launcher], str(SCRIPTS / "endings.py"), style, ending]
-    return aclosing(ScriptExecutor(config(Path("state").absolute(), edition=edition), command, may_end=True))
+    return aclosing(ScriptExecutor(config(Path("state").absolute(), edition=edition), command))
 
 
 async def train(device, until=3):
+    """Return the last snapshot. A stand-in continues for a script that has ended behind a wrapper."""
     for round in range((await device.open()).round, until):
-        await device.do(Train(round))
+        try:
+            trained = await device.do(Train(round))
+        except TrainerError:
+            if not device.has_left:
+                raise
+            await device.open()
+            trained = await device.do(Train(round))
         await device.do(Mix(round, round + 1, 0))
+    return trained
 
 
 def written():
@@ -49,22 +62,61 @@ def written():
     return list(map(int, steps.split())), len(Path("handler-0").read_text().split())
 
 
-@pytest.mark.parametrize("launcher", ["python", pytest.param("torchrun", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("style", ["with", "bare"])
+@pytest.mark.parametrize(
+    ("launcher", "style"),
+    [
+        ("python", "with"),
+        ("wrapper", "bare"),
+        ("python", "bare"),
+        pytest.param("wrapper", "with", marks=pytest.mark.slow),
+        pytest.param("torchrun", "with", marks=pytest.mark.slow),
+        pytest.param("torchrun", "bare", marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize("ending", ["return", *FAILURES])
 async def test_each_ending_gets_its_verdict(launcher, style, ending):
     async with device_for(launcher, style, ending) as device:
         if ending == "return":
-            await train(device)
+            trained = await train(device)
+            assert (trained.steps, values(trained.path)[-1].round().item()) == (12, 12)
+            assert math.isnan(trained.accuracy) == (style == "bare" and launcher != "python")
             await device.release()
             await device.over()
+            if math.isnan(trained.accuracy):
+                await device.aclose()  # the stand-in
         else:
             with pytest.raises(TrainerError, match=FAILURES[ending]):
                 await train(device)
-        assert device.pid is None
+        assert (device.pid, device.num_starts) == (None, 1)
         assert device.outcome == ScriptOutcome(has_finished=ending == "return")
     assert bool(list(Path("state/script").glob("*.end"))) == (ending == "return")
     assert written() == (list(range(12 if ending == "return" else 7)), 1)
+
+
+async def test_an_exception_fails_a_script_whose_wrapper_hides_the_code():
+    async with device_for("pipe", "bare", "exception") as device:
+        with pytest.raises(TrainerError, match="no shard"):
+            await train(device)
+        assert not device.outcome.has_finished
+
+
+async def test_a_loop_in_another_thread_outlasts_the_last_line():
+    async with device_for("python", "thread", "return") as device:
+        assert (await train(device)).steps == 12
+        assert device.outcome.has_finished
+
+
+async def test_a_wrapper_of_an_older_swarm_ends_after_the_last_lines():
+    async with device_for("wrapper", "with", "return", edition=1) as device:
+        await train(device)
+        await device.over()
+        assert device.outcome.has_finished
+        with pytest.raises(TrainerError):
+            await device.do(WriteModel())
+        assert device.has_left
+        await device.open()
+        figures = (await device.do(EvaluateModel((await device.do(WriteModel())).path))).figures
+        assert (figures.script_flaw, device.num_starts, device.has_left) == ("unjudged", 1, False)
 
 
 @pytest.mark.parametrize("ending", ["SIGTERM", "return"], ids=["signal", "stop"])

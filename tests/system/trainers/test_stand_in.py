@@ -7,7 +7,6 @@ import pytest
 import safetensors.torch
 import trio
 
-from peer.errors import TrainerError
 from peer.train.client import script_executor
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Mix, Save, Train
@@ -110,23 +109,32 @@ async def test_a_finished_script_gets_a_new_trainer_without_a_restart(tmp_path):
         assert device.num_starts == 1
 
 
-def test_a_daemon_that_keeps_running_keeps_its_script_for_later_versions(tmp_path):
-    device = script_executor.ScriptExecutor(config(tmp_path, edition=1), ["python"])
-    assert not device.is_release_due(has_judged=True)
+@pytest.mark.parametrize("edition", [0, 1, 2])
+def test_a_plain_run_ends_its_script_from_edition_2(tmp_path, edition):
+    device = script_executor.ScriptExecutor(config(tmp_path, edition=edition), ["python"])
+    assert device.is_release_due(has_judged=True) == (edition == 2)
 
 
-@pytest.mark.parametrize("code", [0, 1])
-async def test_the_daemon_judges_a_script_that_cannot_fork_at_its_end(tmp_path, code):
+async def test_an_error_of_evaluate_after_the_last_line_is_logged(tmp_path):
     (tmp_path / "train.py").write_text(
-        "import os, sys, torch, murmuration\n"
-        "swarm = murmuration.join(torch.nn.Linear(2, 1), 10)\n"
+        "import torch, murmuration\n"
+        "rows = [1.0]\n"
+        "swarm = murmuration.join(torch.nn.Linear(2, 1), 10, lambda model: rows[0])\n"
         "for _ in range(swarm.steps, 7): swarm.step(1.0)\n"
-        "os.fork = lambda: os.close(-1)\n"
-        f"sys.exit({code})\n"
+        "rows.clear()\n"
     )
     async with aclosing(Device(tmp_path / "state", tmp_path / "train.py")) as device:
         await device.open()
-        with pytest.raises(TrainerError):
-            await device.rounds(0, 2)
-        assert (await device.open()).steps == 5
-        assert (device.outcome.has_finished, device.has_loop_ended, device.num_starts) == (not code, not code, 1 + code)
+        await device.rounds(0, 2)
+        assert "IndexError" in dict(device.notices)["evaluate_failed"]
+        assert (await figures_at(device)).script_flaw == "unjudged"
+
+
+async def test_a_stand_in_has_the_first_model_of_public_copies(tmp_path):
+    choco = {"algorithm": ComponentSpec("choco"), "codec": ComponentSpec("top-k")}
+    async with aclosing(Device(tmp_path, edition=2, **choco)) as device:
+        first = (await device.open()).initial
+        await device.rounds(0, 2)
+        await end(device)
+        assert device.pid is None
+        assert (await device.open()).initial == first != b""

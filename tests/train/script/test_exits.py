@@ -3,47 +3,132 @@
 import itertools
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from peer.script.lifecycle import Event, Lifecycle, Phase
 from peer.train.client.outcome import ScriptEndRecord
+from peer.train.client.script_runner import with_runner
 
 PROGRAM = """
-import atexit, os, signal, sys, tempfile, multiprocessing
-from peer.script.observer.interpreter import SignalWatch, at_exit, with_exit_code
+import atexit, ctypes, os, signal, sys, tempfile, threading, multiprocessing
+from concurrent.futures import ThreadPoolExecutor
+from peer.script.observer import interpreter
 
-def main(code):
-    at_exit(lambda: with_exit_code(lambda seen, _: print(seen, os.path.exists(temporary.name), signals.take())))
-    return code
+def after_last_line(code, error):
+    print(code, ThreadPoolExecutor().submit(os.path.exists, temporary.name).result(), signals.take())
 
-signals, temporary = SignalWatch(), tempfile.NamedTemporaryFile()
+signals, temporary = interpreter.SignalWatch(), tempfile.TemporaryDirectory()
 for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGCHLD, signal.SIGALRM):
     signal.signal(number, lambda *_: None)
 child = multiprocessing.get_context("fork").Process(target=signal.raise_signal, args=[signal.SIGHUP])
 child.start()
 child.join()
 atexit.register(os.write, 2, b"handler")
+interpreter.after_last_line(after_last_line)
 """
+
+OBSERVED = """
+import atexit, multiprocessing, pickle, signal, sys, threading, neighbour
+
+class Row:
+    size: int
+
+def describe(_=None):
+    main, kind = sys.modules[__name__], type(pickle.loads(pickle.dumps(Row())))
+    print(sys.argv, sys.path, __name__, main.__file__, __spec__, __package__, kind, Row.__annotations__, flush=True)
+
+if __name__ == "__main__":
+    print(sys.flags, sys.warnoptions, sys.orig_argv, type(__builtins__), type(__loader__), __doc__, flush=True)
+    atexit.register(lambda: print(Row.__module__, sys.argv, sys.modules["__main__"].Row is Row))
+    describe()
+    if "spawn" in sys.argv:
+        child = multiprocessing.get_context("spawn").Process(target=describe, args=[Row()])
+        child.start()
+        child.join()
+    threading.Thread(target=lambda: threading.main_thread().join() or print("late")).start()
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+"""
+
+
+def run(command):
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    return done.stdout, done.stderr, done.returncode
+
+
+def script_with(text, tmp_path):
+    (tmp_path / "train.py").write_text(text)
+    return [sys.executable, str(tmp_path / "train.py")]
 
 
 @pytest.mark.parametrize(
     ("line", "seen"),
     [
-        ("main(0)", "0 True"),
-        ("sys.exit(main(None))", "0 True"),
-        ("sys.exit(main(3))", "3 True"),
-        ("raise SystemExit(main('no data'))", "1 True"),
-        ("1 / main(0)", "1 True"),
-        ("signal.raise_signal(main(signal.SIGHUP))", "0 True SIGHUP"),
-        ("signal.raise_signal(main(signal.SIGUSR1))", "0 True SIGUSR1"),
-        ("signal.raise_signal(main(signal.SIGALRM))", "0 True SIGALRM"),
-        ("signal.alarm(main(99)); signal.raise_signal(signal.SIGALRM)", "0 True"),
+        ("", "0 True"),
+        ("sys.exit()", "0 True"),
+        ("sys.exit(3)", "3 True"),
+        ("sys.exit(256)", "0 True"),
+        ("raise SystemExit('no data')", "1 True"),
+        ("1 / 0", "1 True"),
+        ("ctypes.pythonapi.PyRun_SimpleString(b'1 / 0')", "0 True"),
+        ("os.wait() if os.fork() else atexit.register(os._exit, 0)", "0 True"),
+        ("signal.raise_signal(signal.SIGHUP)", "0 True SIGHUP"),
+        ("signal.raise_signal(signal.SIGUSR1)", "0 True SIGUSR1"),
+        ("signal.raise_signal(signal.SIGALRM)", "0 True SIGALRM"),
+        ("signal.alarm(99); signal.raise_signal(signal.SIGALRM)", "0 True"),
     ],
 )
-def test_an_exit_handler_learns_the_code_without_any_effect(line, seen):
-    done = subprocess.run([sys.executable, "-c", PROGRAM + line], capture_output=True, text=True, check=False)
-    assert (done.stdout.strip(), done.returncode, done.stderr.count("handler")) == (seen, int(seen[0]), 1)
+def test_the_runner_reports_the_code_before_python_ends(tmp_path, line, seen):
+    printed, errors, code = run(with_runner(script_with(PROGRAM + line, tmp_path)))
+    assert (printed.strip(), code, errors.count("handler")) == (seen, int(seen[0]), 1)
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        ("code/train.py spawn", ""),
+        ("-O -W error -uXutf8 ./link.py -m 1", "assert False"),
+        ("-P code/train.py", ""),
+        ("code/train.py", "sys.exit(3)"),
+        ("code/train.py", "sys.exit('no data')"),
+        ("code/train.py", "neighbour.fail()"),
+        ("code/train.py", "sys.excepthook = lambda kind, *_: print(kind); neighbour.fail()"),
+        ("code/train.py", "signal.raise_signal(signal.SIGINT)"),
+        ("code/train.py", "1 +"),
+    ],
+)
+def test_a_script_cannot_tell_the_runner_from_plain_python(tmp_path, monkeypatch, words, line):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/train.py").write_text(f"{OBSERVED}    {line}\n")
+    (tmp_path / "code/neighbour.py").write_text("def fail():\n    raise ValueError('no shard')\n")
+    (tmp_path / "link.py").symlink_to("code/train.py")
+    command = [sys.executable, *words.split()]
+    assert with_runner(command) != command
+    assert run(with_runner(command)) == run(command)
+
+
+@pytest.mark.parametrize("words", ["python -m train.py", "python -c train.py", "python no.py", "torchrun train.py"])
+def test_other_commands_get_no_runner(tmp_path, monkeypatch, words):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    assert with_runner(words.split()) == words.split()
+
+
+@pytest.mark.parametrize(
+    ("line", "seen"), [("1 / 0", "division by zero"), ("ctypes.pythonapi.PyRun_SimpleString(b'1 / 0')", "None")]
+)
+def test_an_exit_handler_tells_an_uncaught_error_from_a_printed_one(tmp_path, line, seen):
+    text = f"{PROGRAM}atexit.register(lambda: print(interpreter.uncaught_error()))\n{line}"
+    assert run(script_with(text, tmp_path))[0].strip() == seen
+
+
+def test_an_end_without_unwinding_runs_only_the_exit_handlers(tmp_path):
+    text = f"{PROGRAM}print(temporary.name)\ntry: interpreter.end_without_unwinding()\nfinally: print('finally')"
+    printed, errors, code = run(with_runner(script_with(text, tmp_path)))
+    (folder,) = printed.split()
+    assert (Path(folder).exists(), errors.count("handler"), code) == (False, 1, 0)
 
 
 @pytest.mark.parametrize("first", [Event.SIGNAL_ENDS_LOOP, Event.STOP, Event.FAILS])

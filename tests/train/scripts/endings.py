@@ -1,4 +1,4 @@
-"""A loop of twelve steps: `endings.py with|bare ENDING`. Its first start may end at step 7, as ENDING says."""
+"""A loop of twelve steps: `endings.py with|bare|thread ENDING`. Its first start may end at step 7, by ENDING."""
 
 import atexit
 import contextlib
@@ -6,6 +6,7 @@ import gzip
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
 
 import torch
@@ -26,7 +27,15 @@ def main():
         dist.init_process_group("gloo")
         atexit.register(dist.destroy_process_group)
     model = torch.nn.Linear(2, 1)
+    torch.nn.init.zeros_(model.bias)
     swarm = murmuration.join(model, samples=160, evaluate=lambda model: model.bias.item())
+    if style == "thread":
+        threading.Thread(target=lambda: threading.main_thread().join() or train(model, swarm)).start()
+    else:
+        train(model, swarm)
+
+
+def train(model, swarm):
     with swarm if style == "with" else contextlib.nullcontext():
         for step in range(swarm.steps, 12):
             if step == 7 and ending != "return" and not Path(f"handler-{rank}").exists():
