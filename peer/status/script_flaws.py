@@ -75,6 +75,7 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "the script had ended, so it could not judge this version",
         "Test the export on the rows there. If a site has joined after the end, train again at all sites with "
         "`murmuration run DIR --new-run -- COMMAND`.",
+        may_be_outage=True,
     ),
 }
 

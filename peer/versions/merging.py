@@ -34,7 +34,7 @@ from peer.core.versions.posts import MAX_AWAITED, Approval, Candidates, ModelOff
 from peer.core.versions.runs import is_superseded
 from peer.core.versions.survey import Survey
 from peer.core.versions.trust import deserves_approval, is_approved
-from peer.core.versions.whole import missing_sites, whole_models
+from peer.core.versions.whole import missing_sites, must_win, whole_models
 from peer.errors import InvalidModelError, NetError
 from peer.identity import Identity
 from peer.learning.shell import LearningLoop
@@ -75,6 +75,7 @@ class MergeResult(NamedTuple):
     contributors: tuple[Contributor, ...]
     round: int
     parent: Version | None
+    whole: bytes = b""  # the candidate that all sites have trained, if later rounds have lacked some
 
 
 class MemberParts(NamedTuple):
@@ -157,7 +158,8 @@ class VersionMerge:
         approved = [model for model in merged.models if is_approved(survey, model) or self._is_attacker]
         if self._attempt != self._attempt_in(survey) or not approved or not self._planner.has_evaluations(survey):
             return None
-        model = best_candidate(survey, approved)
+        is_decided = merged.whole in approved and must_win(survey, _ended_scripts(survey, merged.whole))
+        model = merged.whole if is_decided else best_candidate(survey, approved)
         version = Version(
             number=survey.log.next_number if survey.has_majority else 0,
             model=model,
@@ -214,15 +216,17 @@ class VersionMerge:
                 best = await self._average(survey, {peer: offer.best for peer, offer in offers.items()})
                 models += [] if best.failed else [best.model]
         lost: list[PeerId] = []
+        whole = b""
         if wholes := whole_models(survey):
             with contextlib.suppress(NetError):
                 models.append((await self._average(survey, {peer: one.model for peer, one in wholes.items()})).model)
+                whole = models[-1].digest
                 lost = sorted(missing_sites(survey) - set(present)) if self._planner.reason == "last round" else []
         hashes = {stored.digest: await self._files.sha256(stored.digest) for stored in models}
         parent = await self._stored_parent(survey)
         candidates = Candidates(epoch, tuple(hashes), parent.model if parent else None, marks_of(lost[:MAX_AWAITED]))
         await self._board.publish({CANDIDATES: candidates})
-        self._merged = MergeResult(hashes, contributors(survey, present), newest.model.root.round, parent)
+        self._merged = MergeResult(hashes, contributors(survey, present), newest.model.root.round, parent, whole)
 
     async def _reopen(self, survey: Survey, choice: OpenChoice) -> None:
         """Publish the candidates of the last version again."""
@@ -357,3 +361,9 @@ class VersionMerge:
             room_bytes = self._board.room_for_evaluations({})
             signed = self._evaluator.signed(stored.digest, self._with_course(figures), room_bytes)
             await self._board.publish({LATE_EVALUATION: signed})
+
+
+def _ended_scripts(survey: Survey, model: bytes) -> set[PeerId]:
+    """Return the sites that could not judge a model, because their scripts had ended."""
+    signed = survey.counted_evaluations(model)
+    return {peer for peer, one in signed.items() if figures_in(one.figures).script_flaw == "unjudged"}

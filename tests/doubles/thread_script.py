@@ -203,6 +203,11 @@ class ThreadScript(ScriptExecutor):
     def __init__(self, config, main):
         super().__init__(config, ["script"])
         self._new_process = partial(ThreadProcess, main)
+        self.over_at = None  # when the daemon has first found the model final
+
+    async def over(self):
+        self.over_at = self.over_at or trio.current_time()
+        await super().over()
 
     async def _start(self):
         async def start_script(output, script, folders, on_report, environment):

@@ -107,10 +107,15 @@ class Site(VersionedDevice):
     last_model: torch.Tensor | None = None
     last_lines_at: float | None = None
     loop_ended_at: float | None = None
+    script: ThreadScript | None = None
 
     @property
     def peer(self):
         return replace(super().peer, net=QUICK_NET)
+
+    @property
+    def released_at(self):
+        return self.script.over_at
 
     @property
     def epoch_steps(self):
@@ -151,7 +156,8 @@ class Site(VersionedDevice):
         while self.is_off:  # noqa: ASYNC110  # no event
             await trio.sleep(0.5)
         peer, swarm, clock = self.peer, self.plan.swarm, trio.lowlevel.current_clock()
-        script = ThreadScript(train_config(peer, swarm, self.identity), lambda process: self.main(process, clock))
+        config = train_config(peer, swarm, self.identity)
+        self.script = script = ThreadScript(config, lambda process: self.main(process, clock))
         transport = self.network.transport(self.name, self.identity.peer_id)
         wall_clock = WallClock(is_synced=lambda: False)
         daemon = Daemon(peer, swarm, self.identity, transport, script, offload=inline, wall_clock=wall_clock)

@@ -7,6 +7,7 @@ evaluations still count, because those scripts may have ended.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Set
 
 from peer.core.messages import PeerId
@@ -32,3 +33,13 @@ def whole_models(survey: Survey) -> dict[PeerId, WholeModel]:
 def missing_sites(survey: Survey) -> Set[PeerId]:
     """Return the sites that the rounds after the whole model have lacked."""
     return {peer for one in whole_models(survey).values() for peer in survey.sites_in(one.missing)}
+
+
+def must_win(survey: Survey, ended: Set[PeerId]) -> bool:
+    """Return whether the whole model wins without a comparison. `ended` has the sites whose scripts cannot judge.
+
+    It does if the later rounds have lacked such sites with half of the rows, as after a join after the end. The other
+    sites would choose a model that has forgotten them.
+    """
+    weights = survey.weights(survey.sites)
+    return math.fsum(weights.get(peer, 0.0) for peer in ended & missing_sites(survey)) >= 0.5 - 1e-9

@@ -11,8 +11,9 @@ from peer.core.versions.history import is_history_due, least_needed
 from peer.core.versions.log import Coverage, LogEntry, RollbackOrder, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import LeaderBallot, Vote
 from peer.core.versions.planning import OFFLINE_S, VersionPlanner
-from peer.core.versions.posts import Candidates, FounderOrder, MemberPosts, SiteState
+from peer.core.versions.posts import Candidates, FounderOrder, MemberPosts, SiteState, WholeModel, marks_of
 from peer.core.versions.survey import Survey
+from peer.core.versions.whole import must_win
 
 NEWEST, BEST = b"n" * 32, b"b" * 32
 
@@ -152,6 +153,17 @@ def test_the_candidate_with_the_lowest_loss_on_all_rows_wins(losses, winner):
         signed = [SignedEvaluation(peer, *pair, rows) for pair in zip((NEWEST, BEST), losses[peer], strict=True)]
         survey = posting(survey, peer, evaluations=tuple(signed))
     assert best_candidate(survey, survey.candidates) == winner
+
+
+@pytest.mark.parametrize(
+    ("lacked", "ended", "rows", "expected"),
+    [("AB", "AB", {}, True), ("AB", "A", {}, False), ("AB", "AB", {"C": 300}, False), ("C", "AB", {}, False)],
+    ids=["join after the end", "one script stays", "large newcomer", "the ended sites have trained on"],
+)
+def test_the_whole_model_wins_for_the_sites_that_cannot_judge(lacked, ended, rows, expected):
+    survey = survey_of(dict.fromkeys("ABC", "done"), rows=rows)
+    survey = posting(survey, "C", whole=WholeModel(survey.log.epoch, b"data", 5, BEST, marks_of(lacked)))
+    assert must_win(survey, set(ended)) == expected
 
 
 def test_the_history_keeps_the_first_model_and_is_densest_at_its_end():

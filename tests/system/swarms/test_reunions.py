@@ -5,6 +5,7 @@ import trio
 
 from peer.core.rounds.attendance import Attendance, CatchUp
 from peer.status.outages import NEW_RUN
+from peer.train.client.script_executor import VERSION_WAIT_S
 from tests.node import script_worlds, worlds
 from tests.node.script_worlds import EPOCHS, LOST, WITH_SCRIPTS, Event, plan_of
 
@@ -16,7 +17,9 @@ def played(plan, during=None):
 
 
 def waited_s(site):
-    return site.last_lines_at - site.loop_ended_at
+    """Return the wait for other sites. In edition 2, the last lines then wait for the version."""
+    assert site.released_at <= site.last_lines_at < site.released_at + VERSION_WAIT_S
+    return site.released_at - site.loop_ended_at
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 5, 10, 12])
