@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import importlib
 import os
+import runpy
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -39,8 +40,7 @@ async def _open_process(start: Any, command: Sequence[str], **options: Any) -> t
             become, partial(importlib.import_module(command[-2]).main, [str(connection)]), keeps=[connection]
         )
     else:
-        _, runner, script = command
-        work = partial(become, partial(_run_script, [runner, script], options["env"]))
+        work = partial(become, partial(_run_script, list(command[1:]), options["env"]))
     process: trio.Process = await start(command, **options, preexec_fn=work)
     return process
 
@@ -48,7 +48,11 @@ async def _open_process(start: Any, command: Sequence[str], **options: Any) -> t
 def _run_script(arguments: list[str], environment: dict[str, str]) -> int:
     os.environ.update(environment)
     sys.argv = arguments
-    sys.path.insert(0, "")  # the runner replaces it
     ctypes.pythonapi.Py_Exit = end_forked  # the real one would finalize the objects of the tests
-    script_runner.main()
+    if arguments[0] == script_runner.__file__:
+        sys.path.insert(0, "")  # the runner replaces it
+        script_runner.main()
+    else:  # the command names a wrapper
+        (script,) = arguments
+        runpy.run_path(script, run_name="__main__")
     return 0

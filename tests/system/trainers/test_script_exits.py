@@ -1,6 +1,5 @@
 """Real interpreters end in each way, and get the verdict, the files and the exit handlers of plain Python."""
 
-import gzip
 import math
 import stat
 import sys
@@ -57,8 +56,8 @@ async def train(device, until=3):
 
 
 def written():
-    """Return the steps in the script's compressed log, and the runs of its exit handler."""
-    steps = gzip.decompress(Path("steps-0.gz").read_bytes())
+    """Return the steps in the script's buffered log, and the runs of its exit handler."""
+    steps = Path("steps-0").read_text()
     return list(map(int, steps.split())), len(Path("handler-0").read_text().split())
 
 

@@ -2,7 +2,6 @@
 
 import atexit
 import contextlib
-import gzip
 import os
 import signal
 import sys
@@ -16,7 +15,7 @@ import murmuration
 
 style, ending = sys.argv[1:]
 rank = os.environ.get("RANK", "0")
-log = gzip.open(f"steps-{rank}.gz", "at")  # noqa: SIM115  Python closes it at its end
+log = Path(f"steps-{rank}").open("a")  # noqa: SIM115  Python closes it at its end
 atexit.register(os.system, f"echo ran >> handler-{rank}")
 signals = []
 signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
