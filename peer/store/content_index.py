@@ -41,7 +41,7 @@ PROPOSED_VERSION = "proposed version"
 NEXT_VERSION = "next version"
 MERGED_MODEL = "being merged"
 BEST_MODEL = "best so far"
-WHOLE_MODEL = "last model of all sites"
+JOINT_MODEL = "last model of all sites"
 OPEN_CANDIDATES = "awaits a lost site"
 FIRST_WEIGHTS = "first weights"
 POOLED_VALUES = "pooled values"  # see `peer.pooling.files`
@@ -55,7 +55,7 @@ _OF_PROTOCOLS = (
     NEXT_VERSION,
     MERGED_MODEL,
     BEST_MODEL,
-    WHOLE_MODEL,
+    JOINT_MODEL,
     OPEN_CANDIDATES,
     FIRST_WEIGHTS,
     POOLED_VALUES,

@@ -11,7 +11,7 @@ merging.py      offers, merges and approves models for the next version, with `a
 packing.py      shortens the figures of an evaluation until they fit into a post
 review.py       wakes the swarm if a version serves this site badly
 best.py         keeps the best model so far, and the history
-whole.py        keeps the last model that all sites have trained
+joint.py        keeps the last model that all sites have trained
 run_state.py    publishes how this device's run has ended, and shows failed scripts
 until_done.py   waits for the end of a run with `--until-done`, which `completion.py` decides
 member_log.py   records joins and outages

@@ -135,12 +135,12 @@ def _lacks_version(survey: Survey, peer: PeerId) -> bool:
     posts, version = survey.posts.get(peer, MemberPosts()), survey.current
     assert version is not None
     if posts.run is not None:
-        return (posts.run.epoch, posts.run.model) != (survey.log.epoch, version.model)
+        return (posts.run.generation, posts.run.model) != (survey.log.generation, version.model)
     if posts.site is None:
         return posts.vote is not None and posts.vote.length < len(survey.log)
     must_sign = any(one.peer == peer for one in version.contributors)
     has_signed = peer in survey.evaluations(version.model) or peer in survey.log.evaluations(version)
-    return posts.site.epoch != survey.log.epoch or (must_sign and not has_signed)
+    return posts.site.generation != survey.log.generation or (must_sign and not has_signed)
 
 
 def _needed_members(survey: Survey, local: LocalRun) -> set[PeerId]:

@@ -5,7 +5,7 @@ pin "version N"         the current version, and the newest ones in `VERSIONS_SH
 pin "proposed version"  the entry and the model that this device has accepted
 pin "provisional version"  the entries and models of the newest one, and of the default
 pin "next version"      models that are offered, merged or evaluated
-pin "last model of all sites", "awaits a lost site"  see `peer.core.versions.whole`
+pin "last model of all sites", "awaits a lost site"  see `peer.core.versions.joint`
 pin "set aside"         the versions of the last branch that this device has given up
 no pin                  older versions and the history; the store evicts them when it needs room
 """

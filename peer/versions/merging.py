@@ -28,13 +28,13 @@ from peer.core.versions.choice import (
     with_model_of,
 )
 from peer.core.versions.course import Course
+from peer.core.versions.joint import joint_models, missing_sites, must_win
 from peer.core.versions.log import Contributor, LogEntry, Version
 from peer.core.versions.planning import VersionPlanner
 from peer.core.versions.posts import MAX_AWAITED, Approval, Candidates, ModelOffer, OpenChoice, mark_of, marks_of
 from peer.core.versions.runs import is_superseded
 from peer.core.versions.survey import Survey
 from peer.core.versions.trust import deserves_approval, is_approved
-from peer.core.versions.whole import missing_sites, must_win, whole_models
 from peer.errors import InvalidModelError, NetError
 from peer.identity import Identity
 from peer.learning.shell import LearningLoop
@@ -75,7 +75,7 @@ class MergeResult(NamedTuple):
     contributors: tuple[Contributor, ...]
     round: int
     parent: Version | None
-    whole: bytes = b""  # the candidate that all sites have trained, if later rounds have lacked some
+    joint: bytes = b""  # the candidate that all sites have trained, if later rounds have lacked some
 
 
 class MemberParts(NamedTuple):
@@ -156,8 +156,8 @@ class VersionMerge:
         approved = self._approved(survey, merged.models)
         if self._attempt != self._attempt_in(survey) or not approved or not self._planner.has_evaluations(survey):
             return None
-        is_decided = merged.whole in approved and must_win(survey, _ended_scripts(survey, merged.whole))
-        model = merged.whole if is_decided else best_candidate(survey, approved)
+        is_decided = merged.joint in approved and must_win(survey, _ended_scripts(survey, merged.joint))
+        model = merged.joint if is_decided else best_candidate(survey, approved)
         version = Version(
             number=survey.log.next_number if survey.has_majority else 0,
             model=model,
@@ -191,21 +191,21 @@ class VersionMerge:
         return await self._files.fetch(model, holders, NEXT_VERSION, self._size_bytes)
 
     async def _make_offer(self, survey: Survey) -> None:
-        epoch = survey.log.epoch
+        generation = survey.log.generation
         newest = await self._best.write_newest("offered", NEXT_VERSION)
         best = newest if self._best.stored is None else await self._fetch(self._best.stored.digest)
         recent = list(self._learning.sites.influence.among(survey.training).items())[-MAX_NEIGHBOURS:]
         mixed = marks_of(peer for peer, one in recent if one.got > REJECTED_PART * one.due)
         dropped = marks_of(peer for peer, one in recent if one.is_left_out and one.cause is WeightLossCause.REJECTED)
-        offer = ModelOffer(epoch, newest.root.round, newest.digest, best.digest, mixed, dropped - mixed)
+        offer = ModelOffer(generation, newest.root.round, newest.digest, best.digest, mixed, dropped - mixed)
         await self._board.publish({OFFER: offer})
         self._offer = offer
 
     # The leader -------------------------------------------------------------------------------------------------------
 
     async def _merge(self, survey: Survey) -> None:
-        """Publish the merge of the newest models, that of the best ones if these differ, and that of whole ones."""
-        epoch = survey.log.epoch
+        """Publish the merge of the newest models, that of the best ones if these differ, and that of joint ones."""
+        generation = survey.log.generation
         newest = await self._average(survey, {peer: offer.newest for peer, offer in survey.offers.items()})
         offers = {peer: offer for peer, offer in survey.offers.items() if peer not in newest.failed}
         present = [*offers, *(peer for peer in newest.unreached if is_mixed(survey, peer))]
@@ -217,26 +217,28 @@ class VersionMerge:
                 best = await self._average(survey, {peer: offer.best for peer, offer in offers.items()})
                 models += [] if best.failed else [best.model]
         lost: list[PeerId] = []
-        whole = b""
-        if wholes := whole_models(survey):
+        joint = b""
+        if joints := joint_models(survey):
             with contextlib.suppress(NetError):
-                models.append((await self._average(survey, {peer: one.model for peer, one in wholes.items()})).model)
-                whole = models[-1].digest
+                models.append((await self._average(survey, {peer: one.model for peer, one in joints.items()})).model)
+                joint = models[-1].digest
                 lost = sorted(missing_sites(survey) - set(present)) if self._planner.reason == "last round" else []
         hashes = {stored.digest: await self._files.sha256(stored.digest) for stored in models}
         parent = await self._stored_parent(survey)
-        candidates = Candidates(epoch, tuple(hashes), parent.model if parent else None, marks_of(lost[:MAX_AWAITED]))
+        candidates = Candidates(
+            generation, tuple(hashes), parent.model if parent else None, marks_of(lost[:MAX_AWAITED])
+        )
         await self._board.publish({CANDIDATES: candidates})
-        self._merged = MergeResult(hashes, contributors(survey, present), newest.model.root.round, parent, whole)
+        self._merged = MergeResult(hashes, contributors(survey, present), newest.model.root.round, parent, joint)
 
     async def _reopen(self, survey: Survey, choice: OpenChoice) -> None:
         """Publish the candidates of the last version again."""
-        epoch = survey.log.epoch
+        generation = survey.log.generation
         holders = [peer for peer in sorted(survey.online & survey.posts.keys()) if survey.posts[peer].open_choice]
         models = [await self._fetch(model, holders) for model in choice.models]
         hashes = {model: await self._files.sha256(model) for model in choice.models}
         present = sorted(survey.evaluators(choice.models).union(survey.offers))
-        await self._board.publish({CANDIDATES: Candidates(epoch, choice.models)})
+        await self._board.publish({CANDIDATES: Candidates(generation, choice.models)})
         self._merged = MergeResult(hashes, contributors(survey, present), models[0].root.round, None)
 
     async def _average(self, survey: Survey, models: Mapping[PeerId, bytes]) -> Average:
@@ -264,7 +266,7 @@ class VersionMerge:
     async def _evaluate_candidates(self, survey: Survey) -> None:
         if self._board.own_id in survey.evaluators(survey.candidates):
             if survey.open_choice is not None and (earlier := self._board.own.approval) is not None:
-                await self._board.publish({APPROVAL: replace(earlier, epoch=survey.log.epoch)})
+                await self._board.publish({APPROVAL: replace(earlier, generation=survey.log.generation)})
             return
         if not (sources := self._sources(survey)):
             return
@@ -328,7 +330,7 @@ class VersionMerge:
 
     async def _approval(self, survey: Survey, figures: Mapping[bytes, SiteFigures]) -> Approval:
         """Approve the models that are about as good here as this site's offer, or else as its own merge."""
-        before = survey.approvals.get(self._board.own_id, Approval(survey.log.epoch))
+        before = survey.approvals.get(self._board.own_id, Approval(survey.log.generation))
         leader = survey.leader
         approved = await self._as_good_as(await self._fetch(self._offer.newest), figures) if self._offer else []
         if set(approved).isdisjoint(survey.candidates):  # the local model may fit the local rows unusually well
@@ -338,7 +340,7 @@ class VersionMerge:
         if leader is not None and set(approved).isdisjoint(survey.candidates) and len(distrusted) < MAX_DISTRUSTED:
             distrusted |= {mark_of(leader)}
         kept = [model for model in before.models if model not in approved]
-        return Approval(before.epoch, (*kept, *approved)[-MAX_APPROVED:], distrusted)
+        return Approval(before.generation, (*kept, *approved)[-MAX_APPROVED:], distrusted)
 
     async def _as_good_as(self, honest: StoredObject, figures: Mapping[bytes, SiteFigures]) -> list[bytes]:
         honest_loss = await self._evaluator.loss(honest)

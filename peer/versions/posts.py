@@ -34,6 +34,7 @@ from peer.core.versions.posts import (
     Candidates,
     FirstWeights,
     FounderOrder,
+    JointModel,
     MemberPosts,
     ModelOffer,
     OpenChoice,
@@ -42,7 +43,6 @@ from peer.core.versions.posts import (
     SetAside,
     SiteState,
     VoterOrder,
-    WholeModel,
 )
 from peer.core.versions.survey import Survey
 from peer.identity import peer_id_of, public_key_of, verify
@@ -63,7 +63,7 @@ POOL = "pool"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1", "evaluation/2")  # of the candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
-WHOLE, OPEN_CHOICE = "whole", "open-choice"
+JOINT, OPEN_CHOICE = "whole", "open-choice"  # keys of the shared state
 SPARE_BYTES = 256  # that evaluations leave free, because the vote grows after them
 LOOK_S = 1.0  # a survey is repeated after this time, because time limits pass without an event
 PAUSE_S = 0.05  # between two calls of the waiting steps, so that a burst of changes stays cheap
@@ -218,7 +218,7 @@ class PostBoard:
             offer=_post(entries, OFFER, ModelOffer),
             candidates=_post(entries, CANDIDATES, Candidates),
             evaluations=tuple(one for one in found if one and self._is_signed(one, author)),
-            whole=_post(entries, WHOLE, WholeModel),
+            joint=_post(entries, JOINT, JointModel),
             open_choice=_post(entries, OPEN_CHOICE, OpenChoice),
             order=_post(entries, ORDER, FounderOrder),
             voter_order=_post(entries, VOTER_ORDER, VoterOrder),

@@ -38,10 +38,10 @@ class ProvisionalVersions:
         if (newer := provisional_to_adopt(survey)) is not None:
             await self._adopt(newer, survey)
         elif not survey.has_majority and (entry := self._next_version(survey)) and entry.version:
-            epoch = self._log.epoch
+            generation = self._log.generation
             at = max([self._board.timestamp(), *(one.id.at + 1 for one in known)])
             digest = await self._files.add_entry(msgspec.msgpack.encode(entry), PROVISIONAL_VERSION)
-            await self._adopt(ProvisionalId(epoch, at, digest, entry.version.model), survey)
+            await self._adopt(ProvisionalId(generation, at, digest, entry.version.model), survey)
         elif known and (late := late_evaluations(survey, known[-1].version)):
             await self._save(
                 [*known[:-1], msgspec.structs.replace(known[-1], evaluations=known[-1].evaluations + late)]

@@ -97,7 +97,7 @@ class RunReporter:
             has_script_failed=bool(self.script_failure),
         )
         if (current := survey.current) is not None:
-            final = replace(post, epoch=survey.log.epoch, model=current.model)
+            final = replace(post, generation=survey.log.generation, model=current.model)
             return final if final != post and self._final_version else post
         return post if self._board.settings.present.rounds.versions or post != RunState() else None
 

@@ -11,9 +11,9 @@ from peer.core.messages import PeerId
 from peer.core.versions.log import Version
 from peer.learning.shell import LearningLoop
 from peer.train.client.version_requests import SetResult
+from peer.versions.joint import JointKeeper
 from peer.versions.merging import MemberParts
 from peer.versions.retries import Retries
-from peer.versions.whole import WholeKeeper
 
 WINNER_S = 600.0  # the longest wait of a script's last lines for the version after an early end
 
@@ -21,11 +21,11 @@ WINNER_S = 600.0  # the longest wait of a script's last lines for the version af
 class ScriptResult:
     """The final model of the script behind `learning`."""
 
-    def __init__(self, parts: MemberParts, learning: LearningLoop, whole: WholeKeeper, retries: Retries) -> None:
+    def __init__(self, parts: MemberParts, learning: LearningLoop, joint: JointKeeper, retries: Retries) -> None:
         self._board = parts.board
         self._files = parts.files
         self._learning = learning
-        self._whole = whole
+        self._joint = joint
         self._until_done = retries.until_done
 
     async def give_version(self) -> None:
@@ -43,11 +43,11 @@ class ScriptResult:
         await supervisor.end_script()
 
     async def before_mix(self, trainers: Set[PeerId], ends_round: bool) -> None:
-        await self._whole.before_mix(trainers, ends_round)
+        await self._joint.before_mix(trainers, ends_round)
         supervisor = self._learning.supervisor
         if not supervisor.script_released.is_set():
             has_waited = supervisor.script_awaits_version and not trainers  # the version may come before the last mix
-            supervisor.script_awaits_version = has_waited or self._whole.is_contested
+            supervisor.script_awaits_version = has_waited or self._joint.is_contested
 
     async def give_winner(self) -> None:
         """Give a script the version instead of the last mix, if a site has ended early."""

@@ -207,7 +207,7 @@ class VersionService:
     async def _keep_others(self) -> None:
         """Fetch the other versions that fit. This is a step of its own, because no online member may have them."""
         survey = self._board.survey()
-        wanted = (survey.log.epoch, survey.current, survey.log.default)
+        wanted = (survey.log.generation, survey.current, survey.log.default)
         if wanted != self._kept_others and survey.current is not None:
             await self._files.keep_versions(self._log, survey.current, survey.online)
             self._kept_others = wanted
@@ -243,7 +243,7 @@ class VersionService:
         if not any(site.trained for site in survey.sites.values()):
             raise ConfigError("no member has finished a round yet; `murmuration status` shows what training waits for")
         if not survey.rollbacks and self._needs_version(self._board.survey()):
-            await self._board.publish({ORDER: FounderOrder(self._board.timestamp(), self._log.epoch)})
+            await self._board.publish({ORDER: FounderOrder(self._board.timestamp(), self._log.generation)})
         return before
 
     def _needs_version(self, survey: Survey) -> bool:
@@ -257,7 +257,7 @@ class VersionService:
             await self._files.keep_version(version, survey.online)
         except NetError as error:
             raise NetError(f"version {number} is not on this device; start a member that has it ({error})") from error
-        order = FounderOrder(self._board.timestamp(), self._log.epoch, number, version.model)
+        order = FounderOrder(self._board.timestamp(), self._log.generation, number, version.model)
         await self._board.publish({ORDER: order, ROLLBACK: order})
         await self._files.update_ledger(rolled_back_to=number)
         return self._status()

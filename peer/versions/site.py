@@ -171,7 +171,7 @@ class SiteReporter:
             data=data,
             trained=trained,
             rows=published.rows if published and published.data == data else self._rows(),
-            epoch=survey.log.epoch,
+            generation=survey.log.generation,
             settings=self._settings,
             stage=stage,
             settled=settled,

@@ -34,6 +34,7 @@ from peer.train.client.version_requests import RestoreModel, WriteModel
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY
+from peer.versions.joint import JointKeeper
 from peer.versions.ledger import CATCH_UP_ROUNDS
 from peer.versions.merging import MemberParts, VersionMerge
 from peer.versions.posts import CURVE
@@ -42,7 +43,6 @@ from peer.versions.runs import RunMember
 from peer.versions.script_result import ScriptResult
 from peer.versions.site import SiteReporter
 from peer.versions.start import CommonStart
-from peer.versions.whole import WholeKeeper
 
 ROUND_LOOK_S = 0.1  # the least time between two looks for a new round
 CATCH_UP_S = 30.0  # the longest wait for missed entries before the first round
@@ -64,8 +64,8 @@ class VersionedTraining:
         self.merge = self.merge_class(parts, learning, swarm, self._best, self._evaluator)
         self._site = self.reporter_class(parts, learning, swarm)
         self._start = CommonStart(parts, learning, self._best, swarm.rounds.start_members)
-        self._whole = WholeKeeper(parts.board, parts.files, learning, self._best)
-        self._result = ScriptResult(parts, learning, self._whole, retries)
+        self._joint = JointKeeper(parts.board, parts.files, learning, self._best)
+        self._result = ScriptResult(parts, learning, self._joint, retries)
         self._review = parts.review
         self._board = parts.board
         self._files = parts.files
@@ -283,7 +283,7 @@ class VersionedTraining:
         if has_missed:
             with contextlib.suppress(StoreError):  # the store may have no room for it
                 self._review.own_loss = await self._evaluator.loss(await self._best.write_newest(HISTORY, None))
-        is_up_to_date = (self._files.ledger.restored or (0,))[0] == survey.log.epoch
+        is_up_to_date = (self._files.ledger.restored or (0,))[0] == survey.log.generation
         if has_missed and self._review.has_trained and is_outweighed(survey, version):
             await self._keep_model(version.round)
         elif stored.root.space == opened.space and not (has_missed and not version.number and is_up_to_date):
@@ -339,7 +339,7 @@ class VersionedTraining:
     async def _take_part(self) -> None:
         await self._board.confirmed()
         await self.merge.withdraw_outdated()
-        await self._whole.publish()
+        await self._joint.publish()
         site = await self._site.publish()
         is_training = self._site.training_era is not None and self._version_to_restore() is None
         may_offer = is_training and (site.stage == "done" or self._board.policy.allows(Source.LOCAL_MODEL))

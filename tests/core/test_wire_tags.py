@@ -12,6 +12,8 @@ import msgspec
 
 import peer.core
 
+LISTED_AS = {"version/JointModel": "version/WholeModel", "generation": "epoch"}  # an array without a tag has no names
+
 
 def messages():
     """Yield the name and the fields of each tagged struct, and of each one that members share about versions."""
@@ -23,7 +25,8 @@ def messages():
             if tag := thing.__struct_config__.tag:
                 yield tag, *thing.__struct_encode_fields__
             elif found.name.startswith(("peer.core.versions.", "peer.core.progress", "peer.core.pooling.")):
-                yield f"version/{thing.__name__}", *thing.__struct_encode_fields__
+                names = (f"version/{thing.__name__}", *thing.__struct_encode_fields__)
+                yield tuple(LISTED_AS.get(one, one) for one in names) if thing.__struct_config__.array_like else names
 
 
 def test_tags_and_fields_are_those_that_other_versions_expect():

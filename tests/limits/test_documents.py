@@ -102,7 +102,7 @@ def largest_posts(rng, num_members):
     cause = max((one.value for one in (*site.PUBLISHED_CAUSES, WeightLossCause.INVALID)), key=len)
     stamps = [
         "LossCurve.period",
-        "WholeModel.data",
+        "JointModel.data",
         "OpenChoice.inputs",
         *(f"SiteState.{one}" for one in ("data", "trained", "settings", "settled", "content")),
     ]
@@ -116,7 +116,7 @@ def largest_posts(rng, num_members):
         "SiteState.left_out": tuple((mark, cause) for mark in marks(site.MAX_LEFT_OUT)),
         "ModelOffer.mixed": marks(merging.MAX_NEIGHBOURS),
         "ModelOffer.rejected": frozenset(),
-        **dict.fromkeys(["Candidates.awaited", "WholeModel.missing", "OpenChoice.awaited"], marks(merging.MAX_AWAITED)),
+        **dict.fromkeys(["Candidates.awaited", "JointModel.missing", "OpenChoice.awaited"], marks(merging.MAX_AWAITED)),
         "Approval.models": (bytes(32),) * merging.MAX_APPROVED,
         "Approval.distrusted": marks(merging.MAX_DISTRUSTED),
         "VoterOrder.lost": marks(MAX_VOTERS),

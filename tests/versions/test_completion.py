@@ -55,7 +55,7 @@ def test_only_members_without_the_version_are_awaited(online, run, wait_s):
 
 
 def test_an_older_member_shows_the_version_by_its_evaluation():
-    survey = with_site(finished("AB", None), "B", epoch=1)
+    survey = with_site(finished("AB", None), "B", generation=1)
     assert ending(survey, READY) == (ONLINE_WAIT_S, "success")
     signed = posting(survey, "B", evaluations=(SignedEvaluation("B", NEWEST, 0.5, 10),))
     assert ending(signed, READY) == (MEETING_S, "success")

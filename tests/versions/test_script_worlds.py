@@ -13,16 +13,16 @@ from peer.core.rounds.gaps import Gaps
 from peer.core.rounds.step_counts import StepCounts
 from peer.core.versions.choice import best_candidate, contributors, version_entry
 from peer.core.versions.failures import REPEATED, FailedStarts, FailureCount, Withdrawal
+from peer.core.versions.joint import joint_models, missing_sites
 from peer.core.versions.log import Provisional, ProvisionalId, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import LeaderBallot, Vote
 from peer.core.versions.planning import VersionPlanner
-from peer.core.versions.posts import Candidates, MemberPosts, ModelOffer, RunState, SiteState, WholeModel, marks_of
+from peer.core.versions.posts import Candidates, JointModel, MemberPosts, ModelOffer, RunState, SiteState, marks_of
 from peer.core.versions.survey import Survey
-from peer.core.versions.whole import missing_sites, whole_models
 from peer.versions.completion import START_WAIT_S, Completion, LocalRun, RunEnd, failing_members
 
 ROUNDS, TICK_S, PATIENCE_S = 20, 10.0, 30.0
-NEWEST, WHOLE = b"n" * 32, b"w" * 32
+NEWEST, JOINT = b"n" * 32, b"w" * 32
 PASSING = ("none", "crash", "early end", "outage")
 LASTING = ("lost", "absent", "fails before join", "fails at a step")
 
@@ -65,7 +65,7 @@ class World:
         self.sites = {name: Site(name, rng.choice(PASSING * 3 + LASTING), rng) for name in names}
         self.log, self.planner, self.starts = VersionLog("A"), VersionPlanner(0.0), FailedStarts()
         self.counts, self.gaps = StepCounts(), Gaps()
-        self.now, self.round, self.whole = 0.0, None, None
+        self.now, self.round, self.joint = 0.0, None, None
 
     @property
     def online(self):
@@ -98,31 +98,31 @@ class World:
         steps = {name: self.sites[name].steps for name in survey.training}
         trainers = self.counts.trainers(steps.keys(), self.round, steps)
         if self.gaps.note(trainers, survey.gone, ends_round=True):
-            self.whole = WholeModel(self.log.epoch, b"data", self.round, WHOLE)
+            self.joint = JointModel(self.log.generation, b"data", self.round, JOINT)
         self.round = min(ROUNDS, self.round + 1)
 
     def report(self, survey):
         log = self.log
         is_done = all(self.sites[name].has_ended for name in survey.training)
-        whole = replace(self.whole, missing=marks_of(self.gaps.missing)) if self.gaps.length else None
+        joint = replace(self.joint, missing=marks_of(self.gaps.missing)) if self.gaps.length else None
         for site in self.online:
             run = replace(site.posts.run or RunState(), keeps_failing=site.failures.number >= REPEATED)
-            site.post(run=run if survey.has_news else replace(run, epoch=log.epoch, model=log.newest.model))
+            site.post(run=run if survey.has_news else replace(run, generation=log.generation, model=log.newest.model))
             site.post(vote=Vote(len(log), log.head, LeaderBallot(1, min(survey.training, default="A"))))
             if site.steps:
                 stage = "done" if is_done else "unmeasured"
-                site.post(site=replace(site.posts.site, trained=b"data", epoch=log.epoch, stage=stage))
-                site.post(whole=whole, provisional=log.provisional_id)
+                site.post(site=replace(site.posts.site, trained=b"data", generation=log.generation, stage=stage))
+                site.post(joint=joint, provisional=log.provisional_id)
 
     def take_part(self, survey):
-        """Only the missing sites prefer the whole model. Some sites are slow."""
+        """Only the missing sites prefer the joint model. Some sites are slow."""
         self.planner.note(survey, self.now, PATIENCE_S)
         for site in self.online:
             if self.planner.reason is None:
                 site.post(offer=None, candidates=None)
             elif site.has_ended and self.rng.random() < 0.9:
-                site.post(offer=ModelOffer(self.log.epoch, ROUNDS, NEWEST, NEWEST))
-                losses = {NEWEST: 1.0 if site.name in self.gaps.missing else 0.1, WHOLE: 0.2}
+                site.post(offer=ModelOffer(self.log.generation, ROUNDS, NEWEST, NEWEST))
+                losses = {NEWEST: 1.0 if site.name in self.gaps.missing else 0.1, JOINT: 0.2}
                 if signed := tuple(SignedEvaluation(site.name, model, losses[model]) for model in survey.candidates):
                     site.post(evaluations=signed, open_choice=survey.choice_to_keep or site.posts.open_choice)
 
@@ -132,9 +132,9 @@ class World:
         elif self.planner.reason is None or not self.planner.has_offers(survey):
             return
         elif survey.leader and not survey.candidates:
-            models = (NEWEST, WHOLE) if survey.open_choice or whole_models(survey) else (NEWEST,)
+            models = (NEWEST, JOINT) if survey.open_choice or joint_models(survey) else (NEWEST,)
             lost = () if survey.open_choice else missing_sites(survey) - survey.offers.keys()
-            self.sites[survey.leader].post(candidates=Candidates(self.log.epoch, models, None, marks_of(lost)))
+            self.sites[survey.leader].post(candidates=Candidates(self.log.generation, models, None, marks_of(lost)))
         elif self.planner.has_evaluations(survey):
             self.add_version(survey, best_candidate(survey, survey.candidates))
 
@@ -145,7 +145,7 @@ class World:
         if number:
             log.append(self.rng.randbytes(32), entry)
         else:
-            name = ProvisionalId(log.epoch, int(self.now), model, model)
+            name = ProvisionalId(log.generation, int(self.now), model, model)
             log.set_provisionals([Provisional(name, entry.version, entry.coverage, entry.evaluations)])
 
     def complete(self, survey):
@@ -170,7 +170,7 @@ def check(seed):
     if 2 * len(sound) > len(world.sites) and "absent" not in faults:
         assert world.log.default is not None, "a minority has blocked the version"
     if faults.issubset(PASSING):
-        assert world.log.default.model == (WHOLE if world.gaps.length else NEWEST)
+        assert world.log.default.model == (JOINT if world.gaps.length else NEWEST)
 
 
 @pytest.mark.parametrize("seed", range(60))

@@ -6,7 +6,7 @@ posts.py      the state, offers and orders that each member publishes
 survey.py     one member's view of all posts: who votes and leads, and whether the swarm rests
 planning.py   when the next entry is due
 choice.py     which model becomes the version, and which sites have a share in it
-whole.py      how the last model of all sites competes, also after a lost site has reconnected
+joint.py      how the last model of all sites competes, also after a lost site has reconnected
 failures.py   when the members stop waiting for a script that keeps failing
 bans.py       where training continues after a ban
 branches.py   which of two contradicting logs wins

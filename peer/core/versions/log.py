@@ -149,9 +149,9 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ProvisionalId(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Names a provisional version that follows `epoch`. `at` is a time of the hybrid clock."""
+    """Names a provisional version that follows `generation`. `at` is a time of the hybrid clock."""
 
-    epoch: Annotated[Count, Source.PUBLIC]
+    generation: Annotated[Count, Source.PUBLIC]
     at: Annotated[Count, Source.PUBLIC]
     entry: Annotated[Digest, Source.PUBLIC]
     model: Annotated[Digest, Source.MODEL]
@@ -222,7 +222,7 @@ class VersionLog:
         self.versions: dict[int, Version] = {}
         self.parents: dict[int, int | None] = {}  # the version that was current before each one
         self.rollbacks: set[RollbackOrder] = set()
-        self.epoch = 0  # the number of versions and rollbacks
+        self.generation = 0  # the number of versions and rollbacks
         self.current: Version | None = None  # it has a number
         self.provisionals: tuple[Provisional, ...] = ()  # since `current`, oldest first
         self.coverage: Coverage | None = None  # of `newest`
@@ -258,7 +258,7 @@ class VersionLog:
     @property
     def era(self) -> tuple[int, ...]:
         """Changes with each version, provisional version and rollback."""
-        return (self.epoch, 0, self.provisionals[-1].id.at) if self.provisionals else (self.epoch,)
+        return (self.generation, 0, self.provisionals[-1].id.at) if self.provisionals else (self.generation,)
 
     @property
     def newest(self) -> Version | None:
@@ -334,10 +334,10 @@ class VersionLog:
             self.versions[entry.version.number] = entry.version
             self.parents[entry.version.number] = self.current.number if self.current else None
             self._defaults_before[entry.version.number] = self._default_after(())
-            self._begin_epoch(entry, entry.version)
+            self._begin_generation(entry, entry.version)
         elif entry.rollback is not None:
             self.rollbacks.add(entry.rollback)
-            self._begin_epoch(entry, self.versions[entry.rollback.number])
+            self._begin_generation(entry, self.versions[entry.rollback.number])
         if (current := self.current) is not None:
             evaluations = (*self.evaluations(current).values(), *entry.evaluations)
             self._standings[current.number] = Standing.of(current, evaluations, self._defaults_before[current.number])
@@ -353,20 +353,20 @@ class VersionLog:
             self.banned_before_version = self.banned
         self.all_teachers |= self._teachers
 
-    def _begin_epoch(self, entry: LogEntry, current: Version) -> None:
+    def _begin_generation(self, entry: LogEntry, current: Version) -> None:
         if entry.banned:  # no founder has chosen this version, unless the swarm was there already
             self.is_rolled_back &= current == self.current
         else:
             self.is_rolled_back = entry.version is None
-        self.epoch += 1
+        self.generation += 1
         self.current = current
         self.provisionals = ()
         self.coverage = entry.coverage
         self.ends_training = entry.version is None or not current.is_last_round  # slow members finish their rounds
 
     def set_provisionals(self, provisionals: Iterable[Provisional]) -> None:
-        """Replace the provisional versions with newer ones. Those of an earlier epoch are ignored."""
-        self.provisionals = tuple(one for one in provisionals if one.id.epoch == self.epoch)
+        """Replace the provisional versions with newer ones. Those of an earlier generation are ignored."""
+        self.provisionals = tuple(one for one in provisionals if one.id.generation == self.generation)
         if self.provisionals:
             self.coverage = self.provisionals[-1].coverage
             self.ends_training = not self.provisionals[-1].version.is_last_round

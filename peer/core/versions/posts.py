@@ -40,12 +40,12 @@ def marks_of(peers: Iterable[PeerId]) -> Marks:
 
 
 class SiteState(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a member's training. "flat": it finds that the version after `epoch` is due."""
+    """The state of a member's training. "flat": it finds that the version after `generation` is due."""
 
     data: Annotated[Stamp, Source.PUBLIC]  # changes with the content of its data, and with `objections`
     trained: Annotated[Stamp, Source.PUBLIC]  # the data of its last finished round; empty before the first one
     rows: Annotated[Count, Source.SIZE]
-    epoch: Annotated[Count, Source.PUBLIC]
+    generation: Annotated[Count, Source.PUBLIC]
     settings: Annotated[Stamp, Source.PUBLIC]  # that it trains with
     stage: Annotated[SiteStage, Source.PUBLIC]
     settled: Annotated[Stamp | None, Source.PUBLIC] = (
@@ -68,9 +68,9 @@ class SiteState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
-    """A member's models for the version that follows `epoch`."""
+    """A member's models for the version that follows `generation`."""
 
-    epoch: Annotated[Count, Source.PUBLIC]
+    generation: Annotated[Count, Source.PUBLIC]
     round: Annotated[Count, Source.PUBLIC]
     newest: Annotated[Digest, Source.MODEL]
     best: Annotated[Digest, Source.MODEL]
@@ -79,18 +79,18 @@ class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Candidates(msgspec.Struct, frozen=True, array_like=True):
-    """The leader's merges of the newest models, and perhaps of the best and the whole ones. They must beat `parent`."""
+    """The leader's merges of the newest models, and perhaps of the best and the joint ones. They must beat `parent`."""
 
-    epoch: Annotated[Count, Source.PUBLIC]
+    generation: Annotated[Count, Source.PUBLIC]
     models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=3), Source.MODEL]
     parent: Annotated[Digest | None, Source.MODEL] = None
     awaited: Annotated[Marks, Source.PUBLIC] = frozenset()  # the members keep the models for these lost sites
 
 
-class WholeModel(msgspec.Struct, frozen=True, array_like=True):
+class JointModel(msgspec.Struct, frozen=True, array_like=True):
     """A member's last model that all sites have trained. The rounds from `round` on have lacked the `missing` ones."""
 
-    epoch: Annotated[Count, Source.PUBLIC]
+    generation: Annotated[Count, Source.PUBLIC]
     data: Annotated[Stamp, Source.PUBLIC]  # as in its `SiteState`
     round: Annotated[Count, Source.PUBLIC]
     model: Annotated[Digest, Source.MODEL]
@@ -98,27 +98,27 @@ class WholeModel(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OpenChoice(msgspec.Struct, frozen=True, array_like=True):
-    """The candidates for the version after `epoch`, which a member keeps until the `awaited` sites have judged them."""
+    """The candidates for the version after `generation`. A member keeps them until the `awaited` sites judge them."""
 
-    epoch: Annotated[Count, Source.PUBLIC]
+    generation: Annotated[Count, Source.PUBLIC]
     inputs: Annotated[Stamp, Source.PUBLIC]  # as in `Survey`
     models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=3), Source.MODEL]
     awaited: Annotated[Marks, Source.PUBLIC]
 
 
 class Approval(msgspec.Struct, frozen=True, array_like=True):
-    """Under a robust rule, the models that a member would accept as the version after `epoch`."""
+    """Under a robust rule, the models that a member would accept as the version after `generation`."""
 
-    epoch: Annotated[Count, Source.PUBLIC]
+    generation: Annotated[Count, Source.PUBLIC]
     models: Annotated[tuple[Digest, ...], Source.PUBLIC] = ()
     distrusted: Annotated[Marks, Source.PUBLIC] = frozenset()  # leaders that had no such candidate
 
 
 class FounderOrder(msgspec.Struct, frozen=True, array_like=True):
-    """A founder's newest order: to return to version `number`, or with 0 to finish `epoch`."""
+    """A founder's newest order: to return to version `number`, or with 0 to finish `generation`."""
 
     at: Annotated[Count, Source.PUBLIC]
-    epoch: Annotated[Count, Source.PUBLIC]
+    generation: Annotated[Count, Source.PUBLIC]
     number: Annotated[Count, Source.PUBLIC] = 0
     model: Annotated[Digest | None, Source.PUBLIC] = None  # of that version, because another branch may have its number
 
@@ -147,7 +147,7 @@ class FirstWeights(msgspec.Struct, frozen=True, array_like=True):
 class RunState(msgspec.Struct, frozen=True, array_like=True):
     """The failures of a member's run, and the newest version for which it needs no other member any more."""
 
-    epoch: Annotated[Count, Source.PUBLIC] = 0
+    generation: Annotated[Count, Source.PUBLIC] = 0
     model: Annotated[Digest | None, Source.MODEL] = None
     keeps_failing: Annotated[bool, Source.PUBLIC] = False  # its trainer fails repeatedly, without progress
     has_script_failed: Annotated[bool, Source.PUBLIC] = False  # in the lines after its loop
@@ -176,7 +176,7 @@ class MemberPosts(NamedTuple):
     offer: ModelOffer | None = None
     candidates: Candidates | None = None
     evaluations: tuple[SignedEvaluation, ...] = ()  # with valid signatures
-    whole: WholeModel | None = None
+    joint: JointModel | None = None
     open_choice: OpenChoice | None = None
     approval: Approval | None = None
     provisional: ProvisionalId | None = None

@@ -95,7 +95,7 @@ class Survey:
     def members_at(self, stage: SiteStage) -> list[PeerId]:
         """Return the participants that have reached `stage` since the newest version and settings."""
         found = {peer: site for peer, site in self.participants.items() if self._are_settings_current(site.settings)}
-        return [peer for peer, site in found.items() if (site.stage, site.epoch) == (stage, self.log.epoch)]
+        return [peer for peer, site in found.items() if (site.stage, site.generation) == (stage, self.log.generation)]
 
     def weights(self, members: Collection[PeerId]) -> dict[PeerId, float]:
         """Return the weights that these sites have in a mix of their models. The sum is 1."""
@@ -214,13 +214,13 @@ class Survey:
 
     def provisional_of(self, peer: PeerId) -> ProvisionalId | None:
         found = self.posts[peer].provisional
-        return found if found and found.epoch == self.log.epoch else None
+        return found if found and found.generation == self.log.generation else None
 
     @property
     def restart_point(self) -> tuple[int, ...]:
         """Changes each time that trainers must continue from `current`. It is empty if they need not."""
         if self.rollbacks:
-            return self.log.epoch, self.rollbacks[-1].at
+            return self.log.generation, self.rollbacks[-1].at
         return self.log.era if self.log.ends_training else ()
 
     @property
@@ -229,7 +229,7 @@ class Survey:
         provisional = self.log.provisional_id
         served_at = provisional.at if provisional and not self.has_majority else -1
         orders = (order for order in self._orders.values() if not order.number)
-        return any(order.epoch == self.log.epoch and order.at > served_at for order in orders)
+        return any(order.generation == self.log.generation and order.at > served_at for order in orders)
 
     @cached_property
     def period(self) -> bytes:
@@ -238,7 +238,7 @@ class Survey:
 
     def _period_of(self, members: Iterable[PeerId]) -> bytes:
         data = {peer: self.sites[peer].data for peer in members}
-        return stamp_of(msgspec.msgpack.encode([self.log.epoch, self.settings, data]))
+        return stamp_of(msgspec.msgpack.encode([self.log.generation, self.settings, data]))
 
     def has_settled_before_others_joined(self, peer: PeerId) -> bool:
         """Return whether a member found its loss flat as the only site, and the swarm now has further sites."""
@@ -282,7 +282,7 @@ class Survey:
         found = {founder: self.posts.get(founder, MemberPosts()).order for founder in self.founders}
         return {founder: order for founder, order in found.items() if order}
 
-    # A choice without a lost site (`whole.py`) ------------------------------------------------------------------------
+    # A choice without a lost site (`joint.py`) ------------------------------------------------------------------------
 
     @cached_property
     def inputs(self) -> bytes:
@@ -320,14 +320,14 @@ class Survey:
     @cached_property
     def offers(self) -> dict[PeerId, ModelOffer]:
         found = {peer: self.posts[peer].offer for peer in self.participants}
-        return {peer: offer for peer, offer in found.items() if offer and offer.epoch == self.log.epoch}
+        return {peer: offer for peer, offer in found.items() if offer and offer.generation == self.log.generation}
 
     @property
     def candidates(self) -> tuple[bytes, ...]:
         """The models that the leader wants evaluated."""
         leader = self.leader
         found = self.posts[leader].candidates if leader in self.participants else None
-        return found.models if found and found.epoch == self.log.epoch else ()
+        return found.models if found and found.generation == self.log.generation else ()
 
     @property
     def parent(self) -> bytes | None:
@@ -339,7 +339,9 @@ class Survey:
     def choice_to_keep(self) -> OpenChoice | None:
         """The present candidates, if they must be kept for lost sites."""
         found = self.posts[self.leader].candidates if self.leader and self.candidates else None
-        return OpenChoice(found.epoch, self.inputs, found.models, found.awaited) if found and found.awaited else None
+        return (
+            OpenChoice(found.generation, self.inputs, found.models, found.awaited) if found and found.awaited else None
+        )
 
     def evaluations(self, model: bytes) -> dict[PeerId, SignedEvaluation]:
         """Return the evaluations of a model that are in the members' documents."""
@@ -356,4 +358,4 @@ class Survey:
     @cached_property
     def approvals(self) -> dict[PeerId, Approval]:
         found = {peer: self.posts[peer].approval for peer in self.sites}
-        return {peer: one for peer, one in found.items() if one and one.epoch == self.log.epoch}
+        return {peer: one for peer, one in found.items() if one and one.generation == self.log.generation}

@@ -8,12 +8,12 @@ import pytest
 from aggregation.sites import SiteRule
 from peer.core.versions.choice import best_candidate, contributors, is_outweighed, version_entry
 from peer.core.versions.history import is_history_due, least_needed
+from peer.core.versions.joint import must_win
 from peer.core.versions.log import Coverage, LogEntry, RollbackOrder, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import LeaderBallot, Vote
 from peer.core.versions.planning import OFFLINE_S, VersionPlanner
-from peer.core.versions.posts import Candidates, FounderOrder, MemberPosts, SiteState, WholeModel, marks_of
+from peer.core.versions.posts import Candidates, FounderOrder, JointModel, MemberPosts, SiteState, marks_of
 from peer.core.versions.survey import Survey
-from peer.core.versions.whole import must_win
 
 NEWEST, BEST = b"n" * 32, b"b" * 32
 
@@ -160,9 +160,9 @@ def test_the_candidate_with_the_lowest_loss_on_all_rows_wins(losses, winner):
     [("AB", "AB", {}, True), ("AB", "A", {}, False), ("AB", "AB", {"C": 300}, False), ("C", "AB", {}, False)],
     ids=["join after the end", "one script stays", "large newcomer", "the ended sites have trained on"],
 )
-def test_the_whole_model_wins_for_the_sites_that_cannot_judge(lacked, ended, rows, expected):
+def test_the_joint_model_wins_for_the_sites_that_cannot_judge(lacked, ended, rows, expected):
     survey = survey_of(dict.fromkeys("ABC", "done"), rows=rows)
-    survey = posting(survey, "C", whole=WholeModel(survey.log.epoch, b"data", 5, BEST, marks_of(lacked)))
+    survey = posting(survey, "C", joint=JointModel(survey.log.generation, b"data", 5, BEST, marks_of(lacked)))
     assert must_win(survey, set(ended)) == expected
 
 

@@ -1,4 +1,4 @@
-"""Lets the last *whole* model compete for the version: the last one that all sites have trained.
+"""Lets the last *joint* model compete for the version: the last one that all sites have trained.
 
 The other sites prefer a model that has forgotten a lost site. So they keep all candidates as an `OpenChoice`. When that
 site reconnects, it evaluates them too, and the next version is the best one for all (`Survey.open_choice`). The earlier
@@ -11,32 +11,32 @@ import math
 from collections.abc import Set
 
 from peer.core.messages import PeerId
-from peer.core.versions.posts import WholeModel
+from peer.core.versions.posts import JointModel
 from peer.core.versions.survey import Survey
 
 
-def is_current(survey: Survey, peer: PeerId, whole: WholeModel) -> bool:
-    """Return whether a site's whole model belongs to the next version. A new run changes the site's data stamp."""
+def is_current(survey: Survey, peer: PeerId, joint: JointModel) -> bool:
+    """Return whether a site's joint model belongs to the next version. A new run changes the site's data stamp."""
     site = survey.sites.get(peer)
     is_clean = survey.banned <= survey.log.banned
-    return site is not None and is_clean and (whole.epoch, whole.data) == (survey.log.epoch, site.data)
+    return site is not None and is_clean and (joint.generation, joint.data) == (survey.log.generation, site.data)
 
 
-def whole_models(survey: Survey) -> dict[PeerId, WholeModel]:
-    """Return those of the online sites. A site that has noticed the gap later has no whole model."""
-    posts = {peer: survey.posts[peer].whole for peer in survey.training}
+def joint_models(survey: Survey) -> dict[PeerId, JointModel]:
+    """Return those of the online sites. A site that has noticed the gap later has no joint model."""
+    posts = {peer: survey.posts[peer].joint for peer in survey.training}
     found = {peer: one for peer, one in posts.items() if one and is_current(survey, peer, one)}
     first = min((one.round for one in found.values()), default=0)
     return {peer: one for peer, one in found.items() if one.round == first}
 
 
 def missing_sites(survey: Survey) -> Set[PeerId]:
-    """Return the sites that the rounds after the whole model have lacked."""
-    return {peer for one in whole_models(survey).values() for peer in survey.sites_in(one.missing)}
+    """Return the sites that the rounds after the joint model have lacked."""
+    return {peer for one in joint_models(survey).values() for peer in survey.sites_in(one.missing)}
 
 
 def must_win(survey: Survey, ended: Set[PeerId]) -> bool:
-    """Return whether the whole model wins without a comparison. `ended` has the sites whose scripts cannot judge.
+    """Return whether the joint model wins without a comparison. `ended` has the sites whose scripts cannot judge.
 
     It does if the later rounds have lacked such sites with half of the rows, as after a join after the end. The other
     sites would choose a model that has forgotten them.

@@ -5,7 +5,8 @@ from types import SimpleNamespace as Fake
 from peer.core.versions.log import VersionLog
 from peer.core.versions.posts import MemberPosts, SiteState, marks_of
 from peer.core.versions.survey import Survey
-from peer.versions.whole import WholeKeeper
+from peer.versions.joint import JointKeeper
+from peer.versions.posts import JOINT
 
 
 def posts_of(name, data=b"data"):
@@ -23,14 +24,14 @@ class Device:
         self.restart()
 
     def restart(self):
-        self.keeper = WholeKeeper(self, self, self, self)
+        self.keeper = JointKeeper(self, self, self, self)
 
     def survey(self):
         posts, online = {"A": self.own, "B": posts_of("B")}, frozenset("AB")
         return Survey(VersionLog("A"), posts, online, online, frozenset(), ["A"], b"", False)
 
     async def publish(self, posts):
-        self.own = self.own._replace(**posts)
+        self.own = self.own._replace(joint=posts[JOINT])
 
     async def write_newest(self, *_):
         self.stored.add(self.round)
@@ -56,17 +57,17 @@ async def test_the_model_before_a_gap_survives_a_restart_until_a_new_run():
     await device.play("A A")
     device.restart()
     await device.play("A A")
-    assert (device.own.whole.model, device.own.whole.missing, device.stored) == (3, marks_of("B"), {3})
+    assert (device.own.joint.model, device.own.joint.missing, device.stored) == (3, marks_of("B"), {3})
     assert device.keeper.is_contested
     device.own = device.own._replace(site=posts_of("A", b"new run").site)
     await device.keeper.publish()
-    assert (device.own.whole, device.stored) == (None, set())
+    assert (device.own.joint, device.stored) == (None, set())
 
 
 async def test_later_rounds_make_up_for_a_gap_and_the_next_one_replaces_the_model():
     device = Device()
     await device.play("AB A A A AB AB AB")
-    assert device.own.whole is None
+    assert device.own.joint is None
     assert not device.keeper.is_contested
     await device.play("A A")
-    assert (device.own.whole.model, device.stored) == (7, {7})
+    assert (device.own.joint.model, device.stored) == (7, {7})
