@@ -223,7 +223,9 @@ async def happen(event, sites):
 
 
 def _is_connected(site, num_sites):
-    if site.daemon is None or site.learning is None or not site.learning.supervisor.is_open:
+    if site.daemon is None or site.learning is None:
+        return False
+    if not site.learning.supervisor.is_open and site.last_model is None:  # a finished script's process has ended
         return False
     node, neighbours = site.daemon.node, site.learning.exchange.core.neighbours if site.learning.exchange else ()
     return len(node.membership.learners()) == num_sites and all(map(node.links.is_linked, neighbours))
