@@ -6,7 +6,6 @@ DEMO   ?=
 SIM    ?=
 INTEROP := tests/system/interop
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/pytest $(TEST_OPTIONS)
-SLOW_OPTIONS := $(if $(SHARE),--share $(SHARE))
 ALL_EXTRAS := demo,sim,optimal,hpc,formats,pretrained,quantized,onnx,datasets,privacy
 EXTRAS := $(ALL_EXTRAS)
 # `make test`: the cores, the network, settings, graphs, the README's five methods, and one real swarm.
@@ -129,11 +128,13 @@ lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions t
 pretrained: dev ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
 	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images
 
-slow: setup-all  ## All slow tests (hours; a part: SHARE=3/20); writes the figures of the papers' experiments to runs/claims.md
-	$(BIN)/python deploy/install.py $(ALL_EXTRAS) --group slow
-	$(BIN)/pip install --quiet --no-deps dp-accounting==0.6.0 absl-py dm-tree wrapt  # it would downgrade attrs
-	$(PYTEST) -m slow $(SLOW_OPTIONS) tests/acceptance --figures runs/claims.md
-	$(PYTEST) -m slow $(SLOW_OPTIONS) --workers 0 tests --ignore tests/acceptance
+$(VENV)/.slow: $(VENV)/.installed
+	@$(BIN)/python deploy/install.py $(ALL_EXTRAS) --group slow
+	@$(BIN)/pip install --quiet --no-deps dp-accounting==0.6.0 absl-py dm-tree wrapt  # it would downgrade attrs
+	@touch $@
+
+slow: setup-all $(VENV)/.slow ## All slow tests (hours; a part: SHARE=3/20); writes the figures of the papers' experiments to runs/claims.md
+	$(PYTEST) -m slow $(if $(SHARE),--share $(SHARE)) --workers 0 --figures runs/claims.md
 
 methods: dev     ## Every method, simulated and with real daemons (three hours; root); writes runs/recipes.md and runs/methods.md
 	$(BIN)/python -m netsim.emulation.methods --recipes --write runs/recipes.md

@@ -158,6 +158,7 @@ class Checkout:
         return {path.stem for path in self.packages.glob("[st]*.dist-info")}
 
 
+@pytest.mark.slow
 def test_a_gpu_build_stays_with_its_own_requirements(tmp_path: Path) -> None:
     checkout = Checkout(tmp_path)
     checkout.offer("usual", "torch", install.PINNED_TORCH)
@@ -170,6 +171,7 @@ def test_a_gpu_build_stays_with_its_own_requirements(tmp_path: Path) -> None:
         assert (done.returncode, "Leaving out the extra onnx" in done.stdout) == (0, True)
 
 
+@pytest.mark.slow
 def test_a_platform_without_the_pinned_torch_gets_an_admitted_one_or_one_line(tmp_path: Path) -> None:
     checkout = Checkout(tmp_path)
     checkout.offer("usual", "torch", install.PINNED_TORCH, platform="other_system")

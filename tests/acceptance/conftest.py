@@ -6,9 +6,7 @@ from collections.abc import Generator, Iterator
 
 import pytest
 
-from tests.acceptance.recorder import Figures, Row, write
-
-ROWS = pytest.StashKey[list[Row]]()
+from tests.acceptance.recorder import Figures, write
 
 
 @pytest.fixture
@@ -16,7 +14,7 @@ def figures(request: pytest.FixtureRequest) -> Iterator[Figures]:
     """Give a recorder that is named after the file: `test_epidemic.py` is "epidemic"."""
     recorder = Figures(request.path.stem.removeprefix("test_"))
     yield recorder
-    request.config.stash.setdefault(ROWS, []).extend(recorder.rows)
+    request.node.user_properties.append(("figures", recorder.rows))  # a worker sends it with its report
 
 
 @pytest.hookimpl(wrapper=True)
@@ -29,7 +27,10 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
     return result
 
 
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    page = session.config.getoption("--figures", None)
-    if page is not None:
-        write(page, session.config.stash.get(ROWS, []))
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if (page := config.getoption("--figures", None)) is None:
+        return
+    reports = [report for reports in terminalreporter.stats.values() for report in reports]
+    last_reports = [report for report in reports if getattr(report, "when", None) == "teardown"]
+    last_reports.sort(key=lambda report: report.location[:2])
+    write(page, [row for report in last_reports for row in dict(report.user_properties).get("figures", [])])

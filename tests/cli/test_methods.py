@@ -38,6 +38,7 @@ def test_one_kind(capsys: pytest.CaptureFixture[str], word: str) -> None:
     assert "metropolis" not in text
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("registry", KINDS, ids=lambda registry: registry.kind)
 def test_every_kind_is_found_by_all_its_names(capsys: pytest.CaptureFixture[str], registry: Registry[Any]) -> None:
     group = registry.entry_point_group.rpartition(".")[2]

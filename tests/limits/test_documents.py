@@ -162,6 +162,7 @@ def test_sums_beyond_float32_are_joined_and_not_cut():
     assert groups[0].answers == sum(group.answers for group in figures.main.groups[:2])
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("seed", "num_members"), list(enumerate([1, 2, 3, 12, 32, 100, MAX_VOTERS, 1024])))
 def test_all_posts_fit_after_the_other_writers_have_filled_the_document(seed, num_members):
     rng = random.Random(seed)

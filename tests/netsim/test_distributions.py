@@ -61,6 +61,7 @@ def test_mean_and_least_value_are_those_of_scipy(label):
         assert found.least == pytest.approx(expected.support()[0])
 
 
+@pytest.mark.quick_cases(5)
 @given(u=us, v=us)
 @pytest.mark.parametrize("found", ALL)
 def test_quantiles_are_finite_and_do_not_decrease(found, u, v):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -11,6 +12,7 @@ from peer.core.membership.swim import Ping
 from tests.node.harness import memory_swarm
 
 
+@pytest.mark.slow
 async def test_a_failed_probe_of_a_linked_member_does_not_stop_the_exchange(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:

@@ -70,6 +70,7 @@ async def is_waited_for(swarm, member, other):
     return await rounds_in(2 * one_round_s(swarm), other) == 0
 
 
+@pytest.mark.quick_cases(1)
 @each_swarm
 async def test_newcomers_stop_nobody_while_they_load(kind, tmp_path, autojump_clock):
     async with swarm_of(kind, tmp_path) as (swarm, names):
@@ -82,6 +83,7 @@ async def test_newcomers_stop_nobody_while_they_load(kind, tmp_path, autojump_cl
         assert await is_waited_for(swarm, newcomer, first)
 
 
+@pytest.mark.quick_cases(1)
 @each_swarm
 async def test_a_trainer_that_has_crashed_stops_nobody_while_it_loads(kind, tmp_path, autojump_clock):
     async with swarm_of(kind, tmp_path) as (swarm, names):

@@ -26,6 +26,7 @@ LINEAR = {"target": "y", "numbers": ["n", "m"], "categories": {"c": ["u", "v"]},
 LINEAR |= {"scales": {"n": [5, 2], "m": [0, 1]}, "sends_scales": False}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("recipe", ["bristle", "knfu", "pbt"])
 def test_the_remedy_of_a_rejection_works_as_printed(recipe: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as rejection:

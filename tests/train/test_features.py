@@ -38,11 +38,13 @@ def python_file(tmp_path):
     return ComponentSpec("file", {"file": str(tmp_path / "task.py")}), files([tmp_path / "a", tmp_path / "bb"])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", STEPS)
 def test_a_python_file(tmp_path, python_file, step):
     assert_task_gets_its_row(tmp_path, *python_file, step, FROM_SMALL)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("model", [{}, {"with_linear": True, "embeds": True}], ids=["perceptron", "network"])
 def test_a_table(tmp_path, model, step):
@@ -100,6 +102,7 @@ def scripts(folder, parameters, step, settings=None, **params):
     return swarm, [ScriptSite(folder / name, swarm, parameters, step) for name in ("a", "bb")]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("parameters", "step", "momentum", "squares", "has_changes"),
     [

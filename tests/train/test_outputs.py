@@ -141,6 +141,7 @@ PAIRS = {
 LABELS = {"ignored 255": "from 0", "masked 255": "from 0", "labels from 1": "from 1"}
 
 
+@pytest.mark.quick_cases(12)
 @pytest.mark.parametrize("blocks", [0, 15], ids=["shallow", "deep"])
 @pytest.mark.parametrize("name", PAIRS)
 def test_an_ordinary_pair_of_model_and_loss_is_right_without_a_notice(tmp_path, name, blocks):

@@ -54,6 +54,7 @@ def test_no_neighbours(tmp_path):
     assert distances(torch.zeros(4), Snapshots([], 4)) == []
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("rule", "params"), [("linear", {}), ("krum", {"f": 1}), ("median", {})])
 def test_mixing_files_takes_memory_for_pieces_only(tmp_path, rule, params):
     vectors = torch.randn(6, 3_000_000, generator=torch.Generator().manual_seed(0))

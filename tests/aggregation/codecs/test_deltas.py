@@ -95,6 +95,7 @@ def test_a_change_is_a_packet_of_block_quant(passes):
     assert torch.equal(change.levels[: packet.fields["levels"].shape[1]], packet.fields["levels"][0])
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("size", [0.0, 1e-41, 1e-7, 1e-4, 1.0, 1e5])
 def test_c_and_torch_give_the_same_bits(monkeypatch, size):
     if MIXING.loaded() is None:
@@ -119,6 +120,7 @@ def test_members_of_different_bases_end_a_round_with_the_same_bits(passes):
     assert len({base(st) for st in members}) == 1
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("size", [1e-2, 1e-5])  # steps of 1e-5 are far below the precision of float16
 def test_no_error_accumulates(passes, size):
     members = [member() for _ in range(6)]

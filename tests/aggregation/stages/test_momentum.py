@@ -74,6 +74,7 @@ def test_the_running_mean_is_steady_and_training_continues_from_the_iterate():
     assert member.train(60, 0.0, 0.0)["x"].tolist() == [[1.0, 1.0]]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("every", [0, 1])
 def test_only_shared_squares_minimise_the_mean_loss(every):
     steep, flat = (Member(Composition(step=ADAM).build(features=features(squares_every=every))) for _ in range(2))

@@ -88,6 +88,7 @@ def test_each_row_has_its_answer_in_its_place(device: tuple[Path, Trainer], says
     assert [line["label"] for line in lines] == [CLASSES[place] for place in shares.argmax(1)]
 
 
+@pytest.mark.slow
 def test_from_standard_input_to_a_program_that_stops_listening(device: tuple[Path, Trainer], says: Says) -> None:
     folder, _ = device
     many = "a,b\n" + "1,2\n" * 20_000

@@ -34,6 +34,7 @@ def parameters() -> dict[str, object]:
     return dict(read_swarm_file(Path("clinic/swarm.toml")).task.params)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("task", ["table", "text"])
 @pytest.mark.parametrize("kind", REMARKS)
 def test_remarks_are_neither_classes_nor_categories(

@@ -32,6 +32,7 @@ from peer.core.messages import Message, PeerId
 from tests.core.merge.secret_world import MERGE, HashMasking, Member, RandomWorld, World, hashed
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("first", [0, 20, pytest.param(40, marks=pytest.mark.slow)])
 def test_random_schedules_keep_all_promises(first: int) -> None:
     ends = [RandomWorld(seed).play() for seed in range(first, first + 20)]

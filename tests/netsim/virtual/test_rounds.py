@@ -77,6 +77,7 @@ def test_the_partner_of_a_round_is_waited_for_until_it_counts_as_dead(sampler, m
     assert played.queue.now < 12 * (STEPS_S + 3 * LATENCY_S) + 10.0  # 600 more if anybody waits for the deadline
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("sampler", ["one-peer-exponential", "matching", "graph-matching"])
 def test_peers_that_come_and_go_hold_nobody_up_until_the_deadline(sampler):
     played = world(

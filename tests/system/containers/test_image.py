@@ -38,6 +38,7 @@ def import_base(folder):
     output("docker", "import", "--change", "ENV PATH=/bin", "-", "base", input=output("tar", "-cC", folder, "."))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("docker")
 def test_both_images_build_without_buildkit_and_only_one_installs_torch(tmp_path):
     import_base(tmp_path)

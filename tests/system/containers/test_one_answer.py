@@ -52,6 +52,7 @@ def test_eight_peers_end_in_the_same_parts_with_a_likely_accuracy(tmp_path, requ
     assert low <= real.totals[-1].accuracy_mean <= high
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_commands")
 @pytest.mark.parametrize("recipe", ["d-psgd", "hops"])
 def test_the_leaves_of_a_physical_star_stay_apart_without_their_hub(tmp_path, recipe):

@@ -426,6 +426,7 @@ async def test_a_stopped_transport_is_seen_by_its_peers(build, start):
     await until(lambda: not one.connected_peers())
 
 
+@pytest.mark.quick_cases(1)
 async def test_a_transport_runs_again_after_its_peer_came_back(build, start):
     one, other = await start(), await start()
     other.set_handler(ECHO, echo)

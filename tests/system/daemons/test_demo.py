@@ -30,6 +30,7 @@ print("last line of", sys.argv[0])
 """
 
 
+@pytest.mark.slow
 def test_two_peers_learn_digits_and_one_survives_a_kill(tmp_path: Path) -> None:
     code = exit_code_of(["demo", "--peers", "2", "--rounds", "20", "--kill-one", "--out", str(tmp_path)])
     assert code in (0, EXIT_FAILED), "so short a run may miss the target"

@@ -22,6 +22,7 @@ def patients(site: str) -> pd.DataFrame:
     return frame.assign(disease=(frame["disease"] == "yes").astype(int))
 
 
+@pytest.mark.slow
 def test_two_sites_end_with_the_same_model(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="illness"):
         Device.create(tmp_path / "north", data=patients("cleveland"), target="illness")

@@ -18,6 +18,7 @@ from topology.registry import ComponentSpec
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.slow
 def test_they_mix_the_models_that_they_receive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "site").mkdir()
     shutil.copy(missing_names.__file__, tmp_path / "site" / "sitecustomize.py")

@@ -42,6 +42,7 @@ def final_status(devices: Devices, name: str) -> Status:
     return devices.status(name)
 
 
+@pytest.mark.slow
 def test_sites_that_miss_rounds_stop_early_as_in_flower(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
     sites = {"a": {"rows": 10, "round-3": "empty"}, "b": {"rows": 80, "round-1": "error"}}

@@ -113,6 +113,7 @@ def test_finished_swarm_is_done_again_after_a_restart_and_teaches_a_latecomer(
     assert taught.accuracy_mixed == pytest.approx(teacher.accuracy_mixed, abs=0.01), "the swarm's model, in one mix"
 
 
+@pytest.mark.slow
 def test_first_interrupt_saves_and_second_ends_at_once(make_swarm: Callable[..., LocalSwarm]) -> None:
     swarm = make_swarm(1, rounds=0)
     (daemon,) = swarm.daemons
@@ -182,6 +183,7 @@ def test_relay_without_trainer_introduces_peers_to_each_other(make_swarm: Callab
     assert [row.peer for row in learner.neighbours] == [swarm.daemons[2].peer_id]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_commands")
 def test_daemons_run_a_whole_method(make_swarm: Callable[..., LocalSwarm]) -> None:
     """Sharpness-aware steps, a robust rule behind a pre-aggregation, an outer optimizer: one line each in the file."""

@@ -14,6 +14,7 @@ from tests.wording import mentions
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.slow
 def test_sites_count_by_their_rows_under_a_plug_in(devices, monkeypatch):
     packages = devices.folder / "packages"
     packages.mkdir()

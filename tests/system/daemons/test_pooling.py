@@ -46,7 +46,8 @@ with murmuration.join(model, 2, batch_size=2) as swarm:
 TORCHRUN = ("torchrun", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2")
 
 
-@pytest.mark.parametrize("launcher", [("python",), pytest.param(TORCHRUN, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", [("python",), TORCHRUN])
 def test_all_sites_and_ranks_get_one_result(tmp_path, launcher):
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)

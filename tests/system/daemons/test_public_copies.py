@@ -22,6 +22,7 @@ ROUNDS = 25
 KILLED_IN = 5
 
 
+@pytest.mark.slow
 def test_they_learn_with_a_fraction_of_the_bytes_though_one_loses_its_copies(tmp_path: Path) -> None:
     file = SwarmFile(
         name="differences",

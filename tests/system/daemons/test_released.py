@@ -46,6 +46,7 @@ def values(folder, name):
     return {row["key"]: row["value"] for row in json.loads(does(folder, "kv", "list", "--json", name))["keys"]}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_commands")
 def test_devices_go_on_with_their_key_values_model_and_files(released):

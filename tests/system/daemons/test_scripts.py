@@ -99,6 +99,7 @@ def printed(daemon: LocalDaemon, word: str) -> list[list[str]]:
     return [words[1:] for words in lines if words[:1] == [word]]
 
 
+@pytest.mark.slow
 def test_transformers_lightning_and_accelerate_train_one_model(tmp_path: Path) -> None:
     """The data of transformers move one weight, and those of the others move the second one."""
     commands = [
@@ -117,6 +118,7 @@ def test_transformers_lightning_and_accelerate_train_one_model(tmp_path: Path) -
     assert not any("trainer_failed" in daemon.log_path.read_text() for daemon in swarm.daemons)
 
 
+@pytest.mark.slow
 def test_two_ranks_and_a_member_train_in_channels_last_through_a_kill(tmp_path: Path, monkeypatch) -> None:
     """Each site has two of the four classes. Rank 1 is killed once, in the third round."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
@@ -132,6 +134,7 @@ def test_two_ranks_and_a_member_train_in_channels_last_through_a_kill(tmp_path: 
     assert all(float(accuracy) > 0.9 for daemon in swarm.daemons for (accuracy,) in printed(daemon, "accuracy"))
 
 
+@pytest.mark.slow
 def test_four_large_scripts_in_groups_of_two_begin_and_end_with_one_model(tmp_path: Path) -> None:
     """One script trains much longer, and a site meets it only inside the sum of another."""
     commands = [["python", SCRIPTS / "wide.py", steps] for steps in (2, 2, 2, 7)]
@@ -143,6 +146,7 @@ def test_four_large_scripts_in_groups_of_two_begin_and_end_with_one_model(tmp_pa
         assert {line["num_mixed"] for line in round_lines(daemon.log_path)} == {2}
 
 
+@pytest.mark.slow
 def test_two_ranks_and_a_member_train_during_the_exchange_through_a_kill(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     torchrun = ["torchrun", "--nproc-per-node", 2, "--master-addr", "127.0.0.1", "--master-port", free_port()]

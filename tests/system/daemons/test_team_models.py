@@ -62,6 +62,7 @@ def assert_learned_together(results: list[tuple]) -> None:
     assert min(first, second) > 0.75
 
 
+@pytest.mark.slow
 def test_sites_with_wrappers_master_weights_and_unfreezing_end_with_one_model(tmp_path: Path) -> None:
     commands = [habits(tmp_path, 0, "masters"), habits(tmp_path, 1, "wrappers", "unfreezes")]
     assert_learned_together(results_of(tmp_path, commands))
@@ -74,9 +75,8 @@ def test_opacus_mixes_with_two_processes_that_have_wrappers_and_master_weights(t
     assert_learned_together(results_of(tmp_path, [habits(tmp_path, 0, "opacus"), shared]))
 
 
-@pytest.mark.parametrize(
-    "protocol", ["rounds", *(pytest.param(one, marks=pytest.mark.slow) for one in ("pairs", "pushes", "modest"))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["rounds", "pairs", "pushes", "modest"])
 def test_another_model_is_named_at_both_sites_and_no_site_is_banned(tmp_path: Path, protocol: str) -> None:
     algorithm = {"pairs": "ad-psgd", "pushes": "push-sum"}.get(protocol, "gossip")
     method = replace(FILE.method, algorithm=ComponentSpec(algorithm))
@@ -98,6 +98,7 @@ def test_another_model_is_named_at_both_sites_and_no_site_is_banned(tmp_path: Pa
     assert not [event for one in swarm.daemons for event in log_events(one.log_path, ("peer_misbehaved",))]
 
 
+@pytest.mark.slow
 def test_a_script_that_unfreezes_other_layers_ends_its_daemon_with_the_remedy(tmp_path: Path) -> None:
     file = replace(FILE, rounds=RoundSettings(deadline_s=0.1))
     with running(tmp_path, [habits(tmp_path, 0, "unfreezes", "keeps frozen")], file) as swarm:

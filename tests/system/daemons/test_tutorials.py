@@ -120,6 +120,7 @@ def test_the_script_of_the_guide_gives_a_version(devices, monkeypatch):
     assert f"2 members; accuracy {100 * np.mean(scores):.1f} %" in output, "the README repeats the version's score"
 
 
+@pytest.mark.slow
 def test_two_scripts_survive_a_crash_and_save_one_model(devices):
     """The guide's commands run the example that counts steps. The test slows its rounds, and requests a checkpoint."""
     _demo, new, join, status, export, _report, *stops = commands_of("docs/guides/script.md")
@@ -169,6 +170,7 @@ def test_the_study_of_the_guide_gives_its_table_and_figures(devices, monkeypatch
     assert last_row(devices, "processes").num_alive == 6
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_commands")
 def test_the_rule_withstands_the_attack_in_simulation_and_with_daemons(devices, monkeypatch):
     page = "docs/research/tutorial-rule.md"
@@ -181,6 +183,7 @@ def test_the_rule_withstands_the_attack_in_simulation_and_with_daemons(devices, 
     assert last_row(devices, "processes").accuracy_mean > 0.85
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_commands")
 def test_the_algorithm_beats_gossip_in_both_scenarios_and_runs_with_daemons(devices, monkeypatch):
     page = "docs/research/tutorial-algorithm.md"
@@ -196,8 +199,9 @@ def test_the_algorithm_beats_gossip_in_both_scenarios_and_runs_with_daemons(devi
     assert last_row(devices, "processes").accuracy_mean > 0.75
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_commands")
-@pytest.mark.parametrize("world", ["processes", pytest.param("compose", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("world", ["processes", "compose"])
 def test_the_survivors_of_the_storm_repair_their_graph(devices, request, world):
     if world == "compose":
         request.getfixturevalue("docker")

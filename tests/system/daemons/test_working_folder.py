@@ -31,6 +31,7 @@ def test_daemons_start(tmp_path: Path) -> None:
         assert swarm.start().startswith("/ip4/127.0.0.1/")
 
 
+@pytest.mark.slow
 def test_devices_train_alone(tmp_path: Path) -> None:
     [daemon] = LocalSwarm(tmp_path / "peers", SWARM, 1, data=DataSettings()).daemons
     with training_alone(daemon.folder / "swarm.toml", "", [daemon.folder], tmp_path / "alone.log") as process:

@@ -29,6 +29,7 @@ def limit_memory(monkeypatch, size_bytes):
     monkeypatch.setattr(pretend_gpu.limit, "value", pretend_gpu.used.value + size_bytes)
 
 
+@pytest.mark.quick_cases(1)
 def test_memory_waits_and_copies_are_those_of_a_plain_loop(gpu, tmp_path):
     plain = plain_cost(config_in(tmp_path / "plain"))
     ours = our_cost(config_in(tmp_path / "ours", outer=ComponentSpec("diloco")))
@@ -115,6 +116,7 @@ def test_the_comparison_with_the_cpu_finds_a_wrong_kernel(gpu, monkeypatch):
     assert in_float32.level == "problem"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_doctor_compares_an_intel_gpu_without_a_device(add_gpu, devices):
     add_gpu("xpu")

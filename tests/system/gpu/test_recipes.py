@@ -35,6 +35,7 @@ def plan_of(recipe):
     return worlds.Plan(1, replace(swarm, rounds=rounds, method=method), [1.0, 1.0], 0.0, RESTART, data)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "recipe", [pytest.param(name, marks=() if name in SOME else pytest.mark.slow) for name in RECIPES]
 )

@@ -45,7 +45,8 @@ async def test_a_model_on_two_devices_trains_and_resumes(kind, add_gpu, tmp_path
     assert not device.notices
 
 
-@pytest.mark.parametrize("sharding", ["fsdp", pytest.param("ddp", marks=SLOW)])
+@pytest.mark.slow
+@pytest.mark.parametrize("sharding", ["fsdp", "ddp"])
 async def test_a_rank_on_another_machine_follows_with_wrapped_blocks(sharding, tmp_path, monkeypatch):
     """No daemon starts rank 1."""
     for name, value in {

@@ -1,6 +1,7 @@
 """The simulator learns on a GPU as on the CPU."""
 
 import msgspec
+import pytest
 import torch
 
 from netsim.scenario.reading import read_scenario
@@ -14,6 +15,7 @@ from tests.system.simulation.test_one_by_one import LOOKS, METHOD
 __all__ = ["file"]
 
 
+@pytest.mark.quick_cases(1)
 def test_a_public_set(gpu, file):
     finals = []
     for where in ("cpu", gpu):
@@ -28,6 +30,7 @@ def test_a_public_set(gpu, file):
         torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.quick_cases(1)
 def test_own_files(gpu, tmp_path):
     """With running statistics, and a rule that judges received models there."""
     finals = []

@@ -72,6 +72,7 @@ CASES = [
 ]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("name", "params"), CASES, ids=str)
 def test_a_task_learns_as_on_the_cpu(name, params, gpu, tmp_path):
     """The pretend GPU draws the CPU's random numbers, but not in the same order. So dropout is off."""
@@ -103,6 +104,7 @@ def write_pressures(path):
     return path
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("gpu", "precision"), [("cuda", "auto"), ("cuda", "bfloat16"), ("mps", "auto")])
 def test_a_table_keeps_the_digits_of_its_amounts(gpu, precision, tmp_path):
     data = write_pressures(tmp_path / "pressures.csv")
@@ -163,6 +165,7 @@ NARROW = [
 ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("name", "part", "base"), NARROW)
 @pytest.mark.parametrize("gpu", ["cuda"])
 def test_a_narrow_base_trains_resumes_and_exports(name, part, base, gpu, tmp_path):

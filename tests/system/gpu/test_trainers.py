@@ -81,6 +81,7 @@ PAIRS_OF = [
 ]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("algorithm", PAIRS_OF)
 def test_pairs(algorithm: ComponentSpec, gpu: str, tmp_path: Path) -> None:
     finals = []
@@ -113,6 +114,7 @@ def test_pushes(gpu: str, tmp_path: Path) -> None:
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("method", [("adam", "d2"), ("apfl", "qgm"), ("adam", "qgm"), ("apfl", "d2")])
 def test_a_restart(method: tuple[str, str], gpu: str, tmp_path: Path) -> None:
     """adam has counters, and apfl a private model. d2 notices a change of neighbours, and qgm reads the steps."""
@@ -131,6 +133,7 @@ def test_a_restart(method: tuple[str, str], gpu: str, tmp_path: Path) -> None:
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("step", steps_registry.names())
 def test_every_local_step(step: str, gpu: str, tmp_path: Path) -> None:
     finals = []
@@ -170,6 +173,7 @@ def test_rules_that_judge(mixer: str, gpu: str, tmp_path: Path) -> None:
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "source",
     [

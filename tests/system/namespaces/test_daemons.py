@@ -64,6 +64,7 @@ def test_pair_is_as_direct_as_theory_allows_and_models_go_past_the_relay(one: st
         assert result.avoids_the_relay
 
 
+@pytest.mark.slow
 def test_models_go_past_the_relay_until_the_direct_path_is_cut() -> None:
     with running("restricted", "double", hidden=HIDDEN) as pair:
         network = pair.network

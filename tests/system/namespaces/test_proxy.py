@@ -99,6 +99,7 @@ def test_two_sites_behind_two_proxies_train_through_one_relay() -> None:
         assert "s3cret" not in shown + world.daemons["anna"].log_path.read_text()
 
 
+@pytest.mark.slow
 def test_join_and_doctor_name_the_cause() -> None:
     with hospitals(anna="reject") as world:
         listen = ("--listen", "/ip4/0.0.0.0/tcp/443/tls/ws", "--listen", "/ip4/0.0.0.0/tcp/4001")

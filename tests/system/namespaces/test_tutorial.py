@@ -71,6 +71,7 @@ class Reader:
             )
 
 
+@pytest.mark.slow
 def test_three_homes_connect_share_a_file_and_merge_their_writes(devices, capsys, monkeypatch):
     skip_without_lab()
     monkeypatch.chdir(devices.folder)

@@ -36,6 +36,7 @@ def test_a_batch_is_many_singles_and_rows_can_be_taken_and_put_back(swarm):
     assert_equal(swarm(groups=[[4, 1], [0], [2, 5, 3]]).run(4).st, swarm().run(4).st)
 
 
+@pytest.mark.quick_cases(11)
 def test_uneven_steps_are_those_of_each_node_alone(swarm):
     steps = torch.tensor([0, 3, 1, 2, 2, 0])
     assert_equal(swarm(groups=ALONE, steps=steps).run(3).st, swarm(groups=EVERYBODY, steps=steps).run(3).st)
@@ -64,6 +65,7 @@ def test_a_change_of_neighbours_is_survived(swarm):
     assert changed.st["x"].isfinite().all()
 
 
+@pytest.mark.quick_cases(11)
 def test_running_statistics_are_mixed_not_extrapolated(swarm, request):
     """Momentum on a running variance would make it negative, and the square root of it NaN."""
     skip_rates_of_its_own(request)
@@ -77,6 +79,7 @@ def test_running_statistics_are_mixed_not_extrapolated(swarm, request):
             assert (seen <= 1 + 1e-6).all()
 
 
+@pytest.mark.quick_cases(8)
 def test_it_learns(swarm, request):
     skip_rates_of_its_own(request)
     if reason := OPTIMUM_OUT_OF_REACH.get(request.node.callspec.params["swarm"]):

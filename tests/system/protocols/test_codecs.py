@@ -36,6 +36,7 @@ CASES = [
 ]
 
 
+@pytest.mark.quick_cases(49)
 @pytest.mark.parametrize(("name", "params", "check"), CASES)
 def test_conformance(name, params, check):
     check(registry.build(name, params))

@@ -132,6 +132,7 @@ def _split_brain(swarm):
     return [torch.tensor([1, 2, 3, 4]), torch.tensor([5, 6, 7, 0])]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", EXACT)
 def test_when_neighbours_change_those_who_restart_solve_their_own_problem(name):
     told, untold = Swarm(ring(8), name).rounds(60), Swarm(ring(8), name).rounds(60)
@@ -243,6 +244,7 @@ def test_the_mean_is_kept_whatever_the_codec_does(codec):
     torch.testing.assert_close(st["x"].mean(0), start.mean(0), rtol=0, atol=1e-6)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "codec",
     [

@@ -52,6 +52,7 @@ QUICK = {  # each method and each fault once
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("recipe", "fault"),
     [pytest.param(*case, marks=[] if case in QUICK else [pytest.mark.slow]) for case in product(METHODS, WHILE_AWAY)],

@@ -99,6 +99,7 @@ def listed(*nodes):
 BACKENDS = pytest.mark.parametrize("backend", ["auto", "torch"])
 
 
+@pytest.mark.quick_cases(2)
 @BACKENDS
 @pytest.mark.parametrize("settings", [{}, {"measure.trained": False}, {"topology.upkeep": "overlay"}], ids=str)
 def test_d_psgd(both, backend, settings):

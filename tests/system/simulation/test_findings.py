@@ -39,6 +39,7 @@ def test_it_can_be_run(name: str) -> None:
         check_scenario(with_settings(scenario, {"variant": variant}), name)
 
 
+@pytest.mark.quick_cases(13)
 @pytest.mark.parametrize("name", scenario_names())
 def test_it_runs_for_two_rounds(name: str, tmp_path: Path) -> None:
     settings = {"peers.count": 12, "rounds.total": 2, "measure.every_s": 0.0, **SMALL.get(name, {})}

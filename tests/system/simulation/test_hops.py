@@ -49,6 +49,7 @@ EVENTS = {
 }
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("membership", ["directory", "gossip"])
 @pytest.mark.parametrize("event", EVENTS)
 def test_all_have_the_same_mean_again_after_a_fault(event, membership):
@@ -72,6 +73,7 @@ def test_without_faults_all_transfers_are_changes(count, topology):
     assert torch.equal(bases, bases[:1].expand_as(bases))
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("count", [3, 7])
 def test_bases_have_equal_names_only_with_equal_bits_and_agree_again_after_a_fault(count, event):
@@ -96,6 +98,7 @@ def test_bases_have_equal_names_only_with_equal_bits_and_agree_again_after_a_fau
 PIECES = CHANGES | {"pieces": True, "local_steps": 8, "squares_every": 2, "squares_packed": True, "mean_rounds": 1}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("count", [3, 7])
 def test_pieces_give_all_the_same_model_again_after_a_fault(count, event):

@@ -32,6 +32,7 @@ def setting(folder, codec=None, **protocol):
     return Setting(scenario, swarm_of(scenario), SPEEDS, folder)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "protocol",
     [

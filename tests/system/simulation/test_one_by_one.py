@@ -69,6 +69,7 @@ def models(trainers):
     return torch.stack([trainer.learner.x for trainer in trainers])
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("kind", with_slow(FILES, {"running statistics"}))
 def test_it_is_what_the_daemons_trainers_do(kind, tmp_path):
     """With a rule that judges received models by their loss."""

@@ -60,6 +60,7 @@ def constant(value):
     return {"name": "constant", "value": value}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("slow", ["peer-0000", "peer-0001"])
 def test_sites_count_by_their_rows_while_steps_follow_unequal_speeds(tmp_path, slow):
     peers = {"count": 4, "classes": [{"name": "slow", "who": {"name": "listed", "peers": [slow]}, "speed": 0.02}]}

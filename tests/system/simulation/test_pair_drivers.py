@@ -67,6 +67,7 @@ CASES = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", with_slow(CASES, {"a2cid2", "dadao, fitted to the graph", "dadao, optimal rates"}))
 async def test_both_drivers_give_the_same(case, tmp_path, autojump_clock):
     one = setting(tmp_path, **CASES[case])

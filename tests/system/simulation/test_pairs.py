@@ -160,6 +160,7 @@ def test_results_do_not_depend_on_when_they_are_computed():
     assert digest(0.1) == digest(8.0)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -314,6 +315,7 @@ def loss(model, batch):
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("has_versions", [False, True])
 def test_with_versions_dadao_finds_the_optimum_of_the_peers_that_are_left(tmp_path, has_versions):
     (tmp_path / "task.py").write_text(MEAN_TASK)

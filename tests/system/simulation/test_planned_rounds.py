@@ -222,6 +222,7 @@ SEVERAL = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("method", SEVERAL.values(), ids=SEVERAL)
 def test_messages_of_several_channels_are_those_of_the_daemons_trainers(method, tmp_path):
     one = scenario(4, method=METHOD | method, links=LOOSE, rounds={"total": 4, "quorum": 1.0}, seeds=[1])

@@ -52,6 +52,7 @@ CASES = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", CASES)
 async def test_both_drivers_give_the_same(case, tmp_path, autojump_clock):
     one = setting(tmp_path, **CASES[case])

@@ -48,6 +48,7 @@ CASES = {
 }
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("case", CASES)
 def test_sites_count_by_their_rows(tmp_path, case):
     assert weight(scenario(tmp_path, **CASES[case])) == pytest.approx(BY_ROWS, abs=0.02)

@@ -6,6 +6,7 @@ from netsim.virtual.invariants import InvariantChecker, InvariantError
 from tests.netsim import soak
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("start", range(0, 40, 10))
 def test_random_worlds_keep_the_invariants(start):
     for seed in range(start, start + 10):

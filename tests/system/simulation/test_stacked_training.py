@@ -80,6 +80,7 @@ def normalised():
 SIZES_TO_NORMALISE = [31 if size == 30 else size for size in SIZES]
 
 
+@pytest.mark.quick_cases(7)
 @pytest.mark.parametrize("make", [None, normalised])
 @pytest.mark.parametrize("epochs", [1, 2])
 @pytest.mark.parametrize("name", METHODS)

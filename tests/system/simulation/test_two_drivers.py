@@ -347,6 +347,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", with_slow(CASES, VARIANTS))
 async def test_both_drivers_give_the_same(case, tmp_path, autojump_clock):
     one = setting(tmp_path, **CASES[case])

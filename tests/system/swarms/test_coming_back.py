@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 
 from tests.life.device import Swarm, person
@@ -13,6 +14,7 @@ FORGOTTEN_S = 3700.0
 """Members forget after about this time who is away, and drop its document. Their timers are random."""
 
 
+@pytest.mark.slow
 async def test_devices_with_an_older_door_key_come_back(
     tmp_path: Path, nursery: trio.Nursery, autojump_clock: object
 ) -> None:

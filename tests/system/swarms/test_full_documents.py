@@ -48,6 +48,7 @@ async def started_founder(world):
     return founder
 
 
+@pytest.mark.slow
 def test_a_large_table_that_was_stuck_says_why_and_gets_its_version_after_the_update(tmp_path, monkeypatch):
     monkeypatch.setattr("peer.train.oracles.gain.MAX_QUICK", 10**9)  # a thread would not follow the virtual clock
     monkeypatch.setattr("peer.tasks.table.alone.MAX_BOOSTED", 0)  # to save time
@@ -81,6 +82,7 @@ def test_a_large_table_that_was_stuck_says_why_and_gets_its_version_after_the_up
     World(setting, tmp_path).play(story)
 
 
+@pytest.mark.slow
 def test_an_allow_list_that_has_filled_the_document_makes_room_and_loses_no_device():
     async def story(world):
         founder = await started_founder(world)
@@ -110,6 +112,7 @@ def test_an_allow_list_that_has_filled_the_document_makes_room_and_loses_no_devi
     played(SMALL, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_values", [False, True])
 def test_a_founder_whose_bans_and_values_are_at_their_limit_gets_a_version(has_values):
     async def story(world):

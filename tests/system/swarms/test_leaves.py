@@ -82,6 +82,7 @@ async def a_slow_member_becomes_a_leaf_and_outlasts_its_host(plan, folder):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("play", [a_slow_member_becomes_a_leaf_and_outlasts_its_host, relayed_members_become_leaves])
 def test_leaves(play):
     rounds = RoundSettings(total=TOTAL, deadline_s=5.0, quorum=1.0, max_wait_s=60.0, start_members=COUNT, leaves=True)

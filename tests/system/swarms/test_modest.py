@@ -265,6 +265,7 @@ async def test_old_models_are_removed_and_scripts_learn_of_the_end(tmp_path, aut
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("sample_size", [3, 10])
 @pytest.mark.parametrize("victim", range(5))
 async def test_rounds_continue_at_once_when_a_member_dies(tmp_path, autojump_clock, victim, sample_size) -> None:

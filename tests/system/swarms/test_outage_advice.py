@@ -1,5 +1,6 @@
 """After an outage, notices and versions name it, in place of advice about layers, labels or epochs."""
 
+import pytest
 from msgspec.structs import replace
 
 from peer.core.rounds.influence import RecentWeights, WeightLossCause
@@ -36,6 +37,7 @@ def test_notices_name_the_outage_of_a_site_that_has_finished_alone():
     worlds.played(plan, worlds.Family("", None, lambda plan, folder: script_worlds.run(plan, folder, look)))
 
 
+@pytest.mark.slow
 def test_all_sites_of_a_table_name_its_outage_until_they_have_trained_again():
     async def version_rows(world, number):
         def rows():

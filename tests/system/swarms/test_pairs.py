@@ -7,6 +7,7 @@ import random
 from pathlib import Path
 from typing import Any, cast
 
+import pytest
 import torch
 import trio
 from trio.testing import MockClock
@@ -73,6 +74,7 @@ async def begin(folder: Path, firsts: list[float], nursery: trio.Nursery) -> tup
     return peers, executors
 
 
+@pytest.mark.slow
 async def test_sums_are_kept_whenever_trainers_die(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         peers, executors = await begin(tmp_path, [1.0, 2.0, 4.0], nursery)

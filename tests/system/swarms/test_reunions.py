@@ -22,6 +22,7 @@ def waited_s(site):
     return site.released_at - site.loop_ended_at
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", [1, 2, 3, 5, 10, 12])
 def test_worlds_with_scripts(seed):
     worlds.play_seed(seed, WITH_SCRIPTS)
@@ -53,6 +54,7 @@ def test_the_swarm_goes_back_after_each_of_two_stops():
     assert NEW_RUN not in result.status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "event", "after_s"),
     [(TWO, Event("stop", (1,), 0, 18), 0.0), (TWO * 2, Event("kill", (2, 3), 0, EPOCHS), 2.0)],
@@ -71,6 +73,7 @@ def test_a_daemon_that_stops_while_its_script_goes_back_still_repeats_the_epochs
     assert NEW_RUN not in result.status
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("repeats", [0.0, 0.5])
 def test_a_swarm_repeats_no_more_than_its_bound_and_then_names_the_outage(repeats):
     result = played(plan_of(1, TWO, [Event("stop", (1,), 3, 18)], rounds__repeats=repeats))
@@ -81,6 +84,7 @@ def test_a_swarm_repeats_no_more_than_its_bound_and_then_names_the_outage(repeat
     assert NEW_RUN in result.status
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("rows", "edition", "wait_s"),
     [(TWO, 2, 10.0), ((20, 40), 2, 200.0), ((100, 20), 2, 0.0), (TWO, 1, 0.0)],
@@ -93,14 +97,17 @@ def test_a_survivor_waits_before_its_last_lines_and_then_gets_a_version(rows, ed
     assert result.epochs_in_model(0) == EPOCHS
 
 
+@pytest.mark.slow
 def test_the_last_lines_wait_for_the_call_of_sites_that_have_just_returned():
     worlds.play_seed(127, WITH_SCRIPTS)
 
 
+@pytest.mark.slow
 def test_a_small_site_waits_for_the_call_of_one_that_has_started_with_it():
     worlds.play_seed(227, WITH_SCRIPTS)
 
 
+@pytest.mark.slow
 def test_two_sites_that_join_after_the_end_take_all_their_steps():
     result = played(script_worlds.drawn(177))
     assert [site.missed_epochs for site in result.sites] == [0] * 4

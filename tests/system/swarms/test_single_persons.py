@@ -141,6 +141,7 @@ def guesses(present: Received, absent: Received) -> Iterator[tuple[str, str, flo
         yield source, "cost", MEAN + SPREAD * abs(squares) ** 0.5
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("part", ["training", "held-out"])
 @pytest.mark.parametrize("kind", ["ordinary", "extreme"])
@@ -169,6 +170,7 @@ def test_a_difference_gives_no_value_of_one_person(
         assert present.report.held_out == absent.report.held_out
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "settings",
     [

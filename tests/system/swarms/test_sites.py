@@ -30,6 +30,7 @@ def weights(survivors):
     return [device.learning.progress.accuracy for device in survivors]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "protocol", [ComponentSpec("rounds"), ComponentSpec("rounds", {"group": True})], ids=["rounds", "merge"]
 )

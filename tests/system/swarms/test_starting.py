@@ -62,6 +62,7 @@ def rounds_during_the_loading(**settings):
     return worlds.played(plan, worlds.PLAIN._replace(play=play))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", SETTINGS)
 def test_a_member_that_loads_its_data_stops_nobody(name):
     assert min(rounds_during_the_loading(**SETTINGS[name])) >= 0.75 * LOADING_S / ROUND_S

@@ -71,6 +71,7 @@ def play(monkeypatch):
     return play
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rows", "settings"), [(THREE, {}), ((20,) * 5, HOPS)], ids=["complete", "hops"])
 def test_all_sites_read_the_mean_of_the_round_before(play, rows, settings):
     first, *others = sites = play(rows, **settings)
@@ -87,12 +88,14 @@ def test_a_score_that_is_not_finite_is_omitted(play, monkeypatch):
     assert {score for site in play(THREE) for score in site.scores.values()} == {1.5}
 
 
+@pytest.mark.slow
 def test_one_site_alone_may_read_it(play, monkeypatch):
     monkeypatch.setattr(PlateauSite, "loss", lambda site, _: float(site.index))
     monkeypatch.setattr(PlateauSite, "metric", lambda site, swarm: 0.0 if site.index else swarm.score)
     assert set(play((20,) * 5, **HOPS)[0].scores.values()) == {2.0}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("rows", "event"),
     [
@@ -113,6 +116,7 @@ def test_the_sites_decide_alike_after_an_outage(play, rows, event):
     assert not any(site.notices for site in sites)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("healed_at", [8, 11])
 def test_a_site_that_resumes_after_the_early_stop_trains_no_more(play, healed_at):
     first, _, late = play((60, 60, 20), [Event("slow cut", (2,), 3, healed_at)])

@@ -25,6 +25,7 @@ IS_VERSION = re.compile(r"version \d+").fullmatch
 SMALL = Site(CLASSES, 150)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("act", "newcomers"),
     [
@@ -32,10 +33,10 @@ SMALL = Site(CLASSES, 150)
         (team_worlds.ban_lost_device, 0),
         (team_worlds.restore_after_rollback, 0),
         (team_worlds.finish_without_offline, 0),
-        pytest.param(team_worlds.remove_founder, 0, marks=pytest.mark.slow),
-        pytest.param(team_worlds.ban, 0, marks=pytest.mark.slow),
-        pytest.param(team_worlds.new_export, 0, marks=pytest.mark.slow),
-        pytest.param(team_worlds.lose_link, 0, marks=pytest.mark.slow),
+        (team_worlds.remove_founder, 0),
+        (team_worlds.ban, 0),
+        (team_worlds.new_export, 0),
+        (team_worlds.lose_link, 0),
     ],
 )
 def test_version_is_right_after_an_act(act, newcomers):
@@ -51,6 +52,7 @@ def test_a_broken_member_is_named_and_spoils_no_version(fault):
     assert played(setting, lambda world: acted(world, [act], finish_in=10)) > 0.8
 
 
+@pytest.mark.slow
 def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_can_link(monkeypatch):
     run = OwnSteps.run
 
@@ -79,6 +81,7 @@ def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_ca
     played(Setting(1, "hops", [SMALL] * 10, 3, LINEAR), story)
 
 
+@pytest.mark.slow
 def test_a_resting_device_shows_its_linked_neighbours():
     async def story(world):
         founder, other = world.devices
@@ -93,6 +96,7 @@ def test_a_resting_device_shows_its_linked_neighbours():
     played(Setting(1, "hops", [SMALL, SMALL], 3, LINEAR), story)
 
 
+@pytest.mark.slow
 def test_status_names_a_store_that_has_no_room_for_a_version():
     async def no_room(*_):
         raise StoreError("no room; raise `store.content_bytes`")

@@ -39,6 +39,7 @@ def test_modest_learns_the_class_that_only_one_site_has():
     played(quality_worlds.drawn(9)._replace(method="modest"), story)
 
 
+@pytest.mark.slow
 def test_offline_site_keeps_its_class_and_wakes_the_swarm_when_it_returns():
     async def story(world):
         north, south, large = world.devices
@@ -94,9 +95,8 @@ def test_rollback_in_hops_removes_wrong_labels_although_a_member_misses_it():
     played(Setting(1, "hops", [*[Site("ab", 150)] * 9, Site("ab", 3000)], 5, LINEAR), story)
 
 
-@pytest.mark.parametrize(
-    "method", [pytest.param(name, marks=[] if name == "vc-average" else pytest.mark.slow) for name in METHODS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("method", METHODS)
 def test_sites_that_join_while_a_lone_founder_makes_its_version_are_learned_first(method, monkeypatch):
     async def story(world):
         founder, *newcomers = world.devices
@@ -132,6 +132,7 @@ def test_most_sites_are_learned_if_they_return_after_one_has_trained_alone(metho
     played(Setting(1, method, [Site("ab", 150), Site("abcc", 150), Site("abcc", 150)], 10, LINEAR), story)
 
 
+@pytest.mark.slow
 def test_survivors_get_a_provisional_version_and_a_founder_gives_it_a_number():
     async def story(world):
         founder, _, *lost = world.devices
@@ -152,9 +153,8 @@ def test_survivors_get_a_provisional_version_and_a_founder_gives_it_a_number():
     played(Setting(1, "hops", [Site("ab", 150)] * 4, 5, LINEAR), story)
 
 
-@pytest.mark.parametrize(
-    "attack", ["sign-flip", *(pytest.param(name, marks=pytest.mark.slow) for name in ("alie", "gaussian"))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("attack", ["sign-flip", "alie", "gaussian"])
 def test_hostile_leader_changes_neither_the_version_nor_its_figure_under_monna(attack):
     async def story(world):
         attacker, *honest = sorted(world.devices, key=lambda device: device.identity.peer_id)

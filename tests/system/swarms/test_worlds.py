@@ -14,16 +14,19 @@ from tests.node import version_worlds, worlds
 SEEDS = range(40)
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_invariants_hold(seed):
     worlds.play_seed(seed)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", [66, 102, 129, 1866])
 def test_modest_ends_with_one_model_although_two_parts_finish(seed):
     worlds.play_seed(seed)
 
 
+@pytest.mark.slow
 def test_the_larger_part_of_a_modest_swarm_wins_although_it_has_restarted():
     larger, smaller = (0, 1, 2), (3, 4)
     cuts = [worlds.Fault(3.0, "cut", one, other, for_s=400.0) for one in larger for other in smaller]
@@ -42,6 +45,7 @@ def test_these_worlds_have_every_fault():
     assert {fault.kind for seed in SEEDS for fault in worlds.drawn(seed).faults} == set(worlds.FAULTS)
 
 
+@pytest.mark.slow
 def test_a_member_that_is_left_out_without_a_warning_is_found(monkeypatch):
     plan = dataclasses.replace(worlds.drawn(7), faults=[], speeds=[100.0, 4.0, 4.0])
     rounds = RoundSettings(total=worlds.LONG_ROUNDS, deadline_s=5.0, quorum=0.5)
@@ -62,6 +66,7 @@ def test_a_missing_fsync_is_found_and_the_failure_names_its_seed(monkeypatch, ca
     assert "python -m tests.node.worlds --seed 0" in printed
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "seed", [0, 2, 187, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, *range(3, 9), 130, 262, 297))]
 )

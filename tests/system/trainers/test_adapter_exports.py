@@ -79,6 +79,7 @@ def logits(model, **inputs):
     return model.eval()(input_ids=TOKENS, **inputs).logits[:, -1]
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize(("kind", "changes"), [(kind, {}) for kind in KINDS] + VARIANTS)
 def test_each_kind_of_adapter_gets_its_folder(tmp_path, kind, changes):
     model = peft.get_peft_model(base(), config_of(kind, **changes))

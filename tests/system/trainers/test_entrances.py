@@ -144,6 +144,7 @@ def start(folder, trains):
         new_trainer(train_config(peer, swarm, Identity.load(peer.identity.key))).open()
 
 
+@pytest.mark.quick_cases(5)
 @crossed("table", "file", "images", "text")
 def test_a_new_swarm_and_its_simulation_and_emulation(recipe, kind, trains, tasks, in_process, tmp_path):
     """`Device.create` calls `swarm new`. `emulate` takes the scenario of `sim DEVICE`."""
@@ -163,6 +164,7 @@ class AboutToStart(BaseException):
     """Ends a demo before its first process."""
 
 
+@pytest.mark.quick_cases(14)
 @crossed("digits", "table", "images", "text")
 def test_the_demos(recipe, kind, trains, tasks, in_process, tmp_path, monkeypatch):
     def stop(settings, test, folders, _log):

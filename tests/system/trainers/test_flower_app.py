@@ -140,6 +140,7 @@ async def test_an_app_that_starts_late_and_is_finished_early_saves_the_swarms_mo
     np.testing.assert_allclose(np.load(tmp_path / "80" / f"round-{ROUNDS}.npy"), weight)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("variant", "strategy", "words"),
     [

@@ -54,6 +54,7 @@ async def test_an_average_in_keep_stays_local_and_has_a_notice(tmp_path, monkeyp
     assert is_named
 
 
+@pytest.mark.slow
 async def test_the_order_of_lightnings_callbacks_changes_nothing(tmp_path, monkeypatch):
     first, means, is_named = await two_sites(tmp_path / "first", monkeypatch, "first")
     last, _, _ = await two_sites(tmp_path / "last", monkeypatch, "last")

@@ -36,6 +36,7 @@ async def final_weights(device, folder):
     return [torch.load(folder / f"{rank}.pt") for rank in range(2)]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("kind", ["channels-last", "frozen-in-step", "other-defaults", "8-bit", TORCHSCRIPT])
 async def test_two_ranks_end_as_one_process_does(tmp_path, monkeypatch, kind):
     """The second member is one process with the same batches, so a mix with it changes nothing."""
@@ -94,6 +95,7 @@ async def test_the_older_fsdp_is_told_what_to_use(tmp_path, monkeypatch):
     assert any("(FSDP 1); use `fully_shard`" in line for line in device.lines)
 
 
+@pytest.mark.slow
 async def test_ranks_use_only_the_gpu_of_their_model(tmp_path, monkeypatch, add_gpu):
     """Each use of the first GPU fails, and the script does not call `set_device`."""
     add_gpu("cuda:1")

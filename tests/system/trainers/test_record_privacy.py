@@ -16,6 +16,7 @@ from tests.train.private.sites import found, seed_noise, site_config, switch_noi
 EVERYBODY = NoisePlan(count=40, count_epsilon=0.0, sample_rate=1.0, noise_multiplier=30.0, max_steps=300)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("part", ["images", "sentence", "head"])
 def test_a_sum_is_that_of_each_record_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str) -> None:
     seed_noise(monkeypatch, 0)

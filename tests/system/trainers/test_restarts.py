@@ -121,6 +121,7 @@ async def undisturbed_and_disturbed(folder, monkeypatch, case, round_steps, seed
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))]
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("case", EXACT)
 async def test_a_restart_changes_no_step_and_no_weight(tmp_path, monkeypatch, case, seed):
@@ -128,6 +129,7 @@ async def test_a_restart_changes_no_step_and_no_weight(tmp_path, monkeypatch, ca
     assert found == expected
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("case", REPEATING)
 async def test_a_repeated_epoch_has_the_same_rates_again(tmp_path, monkeypatch, case, seed):
@@ -135,6 +137,7 @@ async def test_a_repeated_epoch_has_the_same_rates_again(tmp_path, monkeypatch, 
     assert found.split()[1] == expected.split()[1]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("case", [*AT_SWARM_STEPS, "stateful steps 24"])
 async def test_a_loop_of_a_released_script_is_exact_if_its_rounds_are_epochs(tmp_path, monkeypatch, case, seed):
@@ -168,6 +171,7 @@ async def steps_of_this_start(device):
     return int((await device.last_line()).split()[1])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("loop", ["range", "steps"])
 @pytest.mark.parametrize(
     ("rounds", "swarm", "steps"),

@@ -61,6 +61,7 @@ def written():
     return list(map(int, steps.split())), len(Path("handler-0").read_text().split())
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     ("launcher", "style"),
     [
@@ -99,12 +100,14 @@ async def test_an_exception_fails_a_script_whose_wrapper_hides_the_code():
         assert not device.outcome.has_finished
 
 
+@pytest.mark.slow
 async def test_a_loop_in_another_thread_outlasts_the_last_line():
     async with device_for("python", "thread", "return") as device:
         assert (await train(device)).steps == 12
         assert device.outcome.has_finished
 
 
+@pytest.mark.slow
 async def test_a_wrapper_of_an_older_swarm_ends_after_the_last_lines():
     async with device_for("wrapper", "with", "return", edition=1) as device:
         await train(device)
@@ -118,6 +121,7 @@ async def test_a_wrapper_of_an_older_swarm_ends_after_the_last_lines():
         assert (figures.script_flaw, device.num_starts, device.has_left) == ("unjudged", 1, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["SIGTERM", "return"], ids=["signal", "stop"])
 async def test_an_older_swarm_resumes_an_interrupted_loop_and_keeps_the_process(ending):
     async with device_for("python", "bare", ending, edition=0) as device:

@@ -85,6 +85,7 @@ async def test_the_last_lines_do_not_wait_for_a_late_version(tmp_path, monkeypat
         assert device.outcome.has_finished
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("last", "cause"), [("1 / 0", "ZeroDivisionError"), ("os._exit(4)", "code 4"), (QUIET_SIGTERM, "SIGTERM")]
 )

@@ -34,6 +34,7 @@ def data(kind: str) -> Path:
     return path
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("kind", ["table", "images", "text", "language"])
 def test_a_template_is_a_task_that_works(clinic: Says, kind: str) -> None:
     assert f"--task {kind}.py --data YOUR_DATA" in clinic("swarm", "new", "--template", kind)

@@ -48,6 +48,7 @@ def test_a_site_with_one_class_always_answers_it():
     assert alone.gain(np.eye(3)[test.targets], "").basis.endswith("on this site's rows.")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("rows", "rare", "metric"), [(10, 5, "accuracy"), (34, 10, "AUC"), (300, 10, "AUC")])
 def test_equally_good_models_rarely_differ_clearly(rows, rare, metric):
     labels = (np.arange(rows) < rare).astype(np.int64)

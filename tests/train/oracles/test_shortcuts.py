@@ -46,6 +46,7 @@ def trained(folder, code):
     return load_file(written.path)["x"], written.accuracy
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "line",
     [

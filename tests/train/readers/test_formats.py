@@ -107,6 +107,7 @@ WRITERS: dict[str, Callable[[pandas.DataFrame, Path], object]] = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
 def test_all_formats_give_the_same_task_and_inputs(seed: int, tmp_path: Path) -> None:
     table = random_table(random.Random(seed))

@@ -79,6 +79,7 @@ def test_ids_stay_as_written_and_belong_to_their_rows(tmp_path: Path) -> None:
     assert row_ids(tmp_path / "new.parquet", "size", INPUTS, SAME) == ["1", "2.5"]
 
 
+@pytest.mark.slow
 def test_cells_as_people_write_them(tmp_path: Path) -> None:
     rng, file, refused = random.Random(1), tmp_path / "new.csv", []
     for _ in range(300):

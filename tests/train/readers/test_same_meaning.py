@@ -129,6 +129,7 @@ def assert_same(found: np.ndarray, expected: np.ndarray) -> None:
 SEEDS = [*range(7), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(7, 70))]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_other_formats_give_equal_rows_or_stop_at_a_named_column(seed: int, tmp_path: Path) -> None:
     rng, first = random.Random(seed), FORMATS[seed % len(FORMATS)]
@@ -154,6 +155,7 @@ def test_other_formats_give_equal_rows_or_stop_at_a_named_column(seed: int, tmp_
         assert_same(encode(in_words(table, rng)), expected[:, :-1])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_look_alike_stays_apart_and_another_spelling_matches(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)

@@ -69,6 +69,7 @@ def play(sites):
     return models
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("rows", "steps"),
     [((960, 192), (600, 120)), ((960, 192), (600, 600)), ((640, 640), (1000, 200))],

@@ -46,6 +46,7 @@ def cuts(one):
     return [detail for event, detail in one.notices if event == CUT_VALUES]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("name", CONSTANTS)
 def test_constants_survive_in_a_new_swarm(tmp_path, name, form):
@@ -63,6 +64,7 @@ def test_members_that_send_changes_end_with_the_same_bits(tmp_path, width):
     assert torch.equal(first.trainer.learner.x, second.trainer.learner.x)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("name", CONSTANTS)
 def test_an_older_swarm_names_the_tensor_that_it_cuts(tmp_path, name, form):

@@ -64,6 +64,7 @@ def compiled_step(optimizer, loss):
     torch.compile(lambda: optimizer.step(), backend="eager")()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "options"),
     [
@@ -168,6 +169,7 @@ def test_sites_with_other_classes_get_the_advice_and_gain_by_it(tmp_path, new_fr
     assert scores[0] < 0.9 < scores[1]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("batch", [8, 50])
 def test_alike_sites_get_no_advice(tmp_path, batch):
     sites = [class_site(tmp_path, seed, batch=batch) for seed in (2, 3, 4)]

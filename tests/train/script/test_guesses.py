@@ -75,6 +75,7 @@ def loaded(model, loader, accumulated=1):
                 yield loss
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("rows", "drop_last", "accumulated", "batch_size", "steps"),
     [

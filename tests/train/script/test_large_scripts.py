@@ -147,6 +147,7 @@ def test_checkpoints_of_a_new_swarm_are_lean(tmp_path, monkeypatch, settings, ke
     assert max(counts) == (2 if count == 2 else 4)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("restarted", ["a", "ab"])
 @pytest.mark.parametrize(
     "settings", [{}, {"mean_rounds": 8}, {"squares_every": 4}], ids=["mean of two", "running mean", "own period"]

@@ -54,6 +54,7 @@ def contents(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_deleted", [False, True])
 @pytest.mark.parametrize(
     ("model", "words"),

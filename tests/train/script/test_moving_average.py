@@ -50,6 +50,7 @@ RULES = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize(("every", "steps"), [(1, 10), (4, 10), (1, 300)])
 @pytest.mark.parametrize("is_late", [False, True], ids=["before the step", "after the step"])

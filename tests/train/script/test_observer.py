@@ -95,6 +95,7 @@ def of_graphs(model, loader, accumulated, calls, ahead, ends_epochs):
                 yield 1.0
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("loop", "steps"),
     [

@@ -172,6 +172,7 @@ def test_a_small_site_scales_its_progress_only_for_the_steps_that_it_lacks(loop,
     assert (set(large.stretches), set(small.stretches[4:])) == ({1.0}, {stretch})
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("sizes", SIZES)
 def test_sites_that_start_late_sleep_or_restart_end_with_the_others(loop, sizes):

@@ -72,6 +72,7 @@ def swarm_result(folder, defaults, recipe):
     return models[0].weight.detach()
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("recipe", ["hops", "monna"])
 @pytest.mark.parametrize("name", DEFAULTS)
 def test_a_scripts_defaults_change_no_bit_of_the_mix(tmp_path, monkeypatch, name, recipe):

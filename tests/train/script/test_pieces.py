@@ -80,6 +80,7 @@ def pair(folder, *arguments, **options):
     return [site(folder / name, speed, *arguments, **options) for name, speed in (("a", 1), ("b", 3))]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("runs_ahead", "is_exact"), [(True, False), (False, False), (True, True)])
 def test_each_piece_gets_the_mean_of_all_steps_up_to_its_turn(tmp_path, runs_ahead, is_exact):
     one, other = sites = pair(tmp_path, evaluate=lambda model: 1.0, is_exact=is_exact)

@@ -182,6 +182,7 @@ def play(steady, site, rounds, absent=()):
             site.train(round, steady.post)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("loop", [by_epochs_and_batches, by_epochs, from_an_epoch, from_a_step, by_range])
 @pytest.mark.parametrize("round_steps", [3, 5, TYPICAL, 2 * TYPICAL])
 def test_after_any_faults_each_step_has_its_rate_and_the_loops_end_together(loop, round_steps):

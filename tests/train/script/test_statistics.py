@@ -49,6 +49,7 @@ def trained(folder: Path, kind: str, changes: dict[str, float], mixer: str = "li
     return trainer, slot_of(opened, trainer.trainer.train(0), 0, author=folder.name.encode(), degree=4)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("own", "other", "reason"),
@@ -67,6 +68,7 @@ def test_weights_and_statistics_are_bounded_apart(
     assert trainer.trainer.admit(slot.path).reason == trainer.do(AdmitModel(slot.path)).reason == reason
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_robust_rule_drops_the_attacker_and_not_the_large_site(tmp_path: Path, kind: str) -> None:
     trainer, own = trained(tmp_path / "a", kind, {}, "nna")

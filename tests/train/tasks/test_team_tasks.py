@@ -55,6 +55,7 @@ KINDS = {
 }
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_task_with_its_own_loss_is_trained_and_measured(tmp_path: Path, kind: str) -> None:
     arguments, result, loss, batch = KINDS[kind]

@@ -62,12 +62,14 @@ def play(trainers, rounds, *, is_weighted=True):
     return accused
 
 
+@pytest.mark.slow
 def test_small_sites_that_have_converged_keep_the_site_with_most_rows(tmp_path):
     trainers = trainers_of(tmp_path, [(3200, 1), *[(100, 0)] * 4])
     assert not play(trainers, 20)
     assert 30 * float(trainers[1].learner.x) == pytest.approx(0.89, abs=0.08)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("sites", "model", "step"),
     [

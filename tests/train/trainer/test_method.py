@@ -157,6 +157,7 @@ def test_what_the_daemon_cannot_do_is_refused_before_it_starts(
         check_components(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(
     "method",
     [
