@@ -12,6 +12,7 @@ from peer.core.versions.course import Course
 from peer.core.versions.outages import interruptions
 from peer.core.versions.position import Directions, Position
 from peer.core.versions.posts import mark_of
+from peer.core.versions.runs import needs_run
 from peer.learning.shell import LearningLoop
 from peer.monitoring.weight_notices import TOPICS
 from peer.node.node import Node
@@ -103,10 +104,12 @@ class PositionRelay:
         return repeat_notes(repeating, self._names_by_mark()) if repeating else []
 
     def _open_guide(self) -> ScriptGuide | None:
-        """Return None while no script has joined. A changed script gets a new guide."""
+        """Return None until a script has joined and has a run. A changed script gets a new guide."""
         if self._loop is None or not self._loop[1].supervisor.is_open:
             return None
         script, learning, swarm = self._loop
+        if self._has_versions and needs_run(self._board.survey(), self._board.own_id, script.attempt):
+            return None  # it would compare itself with the positions of the last run
         if self._guide is None or self._guide.steering.course.attempt != script.attempt:
             self._guide = ScriptGuide(self._board, self._node, script, learning, swarm)
         self._guide.learning, self._guide.swarm = learning, swarm

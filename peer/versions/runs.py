@@ -44,7 +44,7 @@ class RunMember:
 
     @property
     def _needs_run(self) -> bool:
-        return self._own.is_waiting or self.attempt not in (b"", self._own.attempt)
+        return runs.needs_run(self._board.survey(), self._board.own_id, self.attempt)
 
     @property
     def _is_over(self) -> bool:

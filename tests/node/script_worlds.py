@@ -100,6 +100,7 @@ class Site(VersionedDevice):
     """`trained` has the epoch of each step of its script."""
 
     epoch_s: float = FAST_S
+    loading_s: float = LOADING_S
     is_held: bool = False
     is_off: bool = False
     epoch: int = 0
@@ -135,7 +136,7 @@ class Site(VersionedDevice):
         return bool(course and course.repeats and course.is_moving)
 
     def main(self, process, clock):
-        process.pause(LOADING_S)
+        process.pause(self.loading_s)
         model = torch.nn.Linear(EPOCHS, len(self.plan.rows), bias=False)
         counts = torch.nn.init.zeros_(model.weight).detach()
         samples = self.plan.rows[self.index]

@@ -22,6 +22,12 @@ def run_of(survey: Survey, peer: PeerId) -> ScriptRun:
     return survey.posts.get(peer, MemberPosts()).script_run or ScriptRun()
 
 
+def needs_run(survey: Survey, own_id: PeerId, attempt: bytes) -> bool:
+    """Return whether the local script has made an `attempt` that is in no run yet."""
+    own = run_of(survey, own_id)
+    return own.is_waiting or attempt not in (b"", own.attempt)
+
+
 def all_runs(survey: Survey) -> dict[PeerId, ScriptRun]:
     """Return the posts of all members, online or not."""
     return {peer: run_of(survey, peer) for peer in survey.posts if peer not in survey.gone}

@@ -4,6 +4,8 @@ import pytest
 import trio
 
 from peer.core.rounds.attendance import Attendance, CatchUp
+from peer.learning.trainer_setup import train_config
+from peer.script.files import forget_script
 from peer.status.outages import NEW_RUN
 from peer.train.client.script_executor import VERSION_WAIT_S
 from tests.node import script_worlds, worlds
@@ -122,3 +124,20 @@ def test_the_order_to_finish_ends_the_wait():
 
     result = played(plan_of(1, TWO, [Event("kill", (1,), 3, LOST)]), finish)
     assert 20 <= waited_s(result.sites[0]) < 40
+
+
+def test_a_new_run_skips_nothing_although_the_last_one_was_stopped_in_the_middle():
+    async def begin_again(sites):
+        await script_worlds.until(lambda: sites[0].epoch >= 8, sites)
+        for site in sites:
+            site.is_off = True
+            site.scope.cancel()
+        await script_worlds.until(lambda: all(site.daemon is None for site in sites), sites)
+        for site in sites:
+            forget_script(train_config(site.peer, site.plan.swarm, site.identity).folder)
+            site.trained.clear()
+            site.is_off = False
+        sites[1].loading_s = 12.0
+
+    result = played(plan_of(1, TWO, []), begin_again)
+    assert [(site.missed_epochs, site.repeated_epochs) for site in result.sites] == [(0, 0), (0, 0)]
