@@ -21,7 +21,7 @@ class StepThrottle:
         behind ← max(0, behind − 1)    after each exchange, except one from an outdated copy
         a round may begin              if behind ≤ MOST_BEHIND and no running exchange is older than the last round
         the algorithm's time passes    only during local steps
-        behind > SOON_BEHIND           starts extra exchanges, because a slow partner's edge clock is slow too
+        behind − least > SOON_BEHIND   starts extra exchanges, because a slow partner's edge clock is slow too
 
     `least` is the number of exchanges that the method needs per round. Its constants assume that exchanges take no
     time, which explains the third and fourth rule. Edge clocks keep running, so exchanges catch up when the network
@@ -69,16 +69,21 @@ class StepThrottle:
         self._num_rounds += 1
 
     @property
+    def _overdue(self) -> float:
+        """The missing exchanges beyond `SOON_BEHIND`. Those for the newest round are not due yet."""
+        return self._behind - self._least - SOON_BEHIND
+
+    @property
     def is_behind(self) -> bool:
         """Whether extra exchanges are needed. Check this after each round of local steps."""
-        return self._is_needed and self._behind > SOON_BEHIND
+        return self._is_needed and self._overdue > 0
 
     def extra_partners(self, neighbours: Sequence[PeerId]) -> list[PeerId]:
         """Choose partners for the extra exchanges among the linked neighbours."""
         if not neighbours:
             return []
         draw = partial(position, "besides", self._seed, self._own_id, self._num_rounds)
-        return [neighbours[draw(k) % len(neighbours)] for k in range(math.ceil(self._behind - SOON_BEHIND))]
+        return [neighbours[draw(k) % len(neighbours)] for k in range(math.ceil(self._overdue))]
 
     def exchanged(self) -> None:
         """Count a committed exchange, if it was the first since its copy was made."""

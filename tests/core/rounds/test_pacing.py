@@ -19,7 +19,7 @@ from peer.core.rounds.early_stopping import (
     PlateauBackoff,
     PlateauDetector,
 )
-from peer.core.step_throttle import StepThrottle
+from peer.core.step_throttle import SOON_BEHIND, StepThrottle
 from peer.core.timers import UnitTime
 from topology.families import registry as families
 
@@ -292,6 +292,16 @@ def test_steps_wait_until_exchanges_have_caught_up_and_none_is_older_than_a_roun
     assert pace.may_begin(math.inf)
 
 
+def test_extra_exchanges_start_only_for_the_need_of_earlier_rounds() -> None:
+    pace = pace_of(5.0)
+    train(pace, 0.0, 1.0)
+    assert not pace.is_behind
+    pace.exchanged()
+    train(pace, 1.0, 2.0)
+    assert pace.is_behind
+    assert pace.extra_partners([PeerId("b")]) == ["b", "b"]  # four are late, and two may be
+
+
 def test_time_passes_during_local_steps_only() -> None:
     pace = pace_of(0.5, unit_s=2.0)
     assert pace.at(100.0) == 0.0, "however long enough members are waited for"
@@ -339,7 +349,7 @@ def test_a_peer_that_falls_behind_begins_exchanges_itself() -> None:
             pace.exchanged()
         train(pace, second, second + 1)
     assert met[:2] == [[], []], "not before it is behind"
-    assert sum(map(len, met)) == pytest.approx(0.9 * 40, abs=2)
+    assert sum(map(len, met)) == math.ceil(0.9 * 38 - SOON_BEHIND)  # the needs of two rounds were not yet due
     assert {peer for several in met for peer in several} == set(neighbours)
     assert pace.extra_partners([]) == []
 
