@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from peer.config.column_map import ColumnMap, category_key, key
 from peer.config.units import Conversion, conversion, split_unit
@@ -43,6 +43,15 @@ def respelled(cells: Iterable[str], words: Sequence[str]) -> dict[str, str]:
         spelling_key(word): word for word in words if counts[spelling_key(word)] == shared[category_key(word)] == 1
     }
     return {cell: unique[spelling_key(cell)] for cell in cells if spelling_key(cell) in unique}
+
+
+def other_spellings(columns: Collection[str], names: Sequence[str]) -> dict[str, str]:
+    """Return a table's name for each of the `columns` that it spells otherwise, if no other name or column competes."""
+    present, wanted = set(map(key, names)), set(map(key, columns))
+    lacking = {name for name in columns if key(name) not in present}
+    found = respelled(lacking, names) if lacking else {}
+    claims = Counter(found.values())
+    return {name: own for name, own in found.items() if claims[own] == 1 and key(own) not in wanted}
 
 
 def is_same(name: str, other: str) -> bool:

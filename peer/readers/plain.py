@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from peer.config.column_map import ColumnMap, OwnColumn, key
+from peer.config.spelling import other_spellings
 from peer.config.units import DAYS, SECONDS, duration_s
 from peer.errors import ConfigError
 from peer.readers.cells import MAX_NUMBER, ROUNDING_MINUTES, no_date, no_number, unclear_date, unclear_number
@@ -250,7 +251,8 @@ def _encoded(
 
 
 def _declared(table: CellTable, own: OwnColumn) -> Declared:
-    return table.declared.get(key(own.name), Declared())
+    spellings = other_spellings([own.name], table.names) if table.declared else {}
+    return table.declared.get(key(spellings.get(own.name, own.name)), Declared())
 
 
 def _cells(table: CellTable, place: int, own: OwnColumn) -> Sequence[Any]:

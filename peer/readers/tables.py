@@ -6,7 +6,7 @@ import csv
 import functools
 import io
 import itertools
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,10 +17,11 @@ from pyarrow import RecordBatch
 from pyarrow import csv as arrow_csv
 
 from peer.config.column_map import distinct, key
+from peer.config.spelling import other_spellings
 from peer.errors import ConfigError
 from peer.readers.formats.blocks import MAX_ROW_CHARS, Block, other_width, without_indents
 from peer.readers.formats.columnar import CHUNK_CELLS, CHUNK_ROWS, chooser, columnar_chunks
-from peer.readers.formats.declared import as_metadata
+from peer.readers.formats.declared import as_metadata, declared_in
 from peer.readers.formats.detection import COLUMNAR, delimited, format_of, partition_of, table_files
 from peer.readers.formats.json_rows import json_records
 from peer.readers.formats.statistics import Uses
@@ -45,9 +46,9 @@ def read_table(
 ) -> Iterator[TableChunk]:
     """Yield the rows of one or several files in chunks, with all columns or only `columns`.
 
-    Columns are matched by name, in any case and order. Empty rows are kept, except at the end. Raises `ConfigError` if
-    a column is missing. The `optional` columns follow the others, and are empty in a file that lacks them. `amounts`
-    and `coded` are as in `Uses`. The metadata of each chunk has the facts that its file declares.
+    Columns are matched by name, in any case, spelling and order. Empty rows are kept, except at the end. Raises
+    `ConfigError` if a column is missing. The `optional` columns follow the others, and are empty in a file that lacks
+    them. `amounts` and `coded` are as in `Uses`. The metadata of each chunk has the facts that its file declares.
     """
     for file in table_files(path):
         partition = partition_of(file, path)
@@ -59,8 +60,18 @@ def read_table(
             if header != rows.schema.names:
                 header = rows.schema.names
                 names, places = _choice(header, columns, optional, file)
+                spellings = other_spellings(columns or (), header)
             cells = [pyarrow.nulls(len(rows), pyarrow.string()) if at is None else rows.column(at) for at in places]
-            yield TableChunk(file, pyarrow.RecordBatch.from_arrays(cells, names=names, metadata=rows.schema.metadata))
+            metadata = _with_facts_of(spellings, rows.schema.metadata)
+            yield TableChunk(file, pyarrow.RecordBatch.from_arrays(cells, names=names, metadata=metadata))
+
+
+def _with_facts_of(spellings: Mapping[str, str], metadata: Any) -> Any:
+    """Give the facts that a file declares about its columns also to the names that the caller has for them."""
+    if not spellings or not (facts := declared_in(metadata)):
+        return metadata
+    facts |= {key(name): facts[key(own)] for name, own in spellings.items() if key(own) in facts}
+    return metadata | as_metadata(facts)
 
 
 def _chunks(file: Path, columns: Sequence[str] | None, optional: Sequence[str], uses: Uses) -> Iterator[RecordBatch]:
@@ -112,9 +123,10 @@ def column_indices(columns: Sequence[str], names: Sequence[str], file: Path) -> 
         found.setdefault(key(name), []).append(place)
     for place, name in enumerate(distinct(names)):
         found.setdefault(key(name), [place])
+    spellings = other_spellings(columns, names)
     places = []
     for name in columns:
-        same = found.get(key(name), [])
+        same = found.get(key(spellings.get(name, name)), [])
         if len(same) > 1 and name in names:
             same = [place for place in same if names[place] == name]
         if not same:

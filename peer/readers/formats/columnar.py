@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from peer.config.column_map import key
+from peer.config.spelling import spelling_key
 from peer.config.units import SECONDS
 from peer.errors import ConfigError, need
 from peer.readers.files import cause_of, seekable
@@ -26,9 +27,10 @@ _PER_SECOND = {"s": 1, "ms": 1e3, "us": 1e6, "ns": 1e9}
 
 
 def chooser(names: Iterable[str]) -> Callable[[str], bool]:
-    """Return a test for the columns `names`. The name `dose (2)` needs all columns `dose`."""
-    keys = {key(one) for name in names for one in (name, name.rpartition(" (")[0])}
-    return functools.cache(lambda name: key(name) in keys)
+    """Return a test for the columns `names`, in any spelling. The name `dose (2)` needs all columns `dose`."""
+    wanted = [one for name in names for one in (name, name.rpartition(" (")[0])]
+    keys, spellings = set(map(key, wanted)), set(map(spelling_key, wanted))
+    return functools.cache(lambda name: key(name) in keys or spelling_key(name) in spellings)
 
 
 def columnar_chunks(file: Path, form: str, is_wanted: Callable[[str], bool]) -> Iterator[RecordBatch]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from peer.config.column_map import category_key, key
+from peer.config.spelling import other_spellings
 from peer.config.units import SECONDS
 from peer.errors import ConfigError, need
 from peer.readers.files import cause_of, seekable
@@ -40,7 +41,8 @@ def statistics_chunks(file: Path, form: str, uses: Uses) -> tuple[list[str], dic
     source = seekable(file)
     _, about = _read(source, file, form, metadataonly=True)
     labels = _value_labels(about, file, form)
-    uses = Uses(set(map(key, uses.amounts)), set(map(key, uses.coded)))
+    spellings = other_spellings([*uses.amounts, *uses.coded], about.column_names)
+    uses = Uses(*({key(spellings.get(name, name)) for name in names} for names in uses))
     durations = _durations(about, uses)
     facts = {}
     for place, name in enumerate(about.column_names):

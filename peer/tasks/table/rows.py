@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import starmap
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,7 +25,7 @@ from peer.config.column_map import (
     OwnColumn,
     key,
 )
-from peer.quoting import MAX_EXCERPT
+from peer.quoting import MAX_EXCERPT, listed
 from peer.readers.cells import MAX_NUMBER, Cells, categories
 from peer.readers.fit import ColumnFit, Misfit, Usual, misfits_of
 from peer.readers.formats.columnar import usable
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 
 MAX_SHOWN = 5
 MAX_WARNINGS = 20
+UNLISTED = "unlisted categories, which stay apart and are learned too"
 
 
 def read_columns(
@@ -143,17 +145,33 @@ class TableRows:
         yield from (misfit.line for misfit in self.misfits[:MAX_WARNINGS])
         if len(self.misfits) > MAX_WARNINGS:
             yield f"warning {self._path}: {len(self.misfits) - MAX_WARNINGS:,} more columns do not fit"
+        yield from self._category_notes()
+
+    def _category_notes(self) -> Iterator[str]:
+        """Name unknown categories. One line sums up the columns that have all listed ones, if there are several."""
         named = {misfit.column.name for misfit in self.misfits if misfit.kind in ("categories", "codes")}
+        rare: dict[str, Counter[str]] = {}
         for own, *fits in zip(self._columns, *self._fits.values(), strict=False):
             others: Counter[str] = Counter()
             unseen = set(range(len(own.meaning.words or ())))
             for fit in fits:
                 others.update(fit.unknown)
                 unseen -= fit.seen
-            if others and own.name not in named and (unseen or not sys.stderr.isatty()):
-                shown = ", ".join(text[:MAX_EXCERPT] for text, _ in others.most_common(MAX_SHOWN) if text)
-                unlisted = f"{others.total()} rows have unlisted categories, which stay apart and are learned too"
-                yield f"{self._path}: column {own.meaning.name!r}: {unlisted}: {shown}"
+            if not others or own.name in named:
+                continue
+            if unseen:
+                yield self._unlisted(own.meaning.name, others)
+            elif not sys.stderr.isatty():
+                rare[own.meaning.name] = others
+        if len(rare) > 1:
+            cells = f"{sum(others.total() for others in rare.values()):,} cells in {len(rare)} columns"
+            yield f"{self._path}: {cells} have {UNLISTED}: in {listed(list(map(repr, rare)))}"
+        else:
+            yield from starmap(self._unlisted, rare.items())
+
+    def _unlisted(self, name: str, others: Counter[str]) -> str:
+        shown = ", ".join(text[:MAX_EXCERPT] for text, _ in others.most_common(MAX_SHOWN) if text)
+        return f"{self._path}: column {name!r}: {others.total()} rows have {UNLISTED}: {shown}"
 
     def _targets(self, column: Array, cells: Cells) -> tuple[NDArray[Any], NDArray[np.bool_]]:
         """Return the targets, and a mask of the rows that have one."""

@@ -10,6 +10,7 @@ import random
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pyarrow
 import pytest
 from pyarrow import parquet
@@ -138,3 +139,35 @@ def test_typed_cells_in_parquet_data_frames_and_dictionaries(tmp_path: Path) -> 
     assert expected == ["[1.0, 2.5, 2.5, 1.0]", "[nan, nan, nan, -2.0]"]
     for data in (tmp_path / "new.parquet", rows, table.to_pandas(), table.to_pandas().convert_dtypes()):
         assert by_the_export(data) == expected
+
+
+SPELLED = Inputs(("resting_pressure",), (), {"chest_pain": ("typical", "none")}, 8)
+
+
+def in_both_readers(file: Path) -> list[list[float]]:
+    config = TableTask.Config(target="kind", classes=("a", "b"), **SPELLED._asdict())
+    (rows,) = TableRows(config, str(file), with_targets=False)
+    assert encoded_rows(file, SPELLED, SAME) == rows.inputs.tolist()
+    return rows.inputs.tolist()
+
+
+@pytest.mark.parametrize("form", ["csv", "json", "parquet", "dta"])
+def test_columns_match_in_another_spelling_and_keep_their_labels(tmp_path: Path, form: str) -> None:
+    file = tmp_path / f"new.{form}"
+    table = pd.DataFrame({"Chest Pain": ["none", "typical"], "Resting Pressure": [120, 135]})
+    if form == "dta":
+        coded = pd.DataFrame({"ChestPain": [7, 3], "RestingPressure": [120, 135]})
+        coded.to_stata(file, write_index=False, value_labels={"ChestPain": {3: "typical", 7: "none"}})
+    elif form == "json":
+        table.to_json(file, orient="records")
+    else:
+        getattr(table, f"to_{form}")(file, index=False)
+    assert in_both_readers(file) == [[120, 1], [135, 0]]
+
+
+def test_the_exact_name_wins_and_two_other_spellings_match_neither(tmp_path: Path) -> None:
+    (file := tmp_path / "new.csv").write_text("Resting Pressure,resting_pressure,chest_pain\n1,2,none\n")
+    assert in_both_readers(file) == [[2, 1]]
+    file.write_text("Resting Pressure,RestingPressure,chest_pain\n1,2,none\n")
+    with pytest.raises(ConfigError, match="has no column 'resting_pressure'"):
+        in_both_readers(file)

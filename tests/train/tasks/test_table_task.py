@@ -66,6 +66,16 @@ def test_a_terminal_shows_unlisted_categories_only_if_they_may_replace_a_listed_
     assert "unlisted" in capsys.readouterr().err
 
 
+def test_one_line_sums_up_the_rare_categories_of_several_columns(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    listed = dict.fromkeys("abc", ("u", "v"))
+    people = TableTask(TableTask.Config(target="ill", classes=("no", "yes"), categories=listed))
+    people.data(in_file(tmp_path, "a,b,c,ill\n" + "u,u,u,no\nv,v,v,yes\n" * 20 + "x,y,u,no\nz,u,u,no\n"))
+    (line,) = capsys.readouterr().err.splitlines()
+    assert mentions(line, "3 cells in 2 columns … unlisted … 'a', 'b'")
+
+
 def test_rows_are_numbers_dates_and_categories_with_a_class(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     samples = task().data(in_file(tmp_path, TABLE))
     inputs, targets = samples[:]
