@@ -99,6 +99,9 @@ class Reader:
             case ["report", name] if name in self.devices.processes:
                 self.devices.until(lambda: self.devices.status(name).version.state == "ready")
                 self._does(*words)
+            case ["evaluate", name, *_] if name in self.devices.processes:
+                self.devices.until(lambda: self.devices.status(name).saved.round)
+                self._does(*words)
             case ["invite", *_]:
                 self.printed["TICKET"] = self._does(*words).strip()
             case ["id", _]:

@@ -24,7 +24,7 @@ def free_port():
 
 def launched(folder, *command):
     device = Device(folder)
-    device._script = command
+    device._command = command
     return device
 
 
