@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Sequence
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Annotated
 
@@ -137,6 +138,34 @@ def thinned(points: Sequence[Point]) -> list[Point]:
         if is_far or seconds >= max(1, newest.at_s - point.at_s) / GAPS_IN_AGE:
             kept.append(point)
     return [first, *reversed(kept[: MAX_POINTS - 1])]
+
+
+class OutageSpan(msgspec.Struct, frozen=True, kw_only=True):
+    """From the round `first` until the round `last`, only `online` of the usual `members` were online."""
+
+    first: int
+    last: int
+    online: int
+    members: int
+
+
+def outage_spans(points: Sequence[Point], num_expected: int) -> list[OutageSpan]:
+    """Return the rounds with fewer members than both before and afterwards.
+
+    `num_expected` counts the members that are online now or may return. So a member that has left causes no outage.
+    """
+    counted = [(point.round, point.members) for point in points if point.members]
+    counts = [count for _, count in counted]
+    most_before = accumulate(counts, max)
+    most_after = reversed(list(accumulate(reversed([*counts, num_expected]), max)))
+    spans: list[OutageSpan] = []
+    steps = zip(pairwise(counted), most_before, most_after, strict=False)
+    for ((first, online), (last, _)), before, after in steps:
+        if online < (members := min(before, after)):
+            if spans and (spans[-1].last, spans[-1].online) == (first, online):
+                first = spans.pop().first
+            spans.append(OutageSpan(first=first, last=last, online=online, members=members))
+    return spans
 
 
 def _lines(points: Iterable[Point]) -> bytes:

@@ -28,7 +28,8 @@ def lead_of(status: Status, title: str, activity: str) -> PageLead:
         line = version_line(status).replace("`", "")
         return PageLead(title=title, figure=figure, basis=basis, version=line, activity=activity)
     assert status.version is not None
-    remarks = (current.unlearned_note + status.version.default_note + current.advice).replace("`", "")
+    notes = (current.unlearned_note, status.version.epochs_note, status.version.default_note, current.advice)
+    remarks = "".join(notes).replace("`", "")
     rollback = " A founder has returned to it." if current.is_rollback else ""
     stated = current.headline
     digits = current.hash[:HASH_DIGITS]

@@ -179,15 +179,19 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
             return self.provisional
         return self.current if self.state == "ready" else None
 
+    @property
+    def epochs_note(self) -> str:
+        """The sentences about missed and repeated epochs, each with a leading space."""
+        return "".join(f" {note}" for note in (*missed_notes(self.missed_epochs), *self.repeat_notes))
+
     def in_words(self) -> str:
         """Return a few sentences, and the command that comes next."""
-        missed = "".join(f" {note}" for note in (*missed_notes(self.missed_epochs), *self.repeat_notes))
         newest = self.provisional or self.current
         if newest is None:
-            return self._of_next() + missed
+            return self._of_next() + self.epochs_note
         if self.state == "fetching":
             return f"{newest.title} is agreed. This device is downloading and checking its model."
-        notes = newest.unlearned_note + missed + self.default_note
+        notes = newest.unlearned_note + self.epochs_note + self.default_note
         ready = f"{newest.outcome}{', after a rollback' * newest.is_rollback}: {newest.facts}.{notes}{newest.advice}"
         if self.state == "ready" and newest.flaw:
             return ready

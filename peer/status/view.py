@@ -18,7 +18,7 @@ from peer.status.device import (
     resting_version,
     round_time_line,
 )
-from peer.status.history import Point, finite
+from peer.status.history import OutageSpan, Point, finite, outage_spans
 from peer.status.lead import PageLead, capitalised, lead_of
 from peer.status.members import PeerRow
 from peer.status.picture import NO_GRAPH, LinkRow, SwarmGraph, links_between, shares_of
@@ -73,6 +73,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     shares: dict[str, float] = {}  # peer id -> its share in the model, 0..1
     shares_basis: str = ""
     round_time: str = ""  # where the time of the last round went
+    outages: tuple[OutageSpan, ...] = ()  # in the rounds of the curve
 
 
 def view_of(
@@ -125,6 +126,7 @@ def view_of(
         shares={row.peer: shares[row.peer] for row in shown if row.peer in shares},
         shares_basis=shares_basis,
         round_time=round_time_line(status, {row.peer: row.name for row in members}),
+        outages=tuple(outage_spans(history, sum(row.state != "left" for row in members))),
     )
 
 

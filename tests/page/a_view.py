@@ -48,6 +48,7 @@ def history() -> list[Point]:
                 mean=mean,
                 least=mean - spread,
                 most=mean + spread,
+                members=4 if 150 <= number < 220 else 7,
             )
         )
     return points

@@ -115,3 +115,27 @@ def running_browser(profile: Path) -> Iterator[Browser]:
             process.kill()
             os.close(orders)
             browser._answers.close()
+
+
+BROKEN_TEXT = """(() => {
+  const found = [];
+  const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+  for (let text; (text = walker.nextNode()); ) {
+    const box = text.parentElement.closest("td, th, .wide, section, figure") ?? document.body;
+    const frame = box.getBoundingClientRect();
+    const right = Math.min(frame.right, document.documentElement.clientWidth);
+    for (const word of text.data.matchAll(/[\\p{L}\\p{N}]+/gu)) {
+      const range = new Range();
+      range.setStart(text, word.index);
+      range.setEnd(text, word.index + word[0].length);
+      const lines = [...range.getClientRects()];
+      const token = text.data.slice(0, word.index).match(/\\S*$/)[0] + text.data.slice(word.index).match(/\\S*/)[0];
+      const mayBreak = token.length > 20 || text.parentElement.closest("code, pre");
+      const isOutside = lines.some((line) => line.right > right + 1 || line.left < frame.left - 1);
+      if (isOutside) found.push(`overflows: ${word[0]}`);
+      if (lines.length > 1 && !mayBreak) found.push(`is squeezed: ${word[0]}`);
+    }
+  }
+  return found;
+})()"""
+"""Lists the words that leave their box or the window, and the ordinary words that are broken across lines."""

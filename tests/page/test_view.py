@@ -20,7 +20,7 @@ from peer.config.peer_file import ControlSettings
 from peer.control.page import Page
 from peer.control.server import serve_control
 from peer.status.device import CommonStatus, NeighbourRow
-from peer.status.history import MAX_NEW_LINES, MAX_POINTS, Point, RoundHistory
+from peer.status.history import MAX_NEW_LINES, MAX_POINTS, Point, RoundHistory, outage_spans
 from peer.status.members import PeerRow
 from peer.status.prometheus import DaemonMetrics
 from peer.status.view import MAX_MEMBERS_SHOWN, view_of
@@ -219,3 +219,18 @@ async def test_a_pipe_gets_one_look(
     shown = capsys.readouterr().out
     for words in ("digits  Learning at 96.9 %  round 412 of 1,000", "! clock: The clock", MARKUP, "38.0 MB written"):
         assert words in shown
+
+
+@pytest.mark.parametrize(
+    ("members", "expected_now", "spans"),
+    [
+        ([1, 2, 4, 4], 4, []),  # they are still joining
+        ([4, 2, 2, 3, 4], 4, [(1, 3, 2), (3, 4, 3)]),
+        ([4, 3, 3], 4, [(1, 2, 3)]),  # one is lost
+        ([4, 3, 3], 3, []),  # one has left
+        ([None, None], 4, []),  # the points of an older release
+    ],
+)
+def test_an_outage_has_fewer_members_than_before_and_afterwards(members, expected_now, spans) -> None:
+    points = [Point(at_s=0, round=round, members=count) for round, count in enumerate(members)]
+    assert [(one.first, one.last, one.online) for one in outage_spans(points, expected_now)] == spans

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
-from html import escape
+from html import escape, unescape
 
 from peer.release import VERSION
 
@@ -39,31 +40,50 @@ pre { white-space: pre-wrap; overflow-wrap: anywhere; }
 figure { margin: 0; break-inside: avoid; }
 figure img { width: 100%; height: auto; max-height: 560px; object-fit: contain; display: block; margin-bottom: 6px; }
 figure svg { width: 100%; height: auto; display: block; margin-bottom: 6px; }
-.wide { overflow-x: auto; }
+.wide { container-type: inline-size; }
 table { border-collapse: collapse; width: 100%; font-size: 14px; }
 th { color: var(--soft); text-align: left; font-weight: 400; vertical-align: bottom; }
 th, td { padding: 6px 14px 6px 0; vertical-align: top; }
 thead + tbody td, tr + tr td { border-top: 1px solid var(--line); }
 td.n, th.n { text-align: right; }
-td.n, td.k { white-space: nowrap; }
+td.n { white-space: nowrap; }
+td { overflow-wrap: break-word; }
+td code { overflow-wrap: anywhere; }
 .key { display: inline-block; width: .8em; height: .8em; border-radius: 3px; margin-right: .5em;
   outline: 1px solid var(--soft); }
-.facts td:first-child { color: var(--soft); white-space: nowrap; }
-.facts td:last-child { overflow-wrap: anywhere; width: 100%; }
+.facts td:first-child { color: var(--soft); width: min(36cqw, 15em); }
+.facts td:last-child { overflow-wrap: anywhere; }
 summary { cursor: pointer; color: var(--soft); }
 footer { margin-top: 36px; }
 @media print { body { padding: 0; font-size: 11pt; max-width: none; } .plots { grid-template-columns: 1fr 1fr; }
-  h2 { break-after: avoid; } .wide { overflow: visible; } }
+  h2 { break-after: avoid; } }
 """
 """The look of a device's page, `peer/control/page.html`."""
+
+CARDS = """
+@container (width < {width}px) {{
+  .w{width} thead {{ display: none; }}
+  .w{width}, .w{width} tbody {{ display: block; }}
+  .w{width} tr {{ display: flex; flex-wrap: wrap; gap: 4px 24px; padding: 8px 0; }}
+  .w{width} tr + tr {{ border-top: 1px solid var(--line); }}
+  .w{width} tbody tr td {{ padding: 0; border: 0; text-align: left; white-space: normal; overflow-wrap: anywhere; }}
+  .w{width} td:first-child {{ flex-basis: 100%; font-weight: 600; }}
+  .w{width} td:empty {{ display: none; }}
+  .w{width} td::before {{ content: attr(data-head); display: block; color: var(--soft); font-size: 12px; }}
+}}"""
+"""A table that needs more than the width of its place shows each row as a card."""
+WIDTHS_PX = (*range(200, 1400, 100), 9999)
+LETTER_PX, GAP_PX = 9, 14
+MIN_TEXT = 16  # letters in a line of a column that wraps
 
 
 def document(title: str, body: str) -> str:
     """Return the whole page. `body` must be HTML already."""
+    cards = "".join(CARDS.format(width=width) for width in WIDTHS_PX if f'<table class="w{width}">' in body)
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>{escape(title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n{body}\n"
+        f"<title>{escape(title)}</title>\n<style>{STYLE}{cards}</style>\n</head>\n<body>\n{body}\n"
         f"<footer>Written by murmuration {escape(VERSION)}.</footer>\n</body>\n</html>\n"
     )
 
@@ -82,11 +102,30 @@ def facts_table(facts: Iterable[tuple[str, str]]) -> str:
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]], numeric: Sequence[int] = ()) -> str:
     """Return a table. The cells must be HTML already."""
+    body = list(rows)
+    kinds = ["n" if place in numeric else "" for place in range(len(head))]
+    titles = "".join(f'<th class="{kind}">{title}</th>' for kind, title in zip(kinds, head, strict=True))
+    begins = [f'<td class="{kind}" data-head="{escape(_text(one))}">' for kind, one in zip(kinds, head, strict=True)]
+    lines = ("".join(f"{begin}{cell}</td>" for begin, cell in zip(begins, row, strict=True)) for row in body)
+    inner = "".join(f"<tr>{line}</tr>" for line in lines)
+    top = f"<thead><tr>{titles}</tr></thead>" if any(head) else ""
+    needed_px = sum(_least_px(title, cells, kind) for kind, title, *cells in zip(kinds, head, *body, strict=True))
+    width = next((one for one in WIDTHS_PX if one >= needed_px), WIDTHS_PX[-1])
+    return f'<div class="wide"><table class="w{width}">{top}<tbody>{inner}</tbody></table></div>'
 
-    def row(cells: Sequence[str], tag: str) -> str:
-        kinds = ["n" if place in numeric else "" if place else "k" for place in range(len(cells))]
-        return "".join(f'<{tag} class="{kind}">{cell}</{tag}>' for kind, cell in zip(kinds, cells, strict=True))
 
-    top = f"<thead><tr>{row(head, 'th')}</tr></thead>" if any(head) else ""
-    inner = "".join(f"<tr>{row(cells, 'td')}</tr>" for cells in rows)
-    return f'<div class="wide"><table>{top}<tbody>{inner}</tbody></table></div>'
+def _least_px(title: str, cells: Sequence[str], kind: str) -> float:
+    """Return the width that a column needs. Numbers stay on one line, and text breaks between its words."""
+    texts = [_text(cell) for cell in cells]
+    words = _text(title).split() + (texts if kind else [word for text in texts for word in text.split()])
+    letters = max([0, *map(_letters, words), *(min(MIN_TEXT, _letters(text)) for text in texts)])
+    return LETTER_PX * letters + GAP_PX
+
+
+def _letters(text: str) -> float:
+    """Return the length of a text, in which spaces and points count half."""
+    return len(text) - sum(map(text.count, " .,")) / 2
+
+
+def _text(html: str) -> str:
+    return unescape(re.sub(r"<[^>]*>", " ", html)).strip()

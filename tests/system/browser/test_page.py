@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,7 @@ from peer.status.versions import SiteRow, VersionRow, VersionStatus
 from peer.store.pause import Pause, PauseFile
 from tests.control.a_status import PEER
 from tests.page.a_view import GAIN, MARKUP, a_swarm, a_view, history
-from tests.page.browser import PROGRAM, Browser, running_browser
+from tests.page.browser import PROGRAM, Browser
 from tests.waiting import until
 from topology.registry import ComponentSpec
 
@@ -29,12 +28,6 @@ CUT_OFF = """[...document.querySelectorAll('#graph text, #graph .mark')].filter(
   const [box, frame] = [part, part.ownerSVGElement].map((one) => one.getBoundingClientRect());
   return box.left < frame.left || box.right > frame.right || box.top < frame.top || box.bottom > frame.bottom;
 }).map((part) => part.outerHTML)"""
-
-
-@pytest.fixture(scope="module")
-def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    with running_browser(tmp_path_factory.mktemp("profile")) as browser:
-        yield browser
 
 
 def contrast(one: str, other: str) -> float:
