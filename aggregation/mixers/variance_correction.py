@@ -57,9 +57,9 @@ class VarianceCorrected(FullMixer):
         own_share: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.5
         """c, weight of the local model in the average. Larger: slower mixing, but more local progress is kept. 0:
         average only the neighbours."""
-        strength: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
+        strength: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
         """q, part of the correction that is applied. Smaller: weights shrink a little in each round while models are
-        uncorrelated. 1: the whole."""
+        uncorrelated. 1: the whole. 0: no correction."""
         headroom: Annotated[float, msgspec.Meta(ge=1, le=10)] = 1.0
         """h, largest scale in units of that of uncorrelated models. Larger: exact also where models happen to be
         anticorrelated (small tensors), more room for an attacker."""

@@ -18,7 +18,7 @@ from netsim.emulation.population import LivePopulation
 from netsim.emulation.stage import LivePeer
 from netsim.local_swarm import log_events
 from netsim.results.histories import GraphHistory
-from netsim.results.run_folder import BY_TIME, RunWriter, TotalsRow
+from netsim.results.run_folder import BY_TIME, RunWriter, TotalsRow, exchanges_in
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.curve import Columns, CurveWriter, Instant
@@ -265,6 +265,7 @@ class LiveRecorder:
             messages_sent=counts["models_served"],
             transfers_broken=counts["requests_failed"],
             node_rounds=sum(map(self._round, self._devices)),
+            exchanges=exchanges_in(counts),
         )
 
     def _columns(self, graph: Graph[PeerId]) -> Columns:

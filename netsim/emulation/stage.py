@@ -321,8 +321,10 @@ class EmulatedWorld:
     def after(self, delay_s: float, verb: Callable[..., None], *args: object) -> None:
         self._queue.after(delay_s, verb, *args)
 
-    def note(self, name: str, text: str, peers: Sequence[int] = ()) -> None:
-        self.events.append(EventRecord(at_s=round(self._queue.now, 3), name=name, text=text, peers=list(peers)))
+    def note(self, name: str, text: str, peers: Sequence[int] = (), for_s: float = 0.0) -> None:
+        now = round(self._queue.now, 3)
+        ends_at_s = now + for_s if for_s else None
+        self.events.append(EventRecord(at_s=now, name=name, text=text, peers=list(peers), ends_at_s=ends_at_s))
 
     def _known_addresses(self, newcomer: LivePeer) -> tuple[str, ...]:
         """Return addresses of some running daemons, reachable ones first. If none listens yet, wait for the first."""

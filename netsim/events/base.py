@@ -87,8 +87,8 @@ class WorldActions(Protocol):
     def after(self, delay_s: float, verb: Callable[..., None], *args: object) -> None:
         """Call `verb(*args)` after a delay."""
 
-    def note(self, name: str, text: str, peers: Sequence[int] = ()) -> None:
-        """Add an event to the record of the run."""
+    def note(self, name: str, text: str, peers: Sequence[int] = (), for_s: float = 0.0) -> None:
+        """Add an event to the record of the run. With `for_s`, it ends by itself after that time."""
 
     def split(self, how: str, shares: Sequence[float], number: int) -> list[tuple[int, ...]]:
         """Split all peers, online or not, into groups for a partition. `how` is "random" or "area"."""

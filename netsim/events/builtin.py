@@ -41,10 +41,11 @@ class Crash(Event):
 
     def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose_lost(self._who, number)
-        stage.note("crash", f"{counted(peers)} crash{online_clause(stage, peers)}", peers)
+        away_s = self._config.for_s and self._config.over_s + self._config.for_s
+        stage.note("crash", f"{counted(peers)} crash{online_clause(stage, peers)}", peers, away_s)
         one_by_one(stage, stage.crash, peers, self._config.over_s)
-        if self._config.for_s:
-            stage.after(self._config.over_s + self._config.for_s, stage.start, peers)
+        if away_s:
+            stage.after(away_s, stage.start, peers)
 
 
 class Leave(Event):
@@ -68,10 +69,11 @@ class Leave(Event):
 
     def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose_lost(self._who, number)
-        stage.note("leave", f"{counted(peers)} leave{online_clause(stage, peers)}", peers)
+        away_s = self._config.for_s and self._config.over_s + self._config.for_s
+        stage.note("leave", f"{counted(peers)} leave{online_clause(stage, peers)}", peers, away_s)
         one_by_one(stage, stage.leave, peers, self._config.over_s)
-        if self._config.for_s:
-            stage.after(self._config.over_s + self._config.for_s, stage.start, peers)
+        if away_s:
+            stage.after(away_s, stage.start, peers)
 
 
 class Join:
@@ -155,7 +157,7 @@ class Freeze(Event):
 
     def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose(self._who, number)
-        stage.note("freeze", f"{counted(peers)} stand still for {self._config.for_s:g} s", peers)
+        stage.note("freeze", f"{counted(peers)} stand still for {self._config.for_s:g} s", peers, self._config.for_s)
         stage.freeze(peers)
         stage.after(self._config.for_s, stage.thaw, peers)
 
@@ -182,7 +184,7 @@ class SlowDown(Event):
 
     def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose(self._who, number)
-        stage.note("slow-down", f"{counted(peers)} slow down {self._config.factor:g} times", peers)
+        stage.note("slow-down", f"{counted(peers)} slow down {self._config.factor:g} times", peers, self._config.for_s)
         stage.slow(peers, self._config.factor)
         if self._config.for_s:
             stage.after(self._config.for_s, stage.slow, peers, 1.0)
@@ -234,7 +236,8 @@ class HubLoss(Event):
 
     def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose_lost(ComponentSpec("hubs", {"share": self._config.share}), number)
-        stage.note("hub-loss", f"the {counted(peers)} with most neighbours crash{online_clause(stage, peers)}", peers)
+        text = f"the {counted(peers)} with most neighbours crash{online_clause(stage, peers)}"
+        stage.note("hub-loss", text, peers, self._config.for_s)
         stage.crash(peers)
         if self._config.for_s:
             stage.after(self._config.for_s, stage.start, peers)
@@ -287,8 +290,8 @@ class AreaBlackout(Event):
         inside = stage.choose(self.who, number, among=stage.everybody())
         members = set(stage.members())
         peers = [peer for peer in inside if peer in members]
-        where = f"blackout {self._where}"
-        stage.note("area-blackout", f"{where}: {counted(peers)} crash{online_clause(stage, peers)}", peers)
+        text = f"blackout {self._where}: {counted(peers)} crash{online_clause(stage, peers)}"
+        stage.note("area-blackout", text, peers, config.for_s)
         stage.crash(inside)
         if config.for_s:
             stage.after(config.for_s, stage.start, inside)
@@ -331,7 +334,7 @@ class Partition(Event):
     def apply(self, stage: EventContext, number: int) -> None:
         groups = self._groups(stage, number)
         sizes = " + ".join(str(len(group)) for group in groups)
-        stage.note("partition", f"partition {sizes}", groups[-1])
+        stage.note("partition", f"partition {sizes}", groups[-1], self._config.for_s)
         stage.partition(groups)
         if self._config.for_s:
             stage.after(self._config.for_s, healed, stage)
@@ -386,7 +389,7 @@ class LinkLoss(Event):
         self._config = config
 
     def apply(self, stage: EventContext, number: int) -> None:  # noqa: ARG002  the interface
-        stage.note("link-loss", f"{100 * self._config.share:g} % of messages are lost")
+        stage.note("link-loss", f"{100 * self._config.share:g} % of messages are lost", for_s=self._config.for_s)
         stage.lose(self._config.share)
         if self._config.for_s:
             stage.after(self._config.for_s, stage.lose, -1.0)
@@ -415,7 +418,8 @@ class Throttle(Event):
 
     def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose(self._who, number)
-        stage.note("throttle", f"links of {counted(peers)} at {self._config.factor:g} times the capacity", peers)
+        text = f"links of {counted(peers)} at {self._config.factor:g} times the capacity"
+        stage.note("throttle", text, peers, self._config.for_s)
         stage.throttle(peers, self._config.factor)
         if self._config.for_s:
             stage.after(self._config.for_s, stage.throttle, peers, 1.0)

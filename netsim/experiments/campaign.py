@@ -19,6 +19,7 @@ import re
 import shlex
 import shutil
 import tempfile
+import tomllib
 import unicodedata
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor, Executor, Future, wait
@@ -69,6 +70,11 @@ def find_scenario(source: str) -> Path:
 def scenario_text(source: str) -> str:
     """Return the text of a scenario file. Raises `ConfigError`."""
     return read_text(find_scenario(source), advice=ADVICE)
+
+
+def about_of(name: str) -> str:
+    """Return the description of a bundled scenario on one line. Loading the scenario would also fit its variants."""
+    return " ".join(tomllib.loads(scenario_text(name))["about"].split())
 
 
 def load_scenario(source: str, seeds: Sequence[int] = (), overrides: Collection[str] = ()) -> Scenario:

@@ -27,6 +27,7 @@ from netsim.experiments.campaign import (
     run_specs,
 )
 from netsim.experiments.cores import usable_cores
+from netsim.experiments.report.conclusion import conclusion, unequal_waits
 from netsim.experiments.report.curves import (
     MeanEstimate,
     Pool,
@@ -37,7 +38,8 @@ from netsim.experiments.report.curves import (
     shown_value,
     write_event_files,
 )
-from netsim.experiments.report.page import conclusion, read_runs, unequal_waits, write_report
+from netsim.experiments.report.figure import USUAL, figure_of, final_value, why_no_figure, with_figure
+from netsim.experiments.report.page import read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import (
@@ -143,8 +145,9 @@ def run_and_report(
     folders = [result.folder for result in results]
     replaces_report = page.exists()
     with long_lived_objects():  # matplotlib, and the figures
-        _print_results(read_runs(folders))
-        write_report(folders, page)
+        figure = tasks[0].scenario.figure  # runs that were there may have another one
+        _print_results(with_figure(read_runs(folders), figure))
+        write_report(folders, page, figure=figure)
     if replaces_report and console.is_terminal:
         print_line(console, f"This report replaces the last one. For all runs: murmuration report {quote(str(out))}")
     print_line(console, f"Report: {page}")
@@ -182,6 +185,8 @@ def _print_results(runs: Sequence[Run]) -> None:
         ]
         print_wide(plain_table(("at the end", *figures_shown), rows, right=figures_shown))
     click.echo(escape_unprintable(conclusion(pools)))
+    if warning := why_no_figure(pools):
+        click.echo(escape_unprintable(warning), err=True)
     if len(runs) == 1 and (weights := influence.summary(runs[0].record)):
         click.echo(escape_unprintable(weights))
 
@@ -190,7 +195,9 @@ def _print_variants(pools: Sequence[Pool]) -> None:
     """Print the result and the work of each variant."""
     has_versions = all(pool.runs[0].record.scenario["stop"].get("version") for pool in pools)
     result = "final model" if has_versions else "accuracy"
-    head = (result, "±", "worst peer", "rounds", "gradients", "sent", "time", "waiting")
+    figure = figure_of(pools)
+    own = [] if figure.y == USUAL.y else [escape_unprintable(figure.y)]
+    head = (result, "±", "worst peer", "rounds", "gradients", "sent", "time", "waiting", *own)
     rows = [
         (
             escape_unprintable(pool.label),
@@ -202,6 +209,7 @@ def _print_variants(pools: Sequence[Pool]) -> None:
             bytes_(round(pool.final("bytes_sent").mean)),
             seconds(pool.final("at_s").mean),
             ratio(_known(pool.waiting)),
+            *(f"{final_value(pool, figure):.2g}" for _ in own),
         )
         for pool in pools
     ]
@@ -449,7 +457,8 @@ class Runs(Sequence[Run]):
 
     def report(self, path: str | Path = "report.html", *, names: Sequence[str] = ()) -> Path:
         """Write the HTML report and return its path."""
-        write_report([run.folder for run in self._runs], Path(path), names=names)
+        folders = [run.folder for run in self._runs]
+        write_report(folders, Path(path), names=names, figure=figure_of(self._pools()) if folders else None)
         return Path(path)
 
     def paper(self, folder: str | Path, *, names: Sequence[str] = (), style: str = COLUMN) -> list[Path]:
@@ -502,7 +511,7 @@ def simulate(
     need_packages(tasks, "", report=True)
     console = Console(quiet=not progress)
     results = run_with_progress(tasks, out, workers=workers, threads=1, dask="", console=console, is_command=False)
-    return results_in([result.folder for result in results])
+    return Runs(with_figure(read_runs([result.folder for result in results]), tasks[0].scenario.figure))
 
 
 def results_in(folders: Sequence[Path]) -> Runs:

@@ -14,7 +14,7 @@ from peer.quoting import escape_unprintable
 from peer.system.atomic import plain_reason
 
 with command_imports():
-    from netsim.experiments.campaign import file_name, load_scenario, run_specs, scenario_names, scenario_text
+    from netsim.experiments.campaign import about_of, file_name, load_scenario, run_specs, scenario_names, scenario_text
     from netsim.experiments.running import common_options, parse_setting, parse_shard, run_and_report
     from netsim.scenario.checks import NO_SCRIPTS
 
@@ -70,7 +70,7 @@ def sim(
         raise ConfigError(NO_SCRIPTS)
     if wants_list:
         for name in scenario_names():
-            click.echo(f"{name:<24} {' '.join(load_scenario(name).about.split())}")
+            click.echo(f"{name:<24} {about_of(name)}")
         return
     if scenario is None:
         raise ConfigError("name a scenario; `murmuration sim --list` shows the bundled ones")

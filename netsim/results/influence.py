@@ -28,7 +28,7 @@ class WeightedPeer(NamedTuple):
 
     @property
     def name(self) -> str:
-        name = self.peer.label or self.peer.node or self.peer.id
+        name = self.peer.name
         return f"{name} (an attacker)" if self.peer.is_byzantine else name
 
 

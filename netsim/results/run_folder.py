@@ -113,14 +113,19 @@ class RunPeer(msgspec.Struct, frozen=True, kw_only=True):
     labels: dict[int, int] = {}
     weights: PeerWeights | None = None  # None: real daemons, or a version before 0.4.0
 
+    @property
+    def name(self) -> str:
+        return self.label or self.node or self.id
 
-class EventRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """An event, and the peers that it affected."""
+
+class EventRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An event, and the peers that it affected. `ends_at_s` is set if it ends by itself, which may be after the run."""
 
     at_s: float
     name: str
     text: str
     peers: list[int]
+    ends_at_s: float | None = None
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -209,6 +214,13 @@ class TotalsRow(msgspec.Struct, frozen=True, kw_only=True):
     transfers_broken: int
     node_rounds: int
     accuracy_trained: float | None = None
+    gradients: int | None = None
+    exchanges: int | None = None
+
+
+def exchanges_in(counters: Mapping[str, int]) -> int:
+    """Return the field `exchanges` of the totals. In rounds, two received models make one exchange."""
+    return counters.get("pairs_committed") or counters.get("models_received", 0) // 2
 
 
 class RunTiming(msgspec.Struct, frozen=True, kw_only=True):
@@ -565,6 +577,11 @@ TOTALS_COLUMN_DOCS: Mapping[str, str] = {
     "transfers_broken": "Transfers of models that broke off since the beginning.",
     "node_rounds": "Rounds ended since the beginning, summed over all peers.",
     "accuracy_trained": "With `measure.trained`: like `accuracy_mean`, but after the local steps and before mixing.",
+    "gradients": (
+        "Gradients of single samples since the beginning, by all peers together. Only simulations count them, if they "
+        "have variants, events, churn, a budget, or this axis in `figure`."
+    ),
+    "exchanges": "Exchanges between two peers since the beginning. In rounds, two received models count as one.",
 }
 """The columns of `totals.jsonl`, for docs/reference/results.md."""
 

@@ -19,7 +19,7 @@ from netsim.churn.trace import Trace, peer_key
 from netsim.scenario.from_swarm import swarm_tables
 from netsim.scenario.mixing_matrix import unused_matrix, usual_weights, with_usual_weights
 from netsim.scenario.peers import NodeNames, names_of
-from netsim.scenario.scenario_file import BASELINES, MAX_PEERS, OF_SCRIPTS, Scenario, Site
+from netsim.scenario.scenario_file import BASELINES, MAX_PEERS, OF_SCRIPTS, FigureSettings, Scenario, Site
 from netsim.scenario.user_code import code_digest, plug_ins_in
 from netsim.scenario.variants import as_baseline, merged, variant_tables
 from peer.config.declarations import Section, settings_by_path, value_at
@@ -360,7 +360,7 @@ def scenario_of(given: Mapping[str, Any], name: str) -> Scenario:
 def scenario_hash(scenario: Scenario) -> str:
     """Return the SHA-256, in hex, of all inputs that the results depend on. Raises `ConfigError`.
 
-    These are the settings except name, description and seeds, and the content (not the location) of named files.
+    These are the settings except name, description, seeds and figure. Named files count by their content.
     The code of plug-ins counts too, and so do the user's modules that this code or a named Python file imports.
     """
     plain = msgspec.structs.replace(scenario, name="x", about="", seeds=(1,), recipe="", swarm="", variants={})
@@ -415,6 +415,7 @@ def swarm_of(scenario: Scenario) -> bytes:
 
 def _hashed_settings(scenario: Scenario) -> dict[str, Any]:
     """Return the settings without those that came after the first release and are at their defaults."""
+    scenario = msgspec.structs.replace(scenario, figure=FigureSettings())  # no result depends on it
     tables = recorded(_with_files(scenario, _name_of))
     del tables["world"]["backend"], tables["world"]["device"]  # results are the same up to rounding
     for path, setting in settings_by_path(Scenario).items():

@@ -575,6 +575,22 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
     ] = False
 
 
+class FigureSettings(Section, frozen=True, kw_only=True):
+    """The figure that opens the report. It changes no result, so finished runs are drawn again without a new run."""
+
+    x: Annotated[Literal["time", "rounds", "gradients", "exchanges", "bytes"], setting("Its horizontal axis.")] = "time"
+    y: Annotated[
+        str,
+        setting(
+            "Its metric: accuracy, loss, consensus, or the name of a metric of `measure.metrics` or of the task. "
+            "The report's headline compares it.",
+            min_length=1,
+            max_length=256,
+        ),
+    ] = "accuracy"
+    log: Annotated[bool, setting("Whether the metric has a logarithmic axis.")] = False
+
+
 class Scenario(Section, frozen=True, kw_only=True):
     """The whole of `scenario.toml`."""
 
@@ -653,6 +669,7 @@ class Scenario(Section, frozen=True, kw_only=True):
     timeline: Annotated[tuple[ScheduledEvent, ...], setting("The events and their times.", max_length=1000)] = ()
     stop: StopSettings = StopSettings()
     measure: MeasureSettings = MeasureSettings()
+    figure: Annotated[FigureSettings, setting(since="0.10.0")] = FigureSettings()
 
     @property
     def method_graph(self) -> ComponentSpec:

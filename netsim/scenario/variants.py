@@ -21,7 +21,7 @@ from topology.registry import ComponentSpec
 
 Table = Mapping[str, Any]
 
-OF_THE_FILE = ("name", "seeds", "variant", "variants", "baselines", "paired")
+OF_THE_FILE = ("name", "seeds", "variant", "variants", "baselines", "paired", "figure")
 OF_MIXING = ("mixer", "weights", "algorithm", "outer", "codec", "contribution", "gossip_steps", "site_weights")
 NO_EXCHANGE = ComponentSpec("rounds", {"schedule": {"name": "window", "begin": 2**31}})
 MAX_STEPS = 1_000_000  # that `between` accepts

@@ -39,6 +39,7 @@ from netsim.results.run_folder import (
     RunWriter,
     SoftwareVersions,
     TotalsRow,
+    exchanges_in,
 )
 from netsim.scenario.mixing_matrix import filled_weights
 from netsim.scenario.network import is_physical
@@ -278,6 +279,8 @@ class Recorder:
             messages_sent=world.wire.num_messages,
             transfers_broken=world.wire.num_broken,
             node_rounds=world.counters["node_rounds"],
+            gradients=_gradients(world),
+            exchanges=exchanges_in(world.protocol.counters()),
         )
 
     def _columns(self, graph: Graph[PeerId]) -> Columns:
@@ -292,6 +295,10 @@ class Recorder:
             "bytes_in": np.array([world.wire.bytes_in[peer] for peer in peers], dtype=np.int64),
             "bytes_out": np.array([world.wire.bytes_out[peer] for peer in peers], dtype=np.int64),
         }
+
+
+def _gradients(world: World) -> int | None:
+    return round(world.workload.gradients) if counts_work(world.scenario) else None
 
 
 def live_graph(world: World) -> Graph[PeerId]:
@@ -621,7 +628,7 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
         command=replay,
         measured_after=AFTER_MIXING,
         network="physical" if is_physical(scenario) else "overlay",
-        gradients=round(world.workload.gradients) if counts_work(scenario) else None,
+        gradients=_gradients(world),
         measured_less={key: value for key, value in measure.items() if value != getattr(scenario.measure, key)},
         has_places=bool((file := graph_file(scenario)) and file.places.on_map),
         last_round=world.progress.reached,

@@ -28,7 +28,8 @@ def samples_in(num_steps: int, num_samples: int, batch_size: int) -> int:
 
 def counts_work(scenario: Scenario) -> bool:
     """Return whether gradients are counted. That slows the C exchange, so runs without faults or variants do not."""
-    return bool(scenario.variant or scenario.timeline or scenario.churn or scenario.stop.has_budget)
+    is_needed = scenario.stop.has_budget or scenario.figure.x == "gradients"
+    return bool(scenario.variant or scenario.timeline or scenario.churn or is_needed)
 
 
 def has_work_limit(scenario: Scenario) -> bool:

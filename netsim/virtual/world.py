@@ -501,9 +501,11 @@ class World:
     def after(self, delay_s: float, verb: Callable[..., None], *args: object) -> None:
         self.queue.after(delay_s, verb, *args)
 
-    def note(self, name: str, text: str, peers: Sequence[int] = ()) -> None:
+    def note(self, name: str, text: str, peers: Sequence[int] = (), for_s: float = 0.0) -> None:
         """Write an event into the record of the run."""
-        self.events.append(EventRecord(at_s=self.queue.now, name=name, text=text, peers=list(peers)))
+        now = self.queue.now
+        ends_at_s = now + for_s if for_s else None
+        self.events.append(EventRecord(at_s=now, name=name, text=text, peers=list(peers), ends_at_s=ends_at_s))
 
     def all_counters(self) -> Counter[str]:
         """Return the counters of the world, the wire and the cores."""

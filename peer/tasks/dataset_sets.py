@@ -32,6 +32,7 @@ from peer.readers.public_sets import (
     speech_splits,
 )
 from peer.tasks.prompts import TARGETS, listed, named
+from peer.tasks.public_sets import perceptron
 from peer.train.task import Data
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def built_model(kind: str, shape: tuple[int, ...], num_classes: int, hidden: int
         return gn_lenet(shape, num_classes, units)
     if kind == "char-lstm":
         return CharLstm(num_classes, units)
-    return nn.Sequential(nn.Linear(math.prod(shape), units), nn.ReLU(), nn.Linear(units, num_classes))
+    return perceptron((math.prod(shape), units, num_classes))
 
 
 def with_input_layer(inputs: Tensor, model: nn.Module) -> nn.Module:

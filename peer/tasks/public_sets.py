@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import importlib.util
+import itertools
 from abc import ABC, abstractmethod
 from functools import cache, cached_property, lru_cache
 from pathlib import Path
@@ -27,14 +28,53 @@ if TYPE_CHECKING:
     from peer.tasks.dataset_sets import DatasetSplits
 
 
+_WRONG_SEED = 2023
+WrongLabels = Annotated[
+    float,
+    msgspec.Meta(ge=0, le=1, description="Share of the training samples that get another label, drawn at random."),
+]
+
+
+def with_wrong_labels(train: Data, share: float) -> Data:
+    """Return a training set in which a share of the samples has another label. All devices draw the same ones."""
+    import numpy as np
+    import torch
+
+    labels_N = train.targets.numpy().copy()
+    num_classes = int(labels_N.max()) + 1
+    random = np.random.RandomState(_WRONG_SEED)
+    wrong = random.permutation(len(labels_N))[: round(share * len(labels_N))]
+    labels_N[wrong] += random.randint(1, max(2, num_classes), len(wrong))
+    return Data(train.inputs, torch.from_numpy(labels_N % num_classes))
+
+
+def perceptron(widths: tuple[int, ...]) -> nn.Sequential:
+    """Return linear layers with a ReLU between each two. `widths` begins with the number of inputs.
+
+    More than two layers get the initial weights of [He et al. 2015, Delving Deep into Rectifiers].
+    """
+    from torch import nn
+
+    layers: list[nn.Module] = []
+    for inputs, outputs in itertools.pairwise(widths):
+        linear = nn.Linear(inputs, outputs)
+        if len(widths) > 3:
+            nn.init.kaiming_normal_(linear.weight, nonlinearity="relu")
+            nn.init.zeros_(linear.bias)
+        layers += [linear, nn.ReLU()]
+    return nn.Sequential(*layers[:-1])
+
+
 class ClassTask(ABC):
     """Base class of classification tasks: cross-entropy loss and accuracy."""
 
     metric_name = "accuracy"
+    _wrong_labels = 0.0
 
     @cached_property
     def _data(self) -> tuple[Data, Data]:
-        return self._load()
+        train, test = self._load()
+        return with_wrong_labels(train, self._wrong_labels) if self._wrong_labels else train, test
 
     @abstractmethod
     def _load(self) -> tuple[Data, Data]:
@@ -83,24 +123,21 @@ class DigitsMlp(ClassTask):
         start: str = ""
         """As for tasks on local data."""
         start_sha256: FileHash = ""
+        depth: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
+        """Number of hidden layers. Several get He's initial weights, which keep the signal's variance."""
+        wrong_labels: WrongLabels = 0.0
 
     def __init__(self, config: Config) -> None:
         self._config = config
+        self._wrong_labels = config.wrong_labels
+        hidden = [config.hidden] * config.depth if config.hidden else []
+        self._widths = (NUM_PIXELS, *hidden, NUM_CLASSES)
 
     def model(self) -> nn.Module:
-        from torch import nn
-
-        hidden = self._config.hidden
-        layers: list[nn.Module] = [nn.Linear(NUM_PIXELS, NUM_CLASSES)]
-        if hidden:
-            layers = [nn.Linear(NUM_PIXELS, hidden), nn.ReLU(), nn.Linear(hidden, NUM_CLASSES)]
-        model = nn.Sequential(*layers)
-        return started(model, self._config.start, self._config.start_sha256)
+        return started(perceptron(self._widths), self._config.start, self._config.start_sha256)
 
     def source(self, team: str) -> str:  # noqa: ARG002  the interface
-        if hidden := self._config.hidden:
-            return f"built_model('perceptron', ({NUM_PIXELS},), {NUM_CLASSES}, {hidden})"
-        return f"nn.Sequential(nn.Linear({NUM_PIXELS}, {NUM_CLASSES}))"
+        return f"perceptron({self._widths})"
 
     def _load(self) -> tuple[Data, Data]:
         return _split_digits(_digits_file())
@@ -160,19 +197,18 @@ class MnistMlp(ClassTask):
         start: str = ""
         """As for tasks on local data."""
         start_sha256: FileHash = ""
+        wrong_labels: WrongLabels = 0.0
 
     def __init__(self, config: Config) -> None:
         self._config = config
+        self._wrong_labels = config.wrong_labels
 
     def model(self) -> nn.Module:
-        from torch import nn
-
-        hidden = self._config.hidden
-        model = nn.Sequential(nn.Linear(MNIST_PIXELS, hidden), nn.ReLU(), nn.Linear(hidden, NUM_CLASSES))
+        model = perceptron((MNIST_PIXELS, self._config.hidden, NUM_CLASSES))
         return started(model, self._config.start, self._config.start_sha256)
 
     def source(self, team: str) -> str:  # noqa: ARG002  the interface
-        return f"built_model('perceptron', ({MNIST_PIXELS},), {NUM_CLASSES}, {self._config.hidden})"
+        return f"perceptron({(MNIST_PIXELS, self._config.hidden, NUM_CLASSES)})"
 
     def _load(self) -> tuple[Data, Data]:
         from peer.readers.public_sets import idx_sets
@@ -261,6 +297,7 @@ class DatasetTask(ClassTask):
         """Keyword arguments of that function."""
         start: StartFile = ""
         start_sha256: FileHash = ""
+        wrong_labels: WrongLabels = 0.0
 
         def __post_init__(self) -> None:
             if bool(self.hub) == bool(self.path):
@@ -274,6 +311,7 @@ class DatasetTask(ClassTask):
 
     def __init__(self, config: Config) -> None:
         self._config = config
+        self._wrong_labels = config.wrong_labels
 
     def model(self) -> nn.Module:
         from peer.tasks.dataset_sets import built_model, with_input_layer

@@ -56,6 +56,7 @@ tasks: Registry[Task | LocalTask] = Registry(
         "file": "peer.tasks.file:FileTask",
         "images": "peer.tasks.pretrained.tasks:ImageTask",
         "language": "peer.tasks.pretrained.tasks:LanguageTask",
+        "least-squares": "peer.tasks.least_squares:LeastSquares",
         "mnist-mlp": "peer.tasks.public_sets:MnistMlp",
         "script": "peer.tasks.file:ScriptTask",
         "table": "peer.tasks.table.task:TableTask",

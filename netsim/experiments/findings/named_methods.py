@@ -52,12 +52,12 @@ DFEDSAM = Experiment(
 
 # Source: [Tian et al. 2024, Vanishing Variance Problem in Fully Decentralized Neural-Network Systems].
 
-CORRECTED, PLAIN = "variance-corrected", "plain mean"
+CORRECTED, PLAIN = "variance-corrected", "no correction"
 
 
 def _variance_claims(runs: VariationRuns) -> list[Claim]:
     gain = runs.differences(CORRECTED, PLAIN, at_round("accuracy_mean", 30))
-    return [Claim("accuracy in round 30, corrected - plain", gain, "above 0 (the paper)", low=0.0)]
+    return [Claim("accuracy in round 30, corrected - uncorrected", gain, "above 0 (the paper)", low=0.0)]
 
 
 VARIANCE = Experiment(
@@ -66,7 +66,7 @@ VARIANCE = Experiment(
     setup="50 peers draw their own initial weights, and exchange after every local step on digits.",
     variations=(
         Variation(CORRECTED, "own-weights"),
-        Variation(PLAIN, "own-weights", {"method.mixer": {"strength": 1e-9}}),
+        Variation(PLAIN, "own-weights", {"method.mixer": {"strength": 0.0}}),
     ),
     columns=(MetricColumn("accuracy in round 30", at_round("accuracy_mean", 30)), *COLUMNS),
     claims=_variance_claims,
@@ -116,8 +116,8 @@ SINGLE_MERGE = Experiment(
     name="single-merge",
     title="A single merge at the end",
     setup="""\
-16 peers learn digits for 60 rounds. In each round, one peer in five hears one other. The split (Dirichlet, α = 0.07)
-and the learning rate were fitted to the independent simulation, on these seeds.""",
+16 peers learn digits for 60 rounds. In each round, a fifth of the peers receive one model. The split
+(Dirichlet, α = 0.07) and the learning rate were fitted to the independent simulation, on these seeds.""",
     variations=(
         Variation(RARE, "single-merge", NO_MERGE),
         Variation(MERGED, "single-merge"),

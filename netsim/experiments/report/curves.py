@@ -151,7 +151,7 @@ def thresholds(finals: Sequence[float]) -> list[float]:
     return sorted(value for value in rounded if value > 0)
 
 
-IS_NO_SETTING = ("name", "about", "seeds")
+IS_NO_SETTING = ("name", "about", "seeds", "figure")
 """Keys that do not distinguish experiments."""
 
 
@@ -250,6 +250,10 @@ class Pool(NamedTuple):
     @property
     def variant(self) -> str:
         return str(self.runs[0].record.scenario.get("variant", ""))
+
+    @property
+    def world(self) -> str:
+        return _world(self.runs[0])
 
     @property
     def is_baseline(self) -> bool:
@@ -395,7 +399,7 @@ def _world(run: Run) -> str:
 
 def _scenario_with_world(run: Run) -> dict[str, Any]:
     """Return the scenario of a run, with its world as an extra key."""
-    return {**run.record.scenario, "run_in": _world(run)}
+    return {**run.record.scenario, factors.WORLD: _world(run)}
 
 
 def _labelled(members: Sequence[Sequence[Run]], settings: Sequence[dict[str, Any]], panels: str) -> list[Pool]:

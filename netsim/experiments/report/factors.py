@@ -16,6 +16,7 @@ from peer.errors import ConfigError
 UNSET = "not set"
 ONE_PANEL = "none"
 MAX_PANELS = 12
+WORLD = "run_in"
 METHODS = ("variant", "recipe", "method.algorithm", "method.mixer", "protocol", "method", "name")
 """The keys whose values are curves rather than panels, most likely first."""
 
@@ -57,7 +58,8 @@ def split(factors: Sequence[Factor], key: str = "") -> list[tuple[str, str]]:
     """Return the curve and the panel of each scenario, or nothing if all belong into one panel.
 
     The factor with the path `key` gives the panels. By default the first factor gives the curves, and the others give
-    the panels, if that makes a grid. Raises `ConfigError` if the scenarios do not differ in `key`.
+    the panels, if that makes a grid. But simulated and real runs of one setting share a panel.
+    Raises `ConfigError` if the scenarios do not differ in `key`.
     """
     if key == ONE_PANEL:
         return []
@@ -65,7 +67,8 @@ def split(factors: Sequence[Factor], key: str = "") -> list[tuple[str, str]]:
     if key and not chosen:
         keys = ", ".join(one.key for one in factors)
         raise ConfigError(f"--panels {key}: the runs do not differ in it; choose one of {keys}, {ONE_PANEL}")
-    of_panels = chosen if key else [one for one in factors if not determines(factors[0].levels, one.levels)]
+    of_curves = next((one for one in factors if one.key == WORLD), factors[0])
+    of_panels = chosen if key else [one for one in factors if not determines(of_curves.levels, one.levels)]
     if not of_panels:
         return []
     panels = _joined(of_panels)
@@ -115,7 +118,7 @@ def _of_component(key: str, settings: Sequence[Mapping[str, Any]]) -> Factor:
 
 def _level(path: str, value: Any) -> str:
     """Return a setting as a legend shows it. Recipes, files and backends need no key."""
-    if path in ("variant", "recipe", "run_in"):
+    if path in ("variant", "recipe", WORLD):
         return str(value) or f"no {path}"
     if path.rpartition(".")[2] in ("path", "file") and isinstance(value, str) and value not in ("", UNSET):
         return PurePath(value).name

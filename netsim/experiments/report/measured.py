@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from netsim.experiments.report.curves import Vector, column
+from netsim.experiments.report.curves import Vector, bands_over_peers, column
 from netsim.experiments.report.style import Unit, time_unit
 from netsim.results.histories import metric_rows
 from netsim.results.run_folder import EventRecord, Run
@@ -80,3 +80,12 @@ def metric_series(run: Run) -> dict[str, Series]:
             file_name += f"-{len(series) + 1}"
         series[name] = Series(file_name, *np.array(rows[name]).T)
     return series
+
+
+def mean_by_row(series: Series | None, run: Run) -> Vector:
+    """Return the mean of a metric over the peers, for each row of the run's totals. A missing value is NaN."""
+    means = {}
+    if series is not None:
+        bands = bands_over_peers(series.at_s, series.value)
+        means = dict(zip(bands.at_s.tolist(), bands.mean.tolist(), strict=True))
+    return np.array([means.get(row.at_s, np.nan) for row in run.totals])

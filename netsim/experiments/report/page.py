@@ -6,17 +6,18 @@ Plots are embedded as data URIs, because the element ids of several inline SVGs 
 from __future__ import annotations
 
 import base64
+import math
 import re
 from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path
 
+from netsim.experiments.report.conclusion import sentences, unequal_waits
 from netsim.experiments.report.curves import (
     MeanEstimate,
     Pool,
     as_toml,
     column,
-    comparable,
     has_one_model,
     named,
     pools_of,
@@ -25,21 +26,22 @@ from netsim.experiments.report.curves import (
     time_to,
 )
 from netsim.experiments.report.factors import UNSET
+from netsim.experiments.report.figure import USUAL, figure_of, final_value, why_no_figure, with_figure
 from netsim.experiments.report.page_colours import in_page_colours
-from netsim.experiments.report.plots import colours_of, pool_plots
+from netsim.experiments.report.plots import FIGURE, colours_of, pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import Plot, own_settings, png, svg
 from netsim.results import influence
 from netsim.results.remarks import remarks
-from netsim.results.run_folder import RECORD, Run, read_run
+from netsim.results.run_folder import RECORD, EventRecord, Run, read_run
+from netsim.scenario.scenario_file import FigureSettings
 from peer.cli.formatting import bytes_, number, ratio, seconds, share
 from peer.errors import ConfigError, StoreError
+from peer.quoting import listed
 from peer.system.atomic import plain_reason
 from peer.versions.report.html import document, facts_table, table, tiles
 
 MAX_LEADING_GRAPHS = 2
-MAX_CONCLUSIONS = 4
-MAX_WAIT_GAP = 0.05  # of all peers' time
 
 
 def figures(plots: Iterable[Plot]) -> str:
@@ -53,7 +55,8 @@ def _opening_and_rest(plots: Sequence[Plot]) -> tuple[str, list[str]]:
     graphs = [plot for plot in plots if plot.name.startswith("graph")]
     final = [plot for plot in graphs if not plot.name.startswith(("graph-before", "graph-strip"))]
     leading = curves[:1] + (final if len(final) <= MAX_LEADING_GRAPHS else [])
-    sections = {"Curves": curves[1:], "Graphs": [plot for plot in graphs if plot not in leading]}
+    further = [plot for plot in curves[1:] if plot.title != curves[0].title]
+    sections = {"Curves": further, "Graphs": [plot for plot in graphs if plot not in leading]}
     rest = [f"<h2>{heading}</h2>\n{figures(shown)}" for heading, shown in sections.items() if shown]
     return f'<div class="plots lead">{"".join(map(_figure, leading))}</div>', rest
 
@@ -98,13 +101,15 @@ def write_report(
     group_by: str = "",
     names: Sequence[str] = (),
     panels: str = "",
+    figure: FigureSettings | None = None,
 ) -> list[Path]:
     """Write the report on the runs in `folders` to `page`. Write the plots into `png_folder` and return their paths.
 
     A folder may also contain run folders. Several runs are pooled by scenario, or by the value of the key `group_by`.
+    `figure` replaces that of the runs.
     Raises `ConfigError` for a folder that is not a run, and `StoreError` if writing fails.
     """
-    runs = read_runs(folders)
+    runs = with_figure(read_runs(folders), figure)
     if names and len(runs) == 1:
         raise ConfigError("one run has no curves to be named: leave the names out")
     title, body, plots = _of_one(runs[0]) if len(runs) == 1 else _of_many(runs, group_by, names, panels)
@@ -145,9 +150,10 @@ def run_folders(folders: Sequence[Path]) -> list[Path]:
 
 
 def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
+    asked_for = pool_plots([Pool("", [run], {})], only=FIGURE)
     run = run.by_time()
     record = run.record
-    plots = run_plots(run)
+    plots = asked_for + run_plots(run)
     opening, rest = _opening_and_rest(plots)
     title = f"{record.name}, seed {record.seed}"
     body = [
@@ -218,85 +224,9 @@ def _scenario(run: Run) -> str:
 
 
 def _conclusion(pools: Sequence[Pool]) -> str:
-    sentence = re.sub(r"[\d.]+ %", r"<em>\g<0></em>", escape(conclusion(pools)))
-    return f'<p class="conclusion">{sentence}</p>'
-
-
-def conclusion(pools: Sequence[Pool]) -> str:
-    """Return the result and that of the baselines, for each scenario."""
-    groups = comparable(pools)
-    if len(groups) == 1 or len(groups) > MAX_CONCLUSIONS:
-        return _conclusion_of(pools)
-    return " ".join(
-        f"{name}: {_conclusion_of([pool._replace(label=pool.curve or pool.label) for pool in group])}"
-        for name, group in groups.items()
-    )
-
-
-def unequal_waits(pools: Sequence[Pool]) -> list[str]:
-    """Return a warning for each comparison in which cut-off peers wait much longer under one variant."""
-    found = []
-    for group in comparable(pools).values():
-        measured = [pool for pool in group if pool.waiting_cut_off.num_runs and not pool.is_baseline]
-        waits = sorted((pool.waiting_cut_off.mean, pool.label) for pool in measured)
-        if len({pool.variant for pool in measured}) < 2:
-            continue
-        (least, fastest), (most, slowest) = waits[0], waits[-1]
-        if most - least > MAX_WAIT_GAP:
-            found.append(
-                f"warning: peers wait without a neighbour for {ratio(most)} of the time under {slowest}, and for"
-                f" {ratio(least)} under {fastest}, so the results also compare these waits; a lower rounds.deadline_s"
-                " shortens them, except under MoDeST (docs/guides/study.md#fair-comparisons)"
-            )
-    return found
-
-
-def _conclusion_of(pools: Sequence[Pool]) -> str:
-    swarms = [pool for pool in pools if not pool.is_baseline]
-    finals = [(pool.label, pool.final("accuracy_mean")) for pool in pools if pool.is_baseline and swarms]
-    baselines = "; ".join(f"{label} {ratio(final.mean)}" for label, final in finals if final.num_runs)
-    return _ranking(swarms or pools) + (f" For comparison: {baselines}." if baselines else "")
-
-
-def _ranking(pools: Sequence[Pool]) -> str:
-    """Return the result in one sentence: the outcome of one scenario, or the best and the worst of several."""
-    measured = [pool for pool in pools if pool.final("accuracy_mean").num_runs]
-    if not measured:
-        return "No peer's accuracy was measured at the end."
-    ranked = sorted(measured, key=lambda pool: pool.final("accuracy_mean").mean)
-    worst, best = ranked[0], ranked[-1]
-    low, high = worst.final("accuracy_mean"), best.final("accuracy_mean")
-    if len(ranked) == 1:
-        return _outcome(best) if len(pools) == 1 else f"Only {best.label} has a final accuracy: {ratio(high.mean)}."
-    if ratio(low.mean) == ratio(high.mean):
-        return f"All {len(ranked)} settings end at a mean accuracy of {ratio(high.mean)}."
-    is_open = high.mean - low.mean < high.half_width + low.half_width  # False for single runs, whose width is NaN
-    second = ranked[-2].final("accuracy_mean")
-    is_close = not is_open and high.mean - second.mean < high.half_width + second.half_width
-    return (
-        f"Mean accuracy ends highest with {best.label} ({ratio(high.mean)}) and lowest with {worst.label} "
-        f"({ratio(low.mean)}){', but their confidence intervals overlap' * is_open}."
-    ) + f" The confidence intervals of {best.label} and {ranked[-2].label} overlap." * is_close
-
-
-def _outcome(pool: Pool) -> str:
-    """Describe the end of one scenario. A single run is compared with the last measurement before its first event."""
-    run, *others = pool.runs
-    end = ratio(pool.final("accuracy_mean").mean)
-    if not has_one_model(run):
-        end += f" (worst peer: {ratio(pool.final('accuracy_min').mean)})"
-    if others:
-        return f"Over {len(pool.runs)} runs, mean accuracy ends at {end}."
-    last, event = run.totals[-1], min(run.record.events, key=lambda event: event.at_s, default=None)
-    before = [
-        row for row in run.by_time().totals[1:] if event and row.at_s < event.at_s and row.accuracy_mean is not None
-    ]
-    start = f"{ratio(run.totals[0].accuracy_mean)} at the start"
-    if event and before:
-        start = f"{ratio(before[-1].accuracy_mean)} before {event.name}"
-    parts = f" in {last.num_components} separate groups" * (last.num_components > 1)
-    online = f"{last.num_alive} of {_count(len(run.record.peers), 'peer')} online{parts}"
-    return f"Mean accuracy goes from {start} to {end}, with {online}."
+    headline, *details = sentences(pools)
+    marked = re.sub(r"[\d.]+ %|(?<=\()[\d.e+-]+(?=\))", r"<em>\g<0></em>", escape(headline))
+    return f'<p class="conclusion">{marked}</p>{paragraph(" ".join(details))}{paragraph(why_no_figure(pools))}'
 
 
 def _glance(run: Run) -> list[tuple[str, str]]:
@@ -361,13 +291,27 @@ def _events(run: Run) -> str:
     events = run.record.events
     if not events:
         return "<p>No event was on the timeline.</p>"
-    rows = [
-        (escape(seconds(event.at_s)), escape(event.name), escape(event.text), str(len(event.peers) or ""))
-        for event in events[:MAX_EVENTS]
-    ]
+    rows = [[escape(cell) for cell in _event_cells(event, run)] for event in events[:MAX_EVENTS]]
     more = len(events) - len(rows)
     rest = f"<p>And {more} more, which are in {RECORD}.</p>" if more > 0 else ""
-    return table(("at", "event", "what", "peers"), rows, numeric=(0, 3)) + rest
+    return table(("at", "event", "what", "peers", "until"), rows, numeric=(0,)) + rest
+
+
+def _event_cells(event: EventRecord, run: Run) -> tuple[str, ...]:
+    names = listed([run.record.peers[peer].name for peer in event.peers], MAX_MEMBERS)
+    return seconds(event.at_s), event.name, event.text, names, _end_of(event, run)
+
+
+def _end_of(event: EventRecord, run: Run) -> str:
+    """Return when an event's peers return, or when its fault ends. The next `return` or `heal` may end it earlier."""
+    record = run.record
+    if event.name in ("join", "return", "heal"):
+        return ""
+    later = [other for other in record.events if other.at_s > event.at_s]
+    ends = [other.at_s for other in later if other.name == "return" and set(event.peers) & set(other.peers)]
+    ends += [other.at_s for other in later if other.name == "heal" and event.name == "partition"]
+    end_s = min([*ends, event.ends_at_s or math.inf])
+    return seconds(end_s) if end_s <= record.outcome.at_s else "the end of the run"
 
 
 def _weights(run: Run) -> list[str]:
@@ -422,6 +366,10 @@ def _outcomes(pools: Sequence[Pool]) -> str:
         ]
         for colour, pool in zip(colours_of(pools), pools, strict=True)
     ]
+    if (figure := figure_of(pools)).y != USUAL.y:
+        head.insert(2, escape(figure.y))
+        for row, pool in zip(rows, pools, strict=True):
+            row.insert(2, f"{final_value(pool, figure):.2g}")
     return table(head, rows, numeric=range(1, len(head)))
 
 

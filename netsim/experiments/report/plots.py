@@ -11,7 +11,6 @@ import numpy as np
 from netsim.experiments.report.curves import (
     Pool,
     Vector,
-    bands_over_peers,
     column,
     common_grid,
     curves_and_panels,
@@ -22,8 +21,9 @@ from netsim.experiments.report.curves import (
     stepped,
     straight,
 )
+from netsim.experiments.report.figure import FIELDS, USUAL, figure_of, values_of
 from netsim.experiments.report.graph_plots import graph_plots, graph_strip
-from netsim.experiments.report.measured import RunArrays, Series, events_along, metric_series, time_label
+from netsim.experiments.report.measured import RunArrays, Series, events_along, mean_by_row, metric_series, time_label
 from netsim.experiments.report.run_plots import VIOLINS, violin
 from netsim.experiments.report.style import (
     ACCURACY,
@@ -36,6 +36,7 @@ from netsim.experiments.report.style import (
     blank_figure,
     bytes_unit,
     count_axis,
+    count_unit,
     current_style,
     inches,
     labels,
@@ -54,12 +55,14 @@ from netsim.experiments.report.style import (
     wrapped,
 )
 from netsim.results.run_folder import EventRecord, Run
+from peer.status.lead import capitalised
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.lines import Line2D
 
 
+FIGURE = "figure"  # the name of the plot that the scenario asks for
 COUNTS = ("num_alive", "largest_component")
 MAX_GRAPHS = 4
 CURVES_WITH_BANDS = 8  # in one panel
@@ -76,6 +79,7 @@ class Axis(NamedTuple):
     field: str
     label: str
     unit: Unit = PLAIN
+    is_logarithmic: bool = False
 
 
 def colours_of(pools: Sequence[Pool]) -> list[str]:
@@ -101,12 +105,20 @@ def _makers(pools: Sequence[Pool]) -> Iterator[tuple[str, Callable[[str], Plot |
     size = bytes_unit(max(run.totals[-1].bytes_sent for run in runs))
     time, rounds = Axis("at_s", time_label(runs, unit), unit), Axis("round_median", "round")
     sent, mean = Axis("bytes_sent", f"sent by all peers, {size.name}", size), Axis("accuracy_mean", ACCURACY, PERCENT)
+    consensus = Axis("consensus", "consensus distance", is_logarithmic=True)
+    if (figure := figure_of(pools)) != USUAL:
+        counts = {name: _count_axis(runs, name) for name in ("gradients", "exchanges")}
+        along = {"time": time, "rounds": rounds, "bytes": sent, **counts}[figure.x]
+        named = {"accuracy": mean, "loss": Axis(FIELDS["loss"], "training loss"), "consensus": consensus}
+        shown = named.get(figure.y, Axis("", plot_text(figure.y)))._replace(is_logarithmic=figure.log)
+        title = f"{capitalised(figure.y)} over {figure.x}"
+        yield FIGURE, partial(_curves, pools, title, along, shown, partial(values_of, figure.y))
     curves = [
         ("accuracy-time", "Accuracy over time", time, mean),
         ("worst-time", "Accuracy of the worst peer", time, Axis("accuracy_min", "lowest accuracy, %", PERCENT)),
         ("accuracy-bytes", "Accuracy over bytes sent", sent, mean),
         ("accuracy-rounds", "Accuracy over rounds", rounds, mean),
-        ("consensus-time", "Consensus distance", time, Axis("consensus", "consensus distance")),
+        ("consensus-time", "Consensus distance", time, consensus),
         ("bytes-time", "Bytes sent over time", time, sent),
         ("alive-time", "Online peers", time, Axis("num_alive", "online peers")),
         ("largest-time", "Peers in the largest component", time, Axis("largest_component", "largest component")),
@@ -126,17 +138,17 @@ def _makers(pools: Sequence[Pool]) -> Iterator[tuple[str, Callable[[str], Plot |
             yield f"{one.file_name}-{word}", partial(_curves, pools, f"{metric} over {word}", x, y, values)
 
 
+def _count_axis(runs: Sequence[Run], field: str) -> Axis:
+    unit = count_unit(max(getattr(run.totals[-1], field) or 0 for run in runs))
+    return Axis(field, ", ".join(filter(None, (f"{field} of all peers", unit.name))), unit)
+
+
 def _of_totals(field: str, run: Run) -> Vector:
     return np.full(len(run.totals), np.nan) if is_undefined(run, field) else column(run.totals, field)
 
 
 def _of_metric(series: dict[Any, Series | None], run: Run) -> Vector:
-    """Return the mean of a metric over the peers, for each row of the totals."""
-    one, means = series[run.folder, run.series], {}
-    if one is not None:
-        bands = bands_over_peers(one.at_s, one.value)
-        means = dict(zip(bands.at_s.tolist(), bands.mean.tolist(), strict=True))
-    return np.array([means.get(row.at_s, np.nan) for row in run.totals])
+    return mean_by_row(series[run.folder, run.series], run)
 
 
 class _Panels:
@@ -189,12 +201,14 @@ def _curves(
     pools: Sequence[Pool], title: str, x: Axis, y: Axis, values: Callable[[Run], Vector], name: str
 ) -> Plot | None:
     """Draw `values` over `x` for every pool."""
-    is_logarithmic, is_count = y.field == "consensus", y.field in COUNTS
+    is_logarithmic, is_count = y.is_logarithmic, y.field in COUNTS
     panels, means, curves = _Panels(pools, title), [], []
     has_bands = len(panels.curves) <= CURVES_WITH_BANDS
     for pool, axes, place, colour in panels:
         runs = pool.runs if x.field == "round_median" else [run.by_time() for run in pool.runs]
         xs, ys = [column(run.totals, x.field) for run in runs], [values(run) / y.unit.size for run in runs]
+        if not all(np.isfinite(along).all() for along in xs):  # these runs did not count it
+            continue
         if is_logarithmic:
             ys = [np.log10(np.where(value > 0, value, np.nan)) for value in ys]
         grid, between = common_grid(xs), stepped if is_count else straight

@@ -223,6 +223,14 @@ def bytes_unit(most: float) -> Unit:
     return Unit("bytes", 1)
 
 
+def count_unit(most: float) -> Unit:
+    """Return the unit for an axis of counts that ends at `most`. Small counts need none."""
+    for unit in (Unit("billions", 1e9), Unit("millions", 1e6), Unit("thousands", 1e3)):
+        if most >= 10 * unit.size:
+            return unit
+    return Unit("", 1)
+
+
 def blank_figure(title: str, height_in: float) -> Figure:
     """Return a figure without axes, as wide as the current look."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
@@ -314,7 +322,7 @@ def show_means(axes: Axes, values: npt.NDArray[np.float64], *, is_logarithmic: b
     low, high = float(known.min()), float(known.max())
     drawn_low, drawn_high = axes.get_ylim()
     if is_logarithmic:
-        room = np.sqrt(max(high / low, 1.2))
+        room = np.sqrt(np.clip(high / low, 1.2, 25.0))
         axes.set_ylim(max(low / room, drawn_low) if drawn_low > 0 else low / room, min(high * room, drawn_high))
         return
     room = 0.5 * max(high - low, abs(high), 1e-9)

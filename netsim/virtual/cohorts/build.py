@@ -27,7 +27,7 @@ from netsim.scenario.scenario_file import ONE_PLACE, MeasureSettings, Scenario, 
 from netsim.virtual.cohorts.base import Cohort, StackedCohort, UserDataset
 from netsim.virtual.cohorts.measuring import affordable_measure
 from netsim.virtual.cohorts.sequential import Personal, SequentialCohort
-from netsim.virtual.cohorts.user_metrics import UserMetrics
+from netsim.virtual.cohorts.user_metrics import UserMetrics, functions_in
 from netsim.virtual.population import Population
 from netsim.virtual.stacked.model import PairTask, StackedModel, can_measure
 from netsim.virtual.stacked.perceptron import can_stack, is_stacking_faster, stacked_model
@@ -201,9 +201,10 @@ class _CohortBuilder:
         """Split the task's public data set."""
         with self._seeded("data"):
             train, test = task.train_data(), task.test_data()
-        if train.targets.ndim != 1 or train.targets.is_floating_point():
-            raise ConfigError("task: its targets are not labels [N], so its data cannot be split among peers")
         groups, public_size = getattr(task, "train_groups", lambda: None)(), self._public_size
+        has_labels = train.targets.ndim == 1 and not train.targets.is_floating_point()
+        if not has_labels and (public_size or self.scenario.data.how in ("dirichlet", "shards")):
+            raise ConfigError("task: its targets are not labels [N], which this split or algorithm needs")
         public = public_numbers(len(train.targets), public_size[0] if public_size else 0)
         free = np.setdiff1d(np.arange(len(train.targets)), public)
         partition = partition_of(self.scenario)
@@ -211,8 +212,10 @@ class _CohortBuilder:
         if sites := self.scenario.peers.sites:
             assigned = samples_of_sites(sites, {}, free, self.seed)
         groups = None if groups is None else np.asarray(groups)[free]
-        shares, counts = self._shares(free, train.targets.numpy()[free], groups, assigned)
+        shares, counts = self._shares(free, train.targets.numpy()[free] if has_labels else None, groups, assigned)
         if self.attack is not None and type(self.attack).labels is not Attack.labels:
+            if not has_labels:
+                raise ConfigError("attack.attack: it changes labels, but the targets of this task are not labels [N]")
             train, shares = _poisoned(train, shares, self.attack, self.population.attackers)
         model, space = self._model_of(task)
         measure = affordable_measure(self.scenario, list(map(len, shares)), len(test.targets), space.width)
@@ -220,8 +223,9 @@ class _CohortBuilder:
             test = Data(test.inputs[chosen], test.targets[chosen])
         cohort = self._of_tensors(task, train, test, shares, model, space)
         cohort.measure = measure
-        if metrics := self.scenario.measure.metrics:
-            cohort.user_metrics = UserMetrics(metrics, model, space, (test.inputs, test.targets))
+        of_task = getattr(task, "further_metrics", dict)()
+        if functions := {**of_task, **functions_in(measure.metrics, model)}:
+            cohort.user_metrics = UserMetrics(functions, model, space, (test.inputs, test.targets))
         cohort.label_counts = counts
         if public_size is not None:
             scores = scores_on(train.inputs[public].to(_device_of(model)))
@@ -315,7 +319,7 @@ class _CohortBuilder:
         cohort.site_loss = self._site_loss(cohort, own, shares, task, model, space)
         if measure.metrics:
             batch = own.test_batch(measure.test_samples or STREAMED)
-            cohort.user_metrics = UserMetrics(measure.metrics, model, space, batch)
+            cohort.user_metrics = UserMetrics(functions_in(measure.metrics, model), model, space, batch)
         return cohort
 
     def _site_loss(

@@ -1,4 +1,4 @@
-"""The user's metrics: the functions in the Python file `measure.metrics`, applied to each measured model.
+"""Further metrics of each measured model: the functions in the Python file `measure.metrics`, and those of the task.
 
 Shapes: B rows, D entries of a model.
 """
@@ -22,36 +22,45 @@ from peer.train.failures import describe_error
 from peer.train.team.running import run_user_file
 
 KEY = "measure.metrics"
+Functions = Mapping[str, Callable[[nn.Module, Any], Any]]
+
+
+def functions_in(path: str, model: nn.Module) -> Functions:
+    """Return the public functions of a file by name, or none without a path. Raises `ConfigError`."""
+    if not path:
+        return {}
+    try:
+        with all_seeded(0, next(model.parameters()).device):
+            module = run_user_file(Path(path), "")
+    except Exception as error:
+        raise ConfigError(f"{KEY}: {describe_error(error)}") from error
+    functions = {
+        name: function
+        for name, function in vars(module).items()
+        if inspect.isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
+    }
+    if not functions:
+        raise ConfigError(f"{KEY}: {path} has no function; write one such as `def f1(model, batch)`")
+    for name, function in functions.items():
+        try:
+            inspect.signature(function).bind("model", "batch")
+        except TypeError:
+            raise ConfigError(f"{KEY}: {name}() must take (model, batch); call a helper _{name}()") from None
+    return functions
 
 
 class UserMetrics:
-    """Calls each public function `f(model, batch)` of a file. `batch` is the whole test set.
+    """Calls each function `f(model, batch)`. `batch` is the whole test set.
 
     A function returns a number, or a dictionary or sequence of numbers. It gets a copy of the model and separate random
-    numbers, so it cannot change the run. Raises `ConfigError` for a fault in the file.
+    numbers, so it cannot change the run. Raises `ConfigError` for a fault in a function.
     """
 
-    def __init__(self, path: str, model: nn.Module, space: ParamSpace, batch: Any) -> None:
+    def __init__(self, functions: Functions, model: nn.Module, space: ParamSpace, batch: Any) -> None:
         self._model, self._space = copy.deepcopy(model), space
         self._device = next(model.parameters()).device
         self._batch = to_device(batch, self._device)
-        try:
-            with all_seeded(0, self._device):
-                module = run_user_file(Path(path), "")
-        except Exception as error:
-            raise ConfigError(f"{KEY}: {describe_error(error)}") from error
-        self._functions: dict[str, Callable[[nn.Module, Any], Any]] = {
-            name: function
-            for name, function in vars(module).items()
-            if inspect.isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
-        }
-        if not self._functions:
-            raise ConfigError(f"{KEY}: {path} has no function; write one such as `def f1(model, batch)`")
-        for name, function in self._functions.items():
-            try:
-                inspect.signature(function).bind(model, batch)
-            except TypeError:
-                raise ConfigError(f"{KEY}: {name}() must take (model, batch); call a helper _{name}()") from None
+        self._functions = functions
 
     def of(self, x_D: Tensor, private: Mapping[str, Tensor]) -> dict[str, float]:
         """Return all metrics of a model by name. `private` has the buffers that its peer does not exchange."""

@@ -85,7 +85,7 @@ class RecordingStage:
     def after(self, delay_s: float, verb: Callable[..., None], *args: object) -> None:
         heapq.heappush(self._later, (self.now + delay_s, len(self._later), verb, args))
 
-    def note(self, name: str, text: str, peers: Sequence[int] = ()) -> None:
+    def note(self, name: str, text: str, peers: Sequence[int] = (), for_s: float = 0.0) -> None:
         self.notes.append((self.now, name, text, tuple(peers)))
 
     def split(self, how: str, shares: Sequence[float], number: int) -> list[tuple[int, ...]]:

@@ -2,8 +2,9 @@
 
 import pytest
 
+from netsim.experiments.report.conclusion import conclusion
 from netsim.experiments.report.curves import named, pools_of
-from netsim.experiments.report.page import conclusion, read_runs
+from netsim.experiments.report.page import read_runs
 from netsim.experiments.report.paper import comparisons
 from netsim.experiments.report.plots import pool_plots
 from netsim.results.run_order import ORDER, note_order

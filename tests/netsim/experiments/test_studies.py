@@ -1,7 +1,8 @@
 """One report of several studies."""
 
+from netsim.experiments.report.conclusion import conclusion
 from netsim.experiments.report.curves import named, pools_of
-from netsim.experiments.report.page import conclusion, read_runs
+from netsim.experiments.report.page import read_runs
 from netsim.experiments.report.paper import comparisons
 from tests.netsim.experiments.synthetic import scenario, write_synthetic
 

@@ -6,8 +6,8 @@ import weakref
 
 import pytest
 
+from netsim.experiments.report.conclusion import conclusion
 from netsim.experiments.report.curves import pools_of
-from netsim.experiments.report.page import conclusion
 from netsim.experiments.running import parse_setting
 from netsim.results import influence
 from netsim.results.remarks import remarks

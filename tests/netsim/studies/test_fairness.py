@@ -2,8 +2,9 @@
 
 import pytest
 
+from netsim.experiments.report.conclusion import unequal_waits
 from netsim.experiments.report.curves import pools_of
-from netsim.experiments.report.page import _what_differs, unequal_waits
+from netsim.experiments.report.page import _what_differs
 from netsim.results import influence
 from netsim.results.remarks import remarks
 from netsim.results.run_folder import WaitShares

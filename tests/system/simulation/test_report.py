@@ -20,11 +20,12 @@ import pytest
 from click.testing import CliRunner
 
 from netsim.experiments.report import page as page_module
+from netsim.experiments.report.conclusion import conclusion
 from netsim.experiments.report.curves import Pool
 from netsim.experiments.report.graph_layout import by_degree, by_forces, layout
 from netsim.experiments.report.graph_plots import graph_plots
 from netsim.experiments.report.measured import RunArrays
-from netsim.experiments.report.page import conclusion, run_folders, write_report
+from netsim.experiments.report.page import run_folders, write_report
 from netsim.experiments.report.paper import _results_tex
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import (
