@@ -149,6 +149,6 @@ def online_clause(stage: EventContext, peers: Sequence[int]) -> str:
     return "" if num_there == len(peers) else f", {num_there} of them online"
 
 
-def counted(peers: Sequence[int]) -> str:
+def counted(peers: Sequence[object]) -> str:
     """Return "1 peer" or "n peers"."""
     return f"{len(peers)} peer" + ("" if len(peers) == 1 else "s")

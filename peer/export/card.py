@@ -380,7 +380,7 @@ def _building(
     if isinstance(task, PublicSet) and isinstance(task.task, ClassTask) and (source := task.task.source("team")):
         has_file = any(file.is_code for file in task_files(spec))
         given = {"model": f"def model({'team' if has_file else ''}):\n    return {source}"}
-        (folder / f"{LAYERS}.py").write_text(bundle("peer.tasks.dataset_sets", given, given, ABOUT), "utf-8")
+        (folder / f"{LAYERS}.py").write_text(bundle("peer.tasks.networks", given, given, ABOUT), "utf-8")
         return [f"import {LAYERS}", *([begin] if has_file else [])], f"{LAYERS}.model({build if has_file else ''})"
     return [*_imports(names), begin], build + (".merge_and_unload()" if ready.is_merged else "")
 

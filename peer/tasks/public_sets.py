@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import importlib.util
-import itertools
 from abc import ABC, abstractmethod
 from functools import cache, cached_property, lru_cache
 from pathlib import Path
@@ -48,23 +47,6 @@ def with_wrong_labels(train: Data, share: float) -> Data:
     return Data(train.inputs, torch.from_numpy(labels_N % num_classes))
 
 
-def perceptron(widths: tuple[int, ...]) -> nn.Sequential:
-    """Return linear layers with a ReLU between each two. `widths` begins with the number of inputs.
-
-    More than two layers get the initial weights of [He et al. 2015, Delving Deep into Rectifiers].
-    """
-    from torch import nn
-
-    layers: list[nn.Module] = []
-    for inputs, outputs in itertools.pairwise(widths):
-        linear = nn.Linear(inputs, outputs)
-        if len(widths) > 3:
-            nn.init.kaiming_normal_(linear.weight, nonlinearity="relu")
-            nn.init.zeros_(linear.bias)
-        layers += [linear, nn.ReLU()]
-    return nn.Sequential(*layers[:-1])
-
-
 class ClassTask(ABC):
     """Base class of classification tasks: cross-entropy loss and accuracy."""
 
@@ -81,7 +63,7 @@ class ClassTask(ABC):
         """Return the training set and the test set. Labels are int64 [N]."""
 
     def source(self, team: str) -> str:  # noqa: ARG002  the interface
-        """Return an expression that builds the model with the names in `dataset_sets`, or "" if there is none.
+        """Return an expression that builds the model with the names in `networks`, or "" if there is none.
 
         `team` is the expression for the model in the task's Python file.
         """
@@ -134,6 +116,8 @@ class DigitsMlp(ClassTask):
         self._widths = (NUM_PIXELS, *hidden, NUM_CLASSES)
 
     def model(self) -> nn.Module:
+        from peer.tasks.networks import perceptron
+
         return started(perceptron(self._widths), self._config.start, self._config.start_sha256)
 
     def source(self, team: str) -> str:  # noqa: ARG002  the interface
@@ -204,6 +188,8 @@ class MnistMlp(ClassTask):
         self._wrong_labels = config.wrong_labels
 
     def model(self) -> nn.Module:
+        from peer.tasks.networks import perceptron
+
         model = perceptron((MNIST_PIXELS, self._config.hidden, NUM_CLASSES))
         return started(model, self._config.start, self._config.start_sha256)
 
@@ -314,7 +300,7 @@ class DatasetTask(ClassTask):
         self._wrong_labels = config.wrong_labels
 
     def model(self) -> nn.Module:
-        from peer.tasks.dataset_sets import built_model, with_input_layer
+        from peer.tasks.networks import built_model, with_input_layer
 
         sets, config = self._sets, self._config
         if config.file:

@@ -27,7 +27,7 @@ from netsim.scenario.scenario_file import ONE_PLACE, MeasureSettings, Scenario, 
 from netsim.virtual.cohorts.base import Cohort, StackedCohort, UserDataset
 from netsim.virtual.cohorts.measuring import affordable_measure
 from netsim.virtual.cohorts.sequential import Personal, SequentialCohort
-from netsim.virtual.cohorts.user_metrics import UserMetrics, functions_in
+from netsim.virtual.cohorts.user_metrics import Functions, UserMetrics, functions_in
 from netsim.virtual.population import Population
 from netsim.virtual.stacked.model import PairTask, StackedModel, can_measure
 from netsim.virtual.stacked.perceptron import can_stack, is_stacking_faster, stacked_model
@@ -223,7 +223,7 @@ class _CohortBuilder:
             test = Data(test.inputs[chosen], test.targets[chosen])
         cohort = self._of_tensors(task, train, test, shares, model, space)
         cohort.measure = measure
-        of_task = getattr(task, "further_metrics", dict)()
+        of_task: Functions = getattr(task, "further_metrics", dict)()
         if functions := {**of_task, **functions_in(measure.metrics, model)}:
             cohort.user_metrics = UserMetrics(functions, model, space, (test.inputs, test.targets))
         cohort.label_counts = counts

@@ -1,6 +1,6 @@
 """One report of several studies."""
 
-from netsim.experiments.report.conclusion import conclusion
+from netsim.experiments.report.conclusion import sentences
 from netsim.experiments.report.curves import named, pools_of
 from netsim.experiments.report.page import read_runs
 from netsim.experiments.report.paper import comparisons
@@ -31,4 +31,6 @@ def test_each_study_has_a_panel_and_its_own_tests(tmp_path):
         ("disaster", "old, disaster"),
     }
     assert {row.other for row in comparisons(named(pools, list("abcdef")))} == {"a", "d"}
-    assert conclusion(pools).count("highest with mine") == 2
+    headline, *of_each = sentences(pools)
+    assert headline == "Mean accuracy ends highest with mine in all 2 comparisons."
+    assert ["highest with mine" in one for one in of_each] == [True, True]

@@ -215,7 +215,7 @@ def test_one_line_with_the_path_of_the_key(folder, capsys, text, complaint):
         ('[data]\nhow = "shards"\nshards_per_peer = 20', r"data\.shards_per_peer: 100 peers with 20 pieces"),
         ('[data]\nhow = "groups"', r'data\.how = "groups": this task knows no groups'),
         (CLASS.format("share = 1.0\nholds_data = false"), r"peers\.classes: nobody holds data"),
-        ('task = { name = "scores" }', r"task: .*not labels"),
+        ('task = { name = "scores" }\ndata.how = "shards"', r"task: .*not labels"),
     ],
 )
 def test_what_only_the_data_tells_is_said_as_well(folder, capsys, monkeypatch, text, complaint):

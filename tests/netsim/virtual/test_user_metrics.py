@@ -8,7 +8,7 @@ from netsim.experiments.running import Runs
 from netsim.results.histories import changes_of
 from netsim.results.run_folder import read_run
 from netsim.scenario.reading import read_scenario, with_settings
-from netsim.virtual.cohorts.user_metrics import UserMetrics
+from netsim.virtual.cohorts.user_metrics import UserMetrics, functions_in
 from netsim.virtual.run import run_scenario
 from peer.errors import ConfigError
 
@@ -16,7 +16,8 @@ from peer.errors import ConfigError
 def measured(folder, code):
     (folder / "metrics.py").write_text(code)
     model = torch.nn.Linear(1, 2, bias=False)
-    metrics = UserMetrics(str(folder / "metrics.py"), model, ParamSpace.from_module(model), (torch.ones(1), None))
+    functions = functions_in(str(folder / "metrics.py"), model)
+    metrics = UserMetrics(functions, model, ParamSpace.from_module(model), (torch.ones(1), None))
     return metrics.of(torch.tensor([2.0, 3.0]), {})
 
 

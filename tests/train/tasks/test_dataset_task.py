@@ -181,7 +181,7 @@ def test_files_of_mnist_learn_with_a_convolution(tmp_path: Path, capsys: pytest.
 
 
 def test_the_network_for_cifar_10_has_the_size_that_studies_name() -> None:
-    from peer.tasks.dataset_sets import built_model
+    from peer.tasks.networks import built_model
 
     assert sum(part.numel() for part in built_model("gn-lenet", (3, 32, 32), 10, 0).parameters()) == 89_834
 
