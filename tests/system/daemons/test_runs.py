@@ -48,7 +48,8 @@ def events(daemon):
 def test_each_run_gets_its_version(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)
-    request = SwarmRequest(name="team", task="script", settings={"rounds.interval_s": 0}, start_members=2)
+    settings = {"rounds.interval_s": 0, "rounds.repeats": 0}  # a repeat would start the edited file at north too
+    request = SwarmRequest(name="team", task="script", settings=settings, start_members=2)
     file = plan_swarm(request).founded_by("the first daemon", request).swarm
     with LocalSwarm(tmp_path / "peers", file, 2, data=DataSettings(), names=("north", "south")) as swarm:
         north, south = swarm.daemons
