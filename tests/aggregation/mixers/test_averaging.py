@@ -369,7 +369,7 @@ def test_only_tensors_of_two_axes_are_kernels():
     assert [s.name for s in space(101).kernels] == ["body.weight", "adapter.lora_a", "adapter.lora_b", "head.weight"]
 
 
-@pytest.mark.parametrize("params", [{"own_share": 1.0}, {"strength": 0.0}, {"strength": 1.01}, {"headroom": 0.5}])
+@pytest.mark.parametrize("params", [{"own_share": 1.0}, {"strength": -0.1}, {"strength": 1.01}, {"headroom": 0.5}])
 def test_parameters_out_of_range_are_refused(params):
     with pytest.raises(BadParameterError):
         registry.build("variance-corrected", params)
