@@ -118,6 +118,8 @@ class DigitsMlp(ClassTask):
     def model(self) -> nn.Module:
         from peer.tasks.networks import perceptron
 
+        if len(self._widths) == 3:
+            perceptron((NUM_PIXELS, NUM_CLASSES))  # all releases draw these numbers first, so their weights agree
         return started(perceptron(self._widths), self._config.start, self._config.start_sha256)
 
     def source(self, team: str) -> str:  # noqa: ARG002  the interface

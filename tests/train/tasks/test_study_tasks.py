@@ -17,6 +17,12 @@ def test_a_share_of_the_training_labels_is_wrong_and_all_devices_agree_on_it():
     assert torch.equal(one.test_data().targets, clean.test_data().targets)
 
 
+def test_the_digits_model_has_the_first_weights_of_earlier_releases():
+    torch.manual_seed(1)
+    weights = tasks.build("digits-mlp", {}).model().state_dict().values()
+    assert sum(float(tensor.sum()) for tensor in weights) == pytest.approx(-5.955898, abs=1e-4)
+
+
 def test_a_deep_perceptron_keeps_the_size_of_its_signal():
     torch.manual_seed(0)
     task = tasks.build("digits-mlp", {"depth": 8, "hidden": 128})
