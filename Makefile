@@ -136,7 +136,7 @@ $(VENV)/.slow: $(VENV)/.installed
 	@touch $@
 
 slow: setup-all $(VENV)/.slow ## All slow tests (hours; a part: SHARE=3/20); writes the figures of the papers' experiments to runs/claims.md
-	$(PYTEST) -m slow $(if $(SHARE),--share $(SHARE)) --workers 0 --figures runs/claims.md
+	$(PYTEST) -m slow $(if $(SHARE),--share $(SHARE)) --workers 0 --figures runs/claims.md tests
 
 methods: dev     ## Every method, simulated and with real daemons (three hours; root); writes runs/recipes.md and runs/methods.md
 	$(BIN)/python -m netsim.emulation.methods --recipes --write runs/recipes.md
