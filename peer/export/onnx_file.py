@@ -21,8 +21,9 @@ from torch import Tensor, nn
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.evaluation.exports import EXPORT_MARK
+from peer.train.batches import LABELS
 from peer.train.data.splits import is_indexable, unwrapped
-from peer.train.local_task import LABELS, LocalTask
+from peer.train.local_task import LocalTask
 
 INPUT, OUTPUT = "input", "output"  # a model that takes a dictionary keeps the names of its inputs
 SIZES = (2, 5, 1)  # the samples in the batch that torch follows, then in the batches that check the result

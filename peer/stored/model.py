@@ -42,6 +42,7 @@ from peer.store.snapshots import StoredSnapshot, checkpoint_space, committed, ve
 from peer.store.tensor_file import snapshot_layout
 from peer.stored.script_model import ScriptWeights
 from peer.tasks.table.task import TableTask
+from peer.train.batches import SQUASHED, Answers, Score
 from peer.train.conventions.recognition import layout_of, recognise
 from peer.train.data.loaders import Collate, batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device
 from peer.train.data.splits import is_indexable, split_data, unwrapped
@@ -49,7 +50,7 @@ from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samp
 from peer.train.evaluation.micro_batches import in_micro_batches
 from peer.train.failures import Attempt
 from peer.train.hardware.devices import choose_device, device_for
-from peer.train.local_task import SQUASHED, Answers, LocalConfig, LocalTask, Score, note
+from peer.train.local_task import LocalConfig, LocalTask, note
 from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
 from peer.train.models.modes import in_evaluation

@@ -17,8 +17,9 @@ from torch import Tensor, nn
 from peer.errors import ConfigError, TrainerError
 from peer.evaluation.tables import Cells, by_column, share_column
 from peer.stored.model import StoredModel, in_order, recognise_outputs
+from peer.train.batches import Answers
 from peer.train.failures import describe_error
-from peer.train.local_task import Answers, LocalTask
+from peer.train.local_task import LocalTask
 
 DIGITS = 7  # of float32
 OWN = "define predict(model, batch) in the task's file, or use `murmuration export`"

@@ -22,7 +22,8 @@ from aggregation.param_space import ParamSpace
 from peer.evaluation.audits import RecordCount
 from peer.tasks.table.model import Blend
 from peer.tasks.table.network import NetworkBlend
-from peer.train.local_task import LocalTask, size_of
+from peer.train.batches import size_of
+from peer.train.local_task import LocalTask
 from peer.train.models.modes import in_evaluation
 
 MAX_GAP = 0.01  # 1 − correlation

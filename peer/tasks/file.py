@@ -12,19 +12,9 @@ import msgspec
 
 from peer.errors import TrainerError
 from peer.evaluation.metrics import Sums, name_of
+from peer.train.batches import Outputs, Score, output_of, targets_of
 from peer.train.failures import Attempt, describe_error
-from peer.train.local_task import (
-    FileHash,
-    Labels,
-    LocalConfig,
-    LocalTask,
-    Outputs,
-    Score,
-    TaskTraits,
-    as_in_training,
-    output_of,
-    targets_of,
-)
+from peer.train.local_task import FileHash, Labels, LocalConfig, LocalTask, TaskTraits, as_in_training
 from peer.train.team.modules import Modules
 from peer.train.team.running import UserFile, task_module
 from topology.parameters import Parameters

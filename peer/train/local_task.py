@@ -6,11 +6,7 @@ among them, use `peer.train.task.Task` instead.
 
 Import torch inside methods, because the daemon imports tasks and must not load torch.
 
-`collate` turns samples into a batch. The defaults support two kinds of batch:
-
-    pair       (inputs, targets)                    the model takes the inputs
-    mapping    {"input_ids": ..., "labels": ...}    the model takes all entries and returns `.loss` and `.logits`,
-                                                    like a model of the transformers library
+`collate` turns samples into a batch. `peer.train.batches` has the kinds of batch that the defaults support.
 
 Shapes: N samples in a batch, C classes, D exchanged parameters.
 """
@@ -32,6 +28,23 @@ from peer.config.column_map import SAME, ColumnMap, SwarmColumn
 from peer.errors import TrainerError
 from peer.evaluation.metrics import ACCURACY, Sums
 from peer.quoting import without_controls
+from peer.train.batches import (
+    IGNORED,
+    Answers,
+    Outputs,
+    Score,
+    accuracy_of,
+    are_labels,
+    as_logits,
+    default_loss,
+    has_labels,
+    output_of,
+    parts_of,
+    r2_of,
+    size_of,
+    targets_of,
+    without_column,
+)
 from peer.train.client.notices import Topic
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
@@ -45,20 +58,9 @@ if TYPE_CHECKING:
     from peer.status.device import GainStatus
 
 
-LABELS = "labels"  # key of the targets in a mapping batch
-FEATURES = "features"  # key of the cached outputs of a model's frozen layers
-
-Outputs = Literal["", "logits", "probabilities", "log-probabilities", "margins", "amounts"]
-"""The meaning of a model's outputs, or "" if it is unknown. Margins are the logits of the labels -1 and 1."""
-
-SQUASHED = ("probabilities", "log-probabilities")
-
 Labels = Literal["", "from 0", "from 1", "other"]
 """How labels number the model's outputs. "": from 0, and a negative label marks a sample without one. With "from 0" and
 "from 1", any label without an output marks such a sample. "other": only the task's loss understands the labels."""
-
-IGNORED = -100  # the label that torch's losses ignore
-TINY = 1e-12  # the least probability whose logarithm is taken
 
 
 class Ask(Protocol):
@@ -98,21 +100,6 @@ class LocalConfig(Parameters, frozen=True, kw_only=True):
     public_sha256: FileHash = ""
     start: StartFile = ""
     start_sha256: FileHash = ""
-
-
-class Answers(NamedTuple):
-    """A model's outputs for a batch, and the batch's targets."""
-
-    scores: Tensor  # [N, C] for classes; otherwise the model's raw output
-    labels: Tensor | None  # [N] for classes; None if the batch has no targets
-
-
-class Score(NamedTuple):
-    """The mean `value` of a metric over `weight` samples or tokens. If `is_loss`, smaller is better."""
-
-    value: float
-    weight: float
-    is_loss: bool = False
 
 
 class RunningMetric(Protocol):
@@ -388,7 +375,7 @@ class LocalTask(ABC):
                 "data() gives no pairs of tensors (inputs, targets): write a function loss(model, batch)"
             )
         output = model(batch[0])
-        if _are_labels(targets):
+        if are_labels(targets):
             output = as_logits(output, "logits" if self.trains_on_logits and model.training else self.outputs)
         return default_loss(output, targets)
 
@@ -430,10 +417,10 @@ class LocalTask(ABC):
         """Return the model's outputs for a batch. Class scores are logits."""
         output, targets = output_of(model, batch), targets_of(batch)
         if self.outputs == "amounts":
-            return Answers(output, targets.float() if targets is not None and _are_labels(targets) else targets)
+            return Answers(output, targets.float() if targets is not None and are_labels(targets) else targets)
         if isinstance(batch, Mapping) and (self.is_conventional or output.ndim > 2):
             return Answers(output, targets)
-        has_classes = bool(self.classes) or output.shape[1:].numel() > 1 if targets is None else _are_labels(targets)
+        has_classes = bool(self.classes) or output.shape[1:].numel() > 1 if targets is None else are_labels(targets)
         if not has_classes:
             return Answers(output, targets)
         logits = as_logits(output, self.outputs)
@@ -468,7 +455,7 @@ class LocalTask(ABC):
             raise TrainerError(
                 "data() gives no pairs of tensors (inputs, targets): write a function metric(model, batch)"
             )
-        return _without_column(output_of(model, batch)).cpu(), _without_column(targets).cpu()
+        return without_column(output_of(model, batch)).cpu(), without_column(targets).cpu()
 
     def metric(self, model: nn.Module, batch: Any) -> Score | Sums:
         """Score the model on a batch: by accuracy for one label a sample, by R² for one amount, else by the loss.
@@ -485,115 +472,13 @@ class LocalTask(ABC):
 
     def _has_amounts(self, batch: Any, targets: Tensor) -> bool:
         """Return whether each sample has one amount, whose loss is the squared error."""
-        is_one_amount = targets.is_floating_point() and _without_column(targets).ndim == 1
+        is_one_amount = targets.is_floating_point() and without_column(targets).ndim == 1
         return is_one_amount and not isinstance(batch, Mapping) and not self.has_own("loss")
 
 
 def note(line: str) -> None:
     """Write a line about the data to the daemon's log, or to the terminal of a command."""
     sys.stderr.write(f"{without_controls(line)}\n")
-
-
-def default_loss(output: Tensor, targets: Tensor) -> Tensor:
-    """Return cross-entropy for integer targets, else squared error. A single output is the logit of class 1."""
-    from torch.nn import functional
-
-    if _are_labels(targets):
-        return functional.cross_entropy(_two_classes(output), targets.long())
-    output, targets = _without_column(output), _without_column(targets)
-    if output.shape != targets.shape:  # torch would broadcast them
-        raise TrainerError(f"the model returns {tuple(output.shape)} for targets {tuple(targets.shape)}")
-    return functional.mse_loss(output, targets.to(output.dtype))
-
-
-def as_logits(output: Tensor, outputs: Outputs) -> Tensor:
-    """Return the logits [N, C, ...] of class scores. A single output is that of class 1, and gives two logits."""
-    import torch
-
-    if outputs not in SQUASHED:
-        return _two_classes(output)
-    output = output.float().unsqueeze(-1) if output.ndim == 1 else output.float()
-    if output.shape[1] > 1 and outputs == "log-probabilities":
-        return output
-    chances = output if outputs == "probabilities" else output.exp()
-    if chances.shape[1] == 1:
-        chances = torch.cat([1 - chances, chances], dim=1)
-    return chances.clamp_min(TINY).log()
-
-
-def targets_of(batch: Any) -> Tensor | None:
-    """Return the targets of a batch, or None. Labels in a pair have the shape [N]."""
-    from torch import Tensor
-
-    is_pair = isinstance(batch, tuple | list) and len(batch) == 2
-    targets = batch.get(LABELS) if isinstance(batch, Mapping) else batch[1] if is_pair else None
-    if not isinstance(targets, Tensor):
-        return None
-    return _without_column(targets) if is_pair and _are_labels(targets) else targets
-
-
-def has_labels(batch: Any) -> bool:
-    """Return whether a batch has one label for each sample."""
-    targets = targets_of(batch)
-    return targets is not None and targets.ndim == 1 and _are_labels(targets)
-
-
-def accuracy_of(answers: Answers) -> Sums:
-    """Count the correct labels and all labels. Negative labels are ignored."""
-    assert answers.labels is not None
-    known = answers.labels >= 0
-    hits = (answers.scores.argmax(-1) == answers.labels) & known
-    return Sums("mean", (float(hits.sum()), float(known.sum())))
-
-
-def r2_of(squared_error: float, amounts: Tensor) -> Sums:
-    """Return the sums of R², given the mean squared error on `amounts`."""
-    amounts, count = amounts.cpu().double(), float(len(amounts))
-    return Sums("r2", (squared_error * count, float(amounts.sum()), float(amounts.square().sum()), count))
-
-
-def sums_of(found: Score | Sums) -> Sums:
-    """Convert the result of a metric to `Sums`."""
-    if isinstance(found, Sums):
-        return found
-    return Sums("loss" if found.is_loss else "parts", (found.value * found.weight, found.weight))
-
-
-def size_of(batch: Any) -> int:
-    """Return the number of samples in a batch."""
-    if isinstance(batch, Mapping):
-        parts = [part for part in batch.values() if _has_length(part)]
-        batch = parts[0] if parts else None
-    elif isinstance(batch, tuple | list) and batch and _has_length(batch[0]):
-        batch = batch[0]
-    if isinstance(batch, Mapping):
-        return size_of(batch)
-    return len(batch) if _has_length(batch) else 1
-
-
-def parts_of(batch: Any) -> list[Tensor]:
-    """Return the tensors in a nested batch, in order."""
-    from torch import Tensor
-
-    if isinstance(batch, Mapping | tuple | list):
-        return [one for part in (batch.values() if isinstance(batch, Mapping) else batch) for one in parts_of(part)]
-    return [batch] if isinstance(batch, Tensor) else []
-
-
-def _has_length(value: Any) -> bool:
-    is_scalar = hasattr(type(value), "ndim") and not value.ndim
-    return hasattr(value, "__len__") and not isinstance(value, str) and not is_scalar
-
-
-def output_of(model: nn.Module, batch: Any) -> Tensor:
-    """Call the model on the inputs of a batch, in the default way."""
-    if isinstance(batch, Mapping):
-        output = model(**{key: value for key, value in batch.items() if key != LABELS})
-        output = getattr(output, "logits", output)
-    else:
-        output = model(batch[0] if isinstance(batch, tuple | list) else batch)
-    found: Tensor = output
-    return found
 
 
 @contextmanager
@@ -615,24 +500,6 @@ def _as_tensor(value: Any) -> Any:
 
     is_numbers = isinstance(value, list) and value and isinstance(value[0], int | float | list)
     return torch.tensor(value) if is_numbers else value
-
-
-def _are_labels(targets: Tensor) -> bool:
-    return not targets.is_floating_point() and not targets.is_complex()
-
-
-def _without_column(values: Tensor) -> Tensor:
-    """Return [N, 1] as [N]."""
-    return values.squeeze(-1) if values.ndim > 1 and values.shape[-1] == 1 else values
-
-
-def _two_classes(output: Tensor) -> Tensor:
-    """Expand the single logit of a binary classifier to two scores. Other outputs are unchanged."""
-    import torch
-
-    if output.ndim == 1:
-        output = output.unsqueeze(-1)
-    return torch.cat([torch.zeros_like(output), output], dim=1) if output.shape[1] == 1 else output
 
 
 # Files of a task ----------------------------------------------------------------------------------------------------

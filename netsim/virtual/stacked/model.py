@@ -25,8 +25,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from aggregation.param_space import ParamSpace
 from peer.evaluation.metrics import Sums
+from peer.train.batches import sums_of
 from peer.train.evaluation.measuring import MAX_SAMPLES, sees_whole_set
-from peer.train.local_task import LocalTask, sums_of
+from peer.train.local_task import LocalTask
 from peer.train.task import Data, Task
 
 MAX_VIEWS = 256

@@ -25,8 +25,8 @@ from peer.errors import TrainerError
 from peer.readers.hub import prefer_cache
 from peer.system.memory import memory_bytes
 from peer.tasks.pretrained import frozen_base
+from peer.train.batches import FEATURES, LABELS
 from peer.train.data.sketches import Sketches
-from peer.train.local_task import FEATURES, LABELS
 from peer.train.team.task_files import why_model_is_missing
 
 CAUSAL = "AutoModelForCausalLM"

@@ -16,9 +16,9 @@ from torch.utils.data import Dataset, IterableDataset
 
 from peer.readers.media import ImageFile, documents
 from peer.system.memory import memory_bytes
+from peer.train.batches import LABELS
 from peer.train.data import sketches
 from peer.train.data.fingerprints import hashes_of
-from peer.train.local_task import LABELS
 
 if TYPE_CHECKING:
     from peer.tasks.table.rows import TextChunk

@@ -12,17 +12,8 @@ import msgspec
 from peer.config.column_map import SwarmColumn
 from peer.errors import ConfigError
 from peer.tasks.prompts import ask_column, ask_texts
-from peer.train.local_task import (
-    FEATURES,
-    LABELS,
-    Answers,
-    Ask,
-    LocalConfig,
-    LocalTask,
-    TaskTraits,
-    default_loss,
-    note,
-)
+from peer.train.batches import FEATURES, LABELS, Answers, default_loss
+from peer.train.local_task import Ask, LocalConfig, LocalTask, TaskTraits, note
 from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:

@@ -11,6 +11,7 @@ from peer.config.column_map import SwarmColumn
 from peer.evaluation.metrics import Sums
 from peer.readers.fit import POPULATION, Misfit, usual_by_scale
 from peer.tasks.table.config import TableTaskConfig
+from peer.train.batches import Score, default_loss
 from peer.train.client.notices import RECODE, Topic, not_measured, other_unit
 from peer.train.local_task import (
     Ask,
@@ -18,11 +19,9 @@ from peer.train.local_task import (
     LocalStatistics,
     LocalTask,
     PersonBatches,
-    Score,
     SoloTraining,
     TaskTraits,
     TrainingBatches,
-    default_loss,
     note,
 )
 from topology.registry import ComponentSpec

@@ -10,10 +10,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from peer.train.batches import has_labels, sums_of
 from peer.train.conventions.recognition import TRIED, some_of, tried_batch, undisturbed
 from peer.train.data.loaders import Collate
 from peer.train.failures import Attempt
-from peer.train.local_task import LocalTask, has_labels, sums_of
+from peer.train.local_task import LocalTask
 
 WORSE_BY = 10.0  # large random weights multiply an error by more than this
 NUM_DRAWS = 4

@@ -14,9 +14,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook
 
+from peer.train.batches import targets_of
 from peer.train.conventions.graph import Node, inputs_of, name_of, saved_by, signs_in
 from peer.train.failures import Attempt
-from peer.train.local_task import Labels, LocalTask, targets_of
+from peer.train.local_task import Labels, LocalTask
 
 CLASSIFYING = ("NllLoss", "MultiMarginLoss", "BinaryCrossEntropy", "BinaryCrossEntropyWithLogits")
 """Operations that compare scores with classes."""

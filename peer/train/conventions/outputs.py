@@ -15,10 +15,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from peer.train.batches import Outputs, output_of, targets_of
 from peer.train.conventions.graph import LOGARITHMS, SLACK, bounds_of
 from peer.train.conventions.losses import CLASSIFYING, RANKING, SCORING, LossGraph
 from peer.train.failures import Attempt
-from peer.train.local_task import Labels, LocalTask, Outputs, output_of, targets_of
+from peer.train.local_task import Labels, LocalTask
 
 _REMEDY = 'If that is wrong, write outputs = "{}" in the task\'s file, or define predict(model, batch).'
 

@@ -13,19 +13,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from peer.train.batches import SQUASHED, parts_of, size_of, targets_of
 from peer.train.conventions.outputs import Doubt, Finding, outputs_of, scores_of, tried_output
 from peer.train.data.loaders import Collate, even_picks, is_float64, to_device
 from peer.train.data.splits import is_indexable
 from peer.train.failures import Attempt, describe_error
-from peer.train.local_task import (
-    SQUASHED,
-    BatchLayout,
-    LocalTask,
-    as_in_training,
-    parts_of,
-    size_of,
-    targets_of,
-)
+from peer.train.local_task import BatchLayout, LocalTask, as_in_training
 from peer.train.models.modes import evaluating
 from peer.train.out_of_memory import is_out_of_memory
 

@@ -23,6 +23,7 @@ from torch.utils.data.sampler import BatchSampler, RandomSampler, SequentialSamp
 from peer.config.editions import Edition
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
+from peer.train.batches import targets_of
 from peer.train.data.equal_rows import MIN_DIFFERENT
 from peer.train.data.fingerprints import (
     hashes_of,
@@ -32,7 +33,7 @@ from peer.train.data.fingerprints import (
 from peer.train.data.partition import split
 from peer.train.data.sample_lists import read_sample_indices
 from peer.train.data.saved_split import PresentSamples, SavedSplit
-from peer.train.local_task import LocalTask, targets_of
+from peer.train.local_task import LocalTask
 
 HASHED_AT_ONCE = 4096
 WANTED = "a Dataset, an IterableDataset, a list of samples or a DataLoader"

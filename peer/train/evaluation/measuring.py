@@ -19,10 +19,11 @@ from peer.errors import TrainerError
 from peer.evaluation.histograms import ranking_metrics
 from peer.evaluation.metrics import ACCURACY, ClassRow, EvaluationResult, Sums, total
 from peer.system.memory import memory_bytes
+from peer.train.batches import Answers, accuracy_of, has_labels, sums_of
 from peer.train.data.loaders import BatchIndices, bytes_of, even_picks
 from peer.train.evaluation.scores import Scores
 from peer.train.failures import describe_error
-from peer.train.local_task import Answers, LocalTask, accuracy_of, has_labels, sums_of
+from peer.train.local_task import LocalTask
 from peer.train.out_of_memory import is_out_of_memory
 
 DEFAULT_METRICS = {"loss": "exp(-loss)", "r2": "R²"}  # their names, by the kind of sums

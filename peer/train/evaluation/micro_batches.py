@@ -12,8 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import TrainerError
+from peer.train.batches import LABELS, parts_of, size_of, targets_of
 from peer.train.failures import Attempt
-from peer.train.local_task import LABELS, LocalTask, parts_of, size_of, targets_of
+from peer.train.local_task import LocalTask
 
 IGNORED = -100  # the target that the losses of torch and transformers ignore
 MAX_TRIED = 4  # samples that show whether a model keeps them apart

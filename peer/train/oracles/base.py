@@ -24,12 +24,13 @@ from peer.config.disclosure import MIN_SUMMED
 from peer.errors import TrainerError
 from peer.evaluation.metrics import ACCURACY, COMMON, EvaluationResult, Sums
 from peer.status.device import PrivacyStatus
+from peer.train.batches import Answers
 from peer.train.client.settings import TrainConfig
 from peer.train.data.loaders import to_device
 from peer.train.data.splits import is_indexable, labels_of, unwrapped
 from peer.train.evaluation.measuring import MAX_SAMPLES
 from peer.train.evaluation.micro_batches import micro_batching
-from peer.train.local_task import Answers, LocalTask
+from peer.train.local_task import LocalTask
 from peer.train.oracles.batch_norm import allow_single_samples
 from peer.train.task import Data, Task
 

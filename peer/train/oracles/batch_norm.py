@@ -20,8 +20,8 @@ from torch.utils.data import Subset
 
 from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
+from peer.train.batches import size_of
 from peer.train.data.splits import is_indexable
-from peer.train.local_task import size_of
 from peer.train.models.statistics import TrainsWithAverages
 
 Choice = Literal["auto", "shared", "local"]

@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from peer.status.device import GainStatus
-from peer.train.local_task import Answers, LocalTask, SoloModel
+from peer.train.batches import Answers
+from peer.train.local_task import LocalTask, SoloModel
 from peer.train.oracles.local import LocalOracle
 
 MAX_TESTED = 10_000  # rows

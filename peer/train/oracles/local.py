@@ -27,6 +27,7 @@ from peer.config.disclosure import MIN_SUMMED
 from peer.core.sources import Source
 from peer.errors import TrainerError
 from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
+from peer.train.batches import Answers, size_of, targets_of
 from peer.train.client.notices import NoticeHook, Topic, other_unit
 from peer.train.client.settings import TrainConfig
 from peer.train.conventions.checks import broken_conventions
@@ -50,7 +51,7 @@ from peer.train.evaluation.micro_batches import in_micro_batches, micro_batches,
 from peer.train.failures import describe_error
 from peer.train.hardware import channels_last
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
-from peer.train.local_task import Answers, LocalStatistics, LocalTask, PersonBatches, size_of, targets_of
+from peer.train.local_task import LocalStatistics, LocalTask, PersonBatches
 from peer.train.models.frozen_statistics import FREE_ROUNDS, excess_of, next_usual_norm
 from peer.train.oracles import batch_norm
 from peer.train.oracles.base import (

@@ -22,7 +22,7 @@ from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
 from peer.release import VERSION
 from peer.status.device import GainStatus
 from peer.status.site_figures import MAX_GROUPS, MIN_ROWS, AnswerGroup, SetFigures, SiteFigures, loss_of
-from peer.train.local_task import Answers
+from peer.train.batches import Answers
 from peer.train.oracles.base import GradientOracle
 
 NUM_PARTS = 10  # of a set, whose spread gives the standard error

@@ -34,8 +34,8 @@ from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, favours_
 from peer.status.versions import VersionRow, VersionStatus
 from peer.store.content import ContentStore
 from peer.store.record import write_record
+from peer.train.batches import Answers
 from peer.train.client.version_requests import EvaluateModel, WriteModel
-from peer.train.local_task import Answers
 from peer.train.oracles.site_evaluation import answer_groups
 from peer.train.trainer.rounds import Trainer
 from peer.versions.ledger import LEDGER_FILE, Partner, Partners, SavedVersions, read_ledger

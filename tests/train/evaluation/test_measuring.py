@@ -14,10 +14,10 @@ from torch import nn
 from peer.errors import TrainerError
 from peer.evaluation.metrics import EvaluationResult, Sums, name_of, total
 from peer.tasks.table.task import TableTask
+from peer.train.batches import sums_of
 from peer.train.evaluation import measuring
 from peer.train.evaluation.measuring import auc_of
 from peer.train.evaluation.micro_batches import micro_batches, micro_batching, terms_of
-from peer.train.local_task import sums_of
 from peer.train.trainer.rounds import Trainer
 from tests.train.team import opened, team
 
