@@ -46,6 +46,7 @@ TORCH_ALLOWED = (
     "peer.train.doctor",
     "peer.train.evaluation",
     "peer.train.hardware",
+    "peer.train.batches",
     "peer.train.local_task",
     "peer.train.models",
     "peer.train.private",
