@@ -51,7 +51,9 @@ class ClassTask(ABC):
     """Base class of classification tasks: cross-entropy loss and accuracy."""
 
     metric_name = "accuracy"
-    _wrong_labels = 0.0
+
+    def __init__(self, wrong_labels: float) -> None:
+        self._wrong_labels = wrong_labels
 
     @cached_property
     def _data(self) -> tuple[Data, Data]:
@@ -110,8 +112,8 @@ class DigitsMlp(ClassTask):
         wrong_labels: WrongLabels = 0.0
 
     def __init__(self, config: Config) -> None:
+        super().__init__(config.wrong_labels)
         self._config = config
-        self._wrong_labels = config.wrong_labels
         hidden = [config.hidden] * config.depth if config.hidden else []
         self._widths = (NUM_PIXELS, *hidden, NUM_CLASSES)
 
@@ -186,8 +188,8 @@ class MnistMlp(ClassTask):
         wrong_labels: WrongLabels = 0.0
 
     def __init__(self, config: Config) -> None:
+        super().__init__(config.wrong_labels)
         self._config = config
-        self._wrong_labels = config.wrong_labels
 
     def model(self) -> nn.Module:
         from peer.tasks.networks import perceptron
@@ -298,8 +300,8 @@ class DatasetTask(ClassTask):
                 raise ValueError("person: is missing; `persons` counts those in it")
 
     def __init__(self, config: Config) -> None:
+        super().__init__(config.wrong_labels)
         self._config = config
-        self._wrong_labels = config.wrong_labels
 
     def model(self) -> nn.Module:
         from peer.tasks.networks import built_model, with_input_layer
