@@ -8,7 +8,6 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import starmap
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -148,8 +147,12 @@ class TableRows:
         yield from self._category_notes()
 
     def _category_notes(self) -> Iterator[str]:
-        """Name unknown categories. One line sums up the columns that have all listed ones, if there are several."""
+        """Name unknown categories in one line.
+
+        A column that also lacks a listed category may spell it differently. It comes first, also on a terminal.
+        """
         named = {misfit.column.name for misfit in self.misfits if misfit.kind in ("categories", "codes")}
+        doubtful: dict[str, Counter[str]] = {}
         rare: dict[str, Counter[str]] = {}
         for own, *fits in zip(self._columns, *self._fits.values(), strict=False):
             others: Counter[str] = Counter()
@@ -160,18 +163,18 @@ class TableRows:
             if not others or own.name in named:
                 continue
             if unseen:
-                yield self._unlisted(own.meaning.name, others)
+                doubtful[own.meaning.name] = others
             elif not sys.stderr.isatty():
                 rare[own.meaning.name] = others
-        if len(rare) > 1:
-            cells = f"{sum(others.total() for others in rare.values()):,} cells in {len(rare)} columns"
-            yield f"{self._path}: {cells} have {UNLISTED}: in {listed(list(map(repr, rare)))}"
-        else:
-            yield from starmap(self._unlisted, rare.items())
-
-    def _unlisted(self, name: str, others: Counter[str]) -> str:
-        shown = ", ".join(text[:MAX_EXCERPT] for text, _ in others.most_common(MAX_SHOWN) if text)
-        return f"{self._path}: column {name!r}: {others.total()} rows have {UNLISTED}: {shown}"
+        found = doubtful | rare
+        if len(found) > 1:
+            cells = f"{sum(others.total() for others in found.values()):,} cells in {len(found)} columns"
+            examples = [f"{name!r} ({_most_common(others, 1)})" for name, others in found.items()]
+            yield f"{self._path}: {cells} have {UNLISTED}: in {listed(examples)}"
+        elif found:
+            name, others = found.popitem()
+            shown = _most_common(others, MAX_SHOWN)
+            yield f"{self._path}: column {name!r}: {others.total()} rows have {UNLISTED}: {shown}"
 
     def _targets(self, column: Array, cells: Cells) -> tuple[NDArray[Any], NDArray[np.bool_]]:
         """Return the targets, and a mask of the rows that have one."""
@@ -214,3 +217,7 @@ class TextChunk(NamedTuple):
     @property
     def nbytes(self) -> int:
         return int(self.texts.nbytes) + (0 if self.labels is None else self.labels.nbytes)
+
+
+def _most_common(texts: Counter[str], count: int) -> str:
+    return ", ".join(text[:MAX_EXCERPT] for text, _ in texts.most_common(count) if text)

@@ -73,7 +73,10 @@ def test_one_line_sums_up_the_rare_categories_of_several_columns(
     people = TableTask(TableTask.Config(target="ill", classes=("no", "yes"), categories=listed))
     people.data(in_file(tmp_path, "a,b,c,ill\n" + "u,u,u,no\nv,v,v,yes\n" * 20 + "x,y,u,no\nz,u,u,no\n"))
     (line,) = capsys.readouterr().err.splitlines()
-    assert mentions(line, "3 cells in 2 columns … unlisted … 'a', 'b'")
+    assert mentions(line, "3 cells in 2 columns … unlisted … 'a' (x), 'b' (y)")
+    people.data(in_file(tmp_path, "a,b,c,ill\n" + "u,u,u,no\nv,u,u,yes\n" * 20 + "x,y,z,no\n"))
+    (line,) = capsys.readouterr().err.splitlines()
+    assert mentions(line, "3 cells in 3 columns … 'b' (y), 'c' (z), 'a' (x)"), "b and c lack a listed category"
 
 
 def test_rows_are_numbers_dates_and_categories_with_a_class(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
