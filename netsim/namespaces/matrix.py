@@ -88,6 +88,7 @@ def _counted(pair: Pair, result: PairResult) -> PairResult:
     """Count bytes by path while models are exchanged."""
     is_direct = pair.paths() <= DIRECT
     network = pair.network
+    pair.exchange(1)  # transfers that began on the relay end there
     network.forget_flows()
     pair.exchange(COUNTED_MODELS)
     by_transport = {protocol: network.bytes_between("a", "b", protocol) for protocol in ("tcp", "udp")}
