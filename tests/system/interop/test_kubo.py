@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 HEART = Path(__file__).parents[3] / "examples" / "heart"
 HOSPITALS = ("cleveland", "budapest", "zurich", "long-beach")
 LARGE_MODEL = ("--param", "hidden=1024")  # 300 kB, more than a circuit carries
+WITHOUT_REST = ("--set", "rounds.total=9999", "--set", "rounds.interval_s=2")  # after a version, no models would be sent
 PUNCH_BYTES = 16_000  # per circuit: handshakes, identify and the messages of a punch
 
 
@@ -100,7 +101,7 @@ def test_six_homes_train_with_one_ticket_and_one_of_them_moves() -> None:
         return all(one and one.num_members == 6 for one in statuses) and all(all(homes.paths(one)) for one in hosts)
 
     with homes_with(dict(zip(hosts, nats, strict=True))) as homes:
-        homes.found(first, *data[first], "--test", str(HEART / "test.csv"))
+        homes.found(first, *data[first], "--test", str(HEART / "test.csv"), *WITHOUT_REST)
         ticket = homes.ticket(first, "--uses", "5")
         for host in hosts[1:]:
             homes.join(host, ticket, *data[host])
