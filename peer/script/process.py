@@ -19,7 +19,7 @@ from peer.script.observer.batches import SampleCounter
 from peer.script.observer.freezing import Norms, ScriptFreezer
 from peer.script.observer.optimizers import ScriptOptimizers
 from peer.script.position.place import Guidance
-from peer.script.script import Evaluate
+from peer.script.script import Evaluate, score_of
 from peer.script.sharpness import Ball, SecondGradient
 from peer.script.state import LoopState
 from peer.train.hardware.defaults import script_defaults
@@ -127,7 +127,7 @@ class ScriptProcess:
 
         def evaluator(model: nn.Module) -> float:
             with script_defaults(), evaluating(model):
-                return float(evaluate(model))
+                return score_of(model, evaluate)
 
         return evaluator
 

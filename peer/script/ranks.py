@@ -33,7 +33,7 @@ from peer.script.process import (
     swapped,
     unwrap_model,
 )
-from peer.script.script import Evaluate
+from peer.script.script import Evaluate, score_of
 from peer.script.sharpness import Ball, SecondGradient
 from peer.script.state import LoopState
 from peer.train.hardware.defaults import script_defaults
@@ -415,7 +415,7 @@ class _Group:
     @torch.no_grad()
     def evaluate_on_ranks(self, evaluate: Evaluate) -> float:
         with script_defaults(), evaluating(self.model):
-            return float(evaluate(self.model))
+            return score_of(self.model, evaluate)
 
 
 def _is_sharded(tensor: Tensor) -> bool:

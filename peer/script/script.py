@@ -7,10 +7,21 @@ from typing import NamedTuple
 
 from torch import nn
 
+from peer.errors import TrainerError
 from peer.script.files import PeftAdapter
 
 Evaluate = Callable[[nn.Module], float]
 """Scores a model. It runs in evaluation mode, without gradients."""
+
+
+def score_of(model: nn.Module, evaluate: Evaluate) -> float:
+    """Call `evaluate`. Raises `TrainerError` unless it returns one number."""
+    score = evaluate(model)
+    try:
+        return float(score)
+    except (TypeError, ValueError) as error:
+        found = "nothing" if score is None else f"a {type(score).__name__}"
+        raise TrainerError(f"`evaluate` has returned {found}; return one number, such as the accuracy") from error
 
 
 class Script(NamedTuple):

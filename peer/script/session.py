@@ -23,7 +23,7 @@ from peer.script.observer.source import loop_start, reading_place
 from peer.script.position.loaders import Batches
 from peer.script.process import Modules, RankCommand, as_one_module, unwrap_model
 from peer.script.ranks import FollowerRank
-from peer.script.script import Evaluate
+from peer.script.script import Evaluate, score_of
 from peer.script.state import LoopState
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.modes import evaluating
@@ -253,7 +253,7 @@ def local_score(model: Modules, evaluate: Evaluate | None) -> Callable[[], float
     def score() -> float:
         module = unwrap_model(as_one_module(model))
         with torch.no_grad(), script_defaults(), evaluating(module):
-            return float(evaluate(module))
+            return score_of(module, evaluate)
 
     return score
 

@@ -6,6 +6,7 @@ import torch
 import murmuration
 from peer.core.messages import Plateau
 from peer.errors import TrainerError
+from peer.script.session import local_score
 from peer.script.state import LoopState
 
 OF_MEMBER = Plateau(steps=5, rates=(0.01,), best=0.2, num_bad=1, cooldown=0, number=0, position=3, in_epochs=False)
@@ -74,3 +75,10 @@ def test_two_steps_with_the_score_of_one_round_are_noticed(steps_in_round, is_re
         scheduler.step(0.3)
     state.plateaus.states(in_epochs=False)
     assert state.plateaus.has_repeated_score == is_repeated
+
+
+@pytest.mark.parametrize("result", [None, (0.3, 0.9), {"accuracy": 0.9}, torch.ones(2)], ids=type)
+def test_an_evaluate_without_one_number_is_named(result):
+    score = local_score(torch.nn.Linear(1, 1), lambda _: result)
+    with pytest.raises(TrainerError, match=r"`evaluate` has returned .* one number"):
+        score()
