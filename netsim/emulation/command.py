@@ -68,8 +68,8 @@ def emulate(
 ) -> None:
     """Run SCENARIO with real daemons. As for `sim`, it is a file or the name of a bundled scenario.
 
-    The scenario runs in real time. Each seed is a run and leaves a folder like that of `sim`, so `murmuration report`
-    can compare both. Ctrl-C ends a run early and keeps the results so far.
+    The scenario runs in real time. Without a script, each seed leaves a folder that `murmuration report` can compare
+    with those of `sim`. Ctrl-C ends a run early and keeps the results so far.
 
     With a command after --, each site trains with that script, and {site} becomes its name. The scenario `disasters`
     tries a kill, a stopped site, a cut-off site, two halves, a late site and a slow line:

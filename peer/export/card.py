@@ -178,7 +178,7 @@ def _in_words(found: EvaluationResult) -> str:
     return found.in_words()
 
 
-NOT_MEASURED = "- not measured during the export; see `murmuration report`"
+NOT_MEASURED = "- not measured during the export; see `murmuration report`, or the `version.html` of a rehearsal"
 THRESHOLD = """
 `label` is the likeliest class, which is seldom a rare one.
 To find more cases of a rare class, compare its probability with a threshold of your choice.

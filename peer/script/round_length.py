@@ -295,7 +295,7 @@ class RoundLength:
             return
         if self._is_counted:
             learner.on_notice(
-                SCRIPT_FITTED, f"a step has {real} samples; `batch_size` of murmuration.join corrects that"
+                SCRIPT_FITTED, f"a step has {real} samples; if not, pass `batch_size` to murmuration.join"
             )
         elif real is None:
             detail = f"The samples of a step are unknown, so rounds assume {assumed} (method.batch_size)."

@@ -39,7 +39,7 @@ from peer.system.atomic import atomic_write, plain_reason
 
 RESULTS_FILE = "results.json"
 INTERRUPTED = "the run was interrupted"
-NO_INTERNET = "The sites have no Internet here. If the script downloads anything, run it once alone to fill its cache."
+NO_INTERNET = "If a download has failed, run the script once alone to fill its cache. The sites have no Internet."
 WIDE = 10_000  # columns of a pipe, so that no row is folded
 
 

@@ -98,7 +98,8 @@ def _charts(run: RunResult, results: Results) -> Iterator[str]:
         yield _chart(run, results.runs, lambda sample: sample.loss, LOSS, caption)
     else:
         unit, factor = (", %", 100) if results.metric == ACCURACY else ("", 1)
-        caption = f"Each site's evaluate, on its newest mixed model.{shaded}"
+        apart = " A cut-off site fits its local data, so its score can rise." * bool(run.outages)
+        caption = f"Each site's evaluate, on its newest model.{shaded}{apart}"
         yield _chart(run, results.runs, lambda one: one.score and factor * one.score, results.metric + unit, caption)
     caption = f"The position of each site's loop. It jumps over missed epochs.{shaded}"
     yield _chart(run, results.runs, lambda sample: sample.epochs, "epoch", caption)

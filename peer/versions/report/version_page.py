@@ -145,6 +145,13 @@ class VersionPage:
     def _epsilon(self) -> float | None:
         return max((site.privacy.epsilon for site in self._figures.values() if site.privacy), default=None)
 
+    def _about_tested_rows(self) -> str:
+        if self._swarm.task.name == SCRIPT_TASK:
+            return "Each site's script has chosen its tested rows."
+        if any(site.has_unmatched_rows for site in self._figures.values()):
+            return "The tested rows are held out."
+        return "No site has trained on its tested rows."
+
     def _sites(self) -> str:
         overall = self._overall
         metric = overall.metric if overall else "metric"
@@ -168,8 +175,7 @@ class VersionPage:
         cells = ([escape(row[place]) for place in used] for row in rows)
         notes = ["The share is a site's weight in the merge."]
         if self._row.is_held_out:
-            is_sure = not any(site.has_unmatched_rows for site in self._figures.values())
-            notes.append("No site has trained on its tested rows." if is_sure else "The tested rows are held out.")
+            notes.append(self._about_tested_rows())
             notes.append("They also decided which model is the best, so new rows may give a slightly lower figure.")
         if overall is not None and (ranked := overall.ranked) is not None:
             constant = format_metric(ACCURACY, ranked.constant_accuracy)
@@ -259,7 +265,10 @@ class VersionPage:
             )
             for event in events[-MAX_EVENTS:]
         ]
-        note = _paragraph(f"These are the events that {self._own_name} has seen, with the times of its records.")
+        note = _paragraph(
+            f"These are the events that {self._own_name} has seen, with the times of its records."
+            f" It begins these records {CATCH_UP_ROUNDS} rounds after each start."
+        )
         return f"<h2>Joins and outages</h2>{table(('time', 'round', 'site', 'event'), rows, [1])}{note}" if rows else ""
 
     def _method(self) -> str:
