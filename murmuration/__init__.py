@@ -134,7 +134,7 @@ def join(
     `by_epochs=True` gives it steps that follow the rows.
 
     After a crash or a pause, the daemon restarts the script. `model` then gets the newest saved weights, and the
-    objects in `keep` get their saved `state_dict`. Each parameter's `requires_grad` and the optimizers' groups return
+    objects in `keep` get their saved `state_dict`. Layers that were unfrozen and the optimizers' groups return
     too. `epochs`, `batches` and `range` skip what is done, and what this site has missed. So does a loop that begins at
     `steps`. The schedulers in `keep` move with the loop. `round` has the number of rounds that the swarm has finished.
 

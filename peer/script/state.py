@@ -52,6 +52,13 @@ class _Moment(NamedTuple):
     unfinished_loaders: tuple[int, ...] = ()
     trained: tuple[str, ...] = ()
 
+    @property
+    def newest(self) -> Hyperparameters | None:
+        """The last record. The earlier ones add the parameters that it omits."""
+        records = [one for one in (self.at_epoch_start, self.hyperparameters, self.at_next_step) if one]
+        trainable = {name: flag for one in records for name, flag in one.trainable.items()}
+        return records[-1]._replace(trainable=trainable) if records else None
+
     def dumped(self) -> bytes:
         """The file names none of our classes, so they can move."""
         place, states, *records = self
@@ -142,7 +149,7 @@ class LoopState:
         moment, cursor = _Moment.loaded(dumped), self.cursor
         if moment.states is not None and not self._is_resumed:
             self._restore(moment)
-            cursor.saved = moment.at_next_step or moment.hyperparameters
+            cursor.saved = moment.newest
             cursor.for_next_step = moment.at_next_step
             cursor.schedules.start, cursor.at_epoch_start = moment.phase_start, moment.at_epoch_start
             cursor.loaders.unfinished = set(moment.unfinished_loaders)
@@ -157,7 +164,7 @@ class LoopState:
             self._untaken = ()
         if self._is_open and isinstance(moment := self._at_start, _Moment) and moment.at_next_step is None:
             place = dataclasses.replace(moment.place, is_complete=True)
-            self._at_start = moment._replace(place=place, at_next_step=self.cursor.recorder.record())
+            self._at_start = moment._replace(place=place, at_next_step=self.cursor.recorder.record(is_in_step=True))
 
     def _restore(self, moment: _Moment) -> None:
         recorder = self.cursor.recorder
@@ -168,7 +175,7 @@ class LoopState:
             num_saved = max(len(states), len(self.parts) - len(self.averages))
             for part, state in zip(self.parts[:num_saved], states, strict=True):
                 part.load_state_dict(state)
-        if (record := moment.at_next_step or moment.hyperparameters) is not None:
+        if (record := moment.newest) is not None:
             recorder.restore(record)
         else:
             self.cursor.schedules.restore_rates()
@@ -179,7 +186,7 @@ class LoopState:
         self.cursor.schedules.make_room()
         return partial(self._restore, moment)
 
-    def _moment(self, copy: Callable[[Any], Any]) -> _Moment:
+    def _moment(self, copy: Callable[[Any], Any], *, is_in_step: bool = True) -> _Moment:
         cursor = self.cursor
         place = dataclasses.replace(cursor.place)
         if not (self._has_states or cursor.has_stepped or cursor.encore.num_dropped):
@@ -188,7 +195,7 @@ class LoopState:
             return _Moment(
                 place,
                 [copy(one.state_dict()) for one in self.parts],
-                cursor.recorder.record(),
+                cursor.recorder.record(is_in_step=is_in_step),
                 at_epoch_start=cursor.at_epoch_start,
                 phase_start=cursor.schedules.start,
                 unfinished_loaders=tuple(cursor.loaders.unfinished),
@@ -205,7 +212,7 @@ class LoopState:
         for average in self.averages:  # an update since the mix has had the swarm's weights
             average.accept()
             average.restart_samples()
-        return partial(self._complete, self._moment(copied))
+        return partial(self._complete, self._moment(copied, is_in_step=False))
 
     def _complete(self, moment: _Moment) -> None:
         moment.place.is_complete = True

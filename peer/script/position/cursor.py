@@ -144,7 +144,7 @@ class Cursor:
             self.recorder.restore(self.for_next_step)
             self.for_next_step = None
         if self.stride > 1 and not self.place.steps % self.stride:
-            self.at_epoch_start = self.recorder.record()
+            self.at_epoch_start = self.recorder.record(is_in_step=True)
 
     def start(self, epoch_steps: int | None, *, repeats_epoch: bool, turns: int = 0) -> None:
         """Move a loop that is about to begin at `place.steps`.

@@ -45,8 +45,10 @@ class Recorder:
                 self._names.setdefault(other, str(len(self._names)))
         self._parameters = {name: parameter for parameter, name in self._names.items()}
 
-    def record(self) -> Hyperparameters:
-        trainable = {name: one.requires_grad for name, one in self._parameters.items()}
+    def record(self, *, is_in_step: bool = False) -> Hyperparameters:
+        """A record inside a step omits the frozen parameters, because a GAN may freeze them only for that moment."""
+        flags = ((name, one.requires_grad) for name, one in self._parameters.items())
+        trainable = {name: flag for name, flag in flags if flag or not is_in_step}
         groups = [[self._described(group) for group in one.param_groups] for one in self._optimizers]
         return Hyperparameters(trainable, groups, [copied(one.state_dict()) for one in self._schedulers])
 

@@ -208,3 +208,32 @@ def test_a_notice_names_a_site_that_keeps_training_other_parameters(later, is_na
     comparison.update(Position(trained=whole), others, 0.0)
     comparison.update(Position(later.rounds, trained=whole, has_ended=later.ends[0]), others, later.seconds)
     assert [one.says.split(": ")[-1] for one in notices.all()] == ["562 here, 34 at south."] * is_named
+
+
+@pytest.mark.parametrize("saved_at", [5, 7])
+def test_a_restart_freezes_no_network_that_a_gan_has_frozen_for_a_moment(saved_at):
+    def run(saved=None):
+        model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
+        optimizers = [SGD(network.parameters(), 0.1) for network in model]
+        state = LoopState(optimizers, model=model)
+        if saved:
+            state.load(saved)
+        state.cursor.start(5, repeats_epoch=True)
+        while state.steps <= saved_at:
+            assert all(one.requires_grad for one in model.parameters())
+            for optimizer, other in zip(optimizers, reversed(model), strict=True):
+                other.requires_grad_(False)
+                optimizer.step()
+                other.requires_grad_(True)
+            state.step()
+            if state.steps == saved_at:
+                state.begin_steps()
+        return state.dump()
+
+    run(run())
+
+
+def test_a_layer_that_was_frozen_before_an_epoch_stays_frozen():
+    site = TwoPhases()
+    site.model.bias.requires_grad_(False)
+    assert not TwoPhases(saved=site.run(7).state.dump()).run().model.bias.requires_grad
