@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from peer.script.copies import copied
 from peer.script.position.schedules import scheduler_of
 
-PLAIN = (int, float, str, tuple, list, Tensor, type(None))  # other values of a group may refuse to be saved
+PLAIN = (int, float, str, Tensor, type(None))  # other values may refuse to be saved
 
 Group = dict[str, Any]
 
@@ -34,6 +35,7 @@ class Recorder:
 
     def __init__(self, model: nn.Module | None, kept: Sequence[object]) -> None:
         self._schedulers = [found for one in kept if (found := scheduler_of(one)) is not None]
+        self._kept = set(map(id, kept))
         parts: list[Any] = [*kept, *(getattr(one, "optimizer", None) for one in self._schedulers)]
         self._optimizers: list[Optimizer] = list({id(one): one for one in parts if _has_groups(one)}.values())
         self._names: dict[Tensor, str] = {}
@@ -50,7 +52,7 @@ class Recorder:
         flags = ((name, one.requires_grad) for name, one in self._parameters.items())
         trainable = {name: flag for name, flag in flags if flag or not is_in_step}
         groups = [[self._described(group) for group in one.param_groups] for one in self._optimizers]
-        return Hyperparameters(trainable, groups, [copied(one.state_dict()) for one in self._schedulers])
+        return Hyperparameters(trainable, groups, [copied(self._state_of(one)) for one in self._schedulers])
 
     def restore(self, record: Hyperparameters) -> None:
         """Raises `ValueError` if the record does not fit."""
@@ -59,7 +61,8 @@ class Recorder:
             if parameter.requires_grad != record.trainable.get(name, parameter.requires_grad):
                 parameter.requires_grad_(record.trainable[name])
         for scheduler, state in zip(self._schedulers, record.schedulers, strict=True):
-            scheduler.load_state_dict(copied(state))
+            is_whole = id(scheduler) in self._kept or not isinstance(state, dict)
+            scheduler.load_state_dict(copied(state) if is_whole else scheduler.state_dict() | copied(state))
 
     def restore_groups(self, record: Hyperparameters) -> None:
         """Give the optimizers the groups that their saved states need. Raises `ValueError` if that is impossible."""
@@ -71,10 +74,24 @@ class Recorder:
             for present, group in zip(optimizer.param_groups, groups, strict=False):
                 present.update(group)
             for group in groups[len(optimizer.param_groups) :]:
-                _add_group(optimizer, group)
+                if "params" in group:
+                    _add_group(optimizer, group)
+                elif id(optimizer) in self._kept:
+                    raise ValueError(
+                        "an optimizer had parameters that are neither in the model nor in a module of `keep`"
+                    )
+                else:  # it has no saved state, so the script can add the group again
+                    break
+
+    def _state_of(self, scheduler: LRScheduler) -> Any:
+        """If only its owner is kept, the script has not promised that its whole state can be saved."""
+        state = scheduler.state_dict()
+        if id(scheduler) in self._kept or not isinstance(state, dict):
+            return state
+        return {key: value for key, value in state.items() if _is_plain(value)}
 
     def _described(self, group: Group) -> Group:
-        values = {key: value for key, value in group.items() if key != "params" and isinstance(value, PLAIN)}
+        values = {key: value for key, value in group.items() if key != "params" and _is_plain(value)}
         return {**copied(values), "params": [self._names.get(one) for one in group["params"]]}
 
     def _resolved(self, described: Group) -> Group:
@@ -88,8 +105,6 @@ class Recorder:
 
 def _add_group(optimizer: Optimizer, group: Group) -> None:
     """Add `group`, and let the script add it once more. torch would raise an error if a restart repeats that line."""
-    if "params" not in group:
-        raise ValueError("an optimizer had parameters that are neither in the model nor in a module of `keep`")
     restored = set(group["params"])
     if "param_names" in group:
         group["params"] = list(zip(group.pop("param_names"), group["params"], strict=True))
@@ -106,6 +121,12 @@ def _add_unless_restored(
     parameters = {one[1] if isinstance(one, tuple) else one for one in param_group["params"]}
     if parameters != restored or parameters.isdisjoint(_parameters_of(optimizer)):
         add(param_group)
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, dict | list | tuple):
+        return all(map(_is_plain, value.items() if isinstance(value, dict) else value))
+    return isinstance(value, PLAIN)
 
 
 def _parameters_of(optimizer: Optimizer) -> list[Tensor]:

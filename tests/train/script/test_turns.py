@@ -237,3 +237,25 @@ def test_a_layer_that_was_frozen_before_an_epoch_stays_frozen():
     site = TwoPhases()
     site.model.bias.requires_grad_(False)
     assert not TwoPhases(saved=site.run(7).state.dump()).run().model.bias.requires_grad
+
+
+def test_the_scheduler_of_a_kept_object_may_have_a_function():
+    def made():
+        scheduler = lr_scheduler.ExponentialLR(SGD([torch.zeros(1)], 1.0), 0.5)
+        scheduler.shapes = [lambda: 1]
+        return scheduler, LoopState([SimpleNamespace(scheduler=scheduler, state_dict=dict, load_state_dict=len)])
+
+    (scheduler, state), (resumed, new_state) = made(), made()
+    for one in (scheduler.optimizer, scheduler, state):
+        one.step()
+    new_state.load(state.dump())
+    assert (resumed.last_epoch, resumed.shapes[0]()) == (1, 1)
+
+
+def test_an_optimizer_outside_keep_may_get_new_parameters():
+    optimizers = [SGD([torch.zeros(1)], 1.0) for _ in range(2)]
+    state, resumed = (LoopState([lr_scheduler.ExponentialLR(one, 0.5)]) for one in optimizers)
+    optimizers[0].add_param_group({"params": torch.zeros(1)})
+    state.step()
+    resumed.load(state.dump())
+    assert resumed.steps == 1
