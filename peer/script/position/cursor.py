@@ -163,7 +163,7 @@ class Cursor:
         if self._is_over:
             return
         steps = max(place.steps, self.goal_steps) // self.stride * self.stride
-        if not repeats_epoch or self.loaders.give_epoch(self.stride):
+        if not repeats_epoch or self.loaders.give_epoch:
             steps = max(steps, place.steps)
         if self.stride > 1 and self.point.is_open:
             self.loaders.end_passes(self.stride)
@@ -363,7 +363,7 @@ class Cursor:
                 self.loaders.end_passes(place.steps - place.epoch_start)
             self._begin_epoch(place.epoch + 1)
         is_inside = is_in_epochs and place.steps > place.epoch_start
-        resumes_batches = place.batches or self.loaders.give_epoch(self.epoch_steps)
+        resumes_batches = place.batches or self.loaders.give_epoch
         repeats_epoch = is_inside and not (resumes_batches or self._epochs_behind)
         if repeats_epoch:
             self._go_to(place.epoch_start)

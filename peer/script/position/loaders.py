@@ -63,9 +63,10 @@ class KeptLoaders:
         self.unfinished: set[int] = set()  # the places of those whose pass has not reached its end
         self._used: set[int] = set()  # in this process
 
-    def give_epoch(self, epoch_steps: int) -> bool:
-        """Return whether one of them resumes an unfinished epoch. A sampler or a meter may be iterable too."""
-        return any(isinstance(one, DataLoader) or length_of(one) == epoch_steps for one in self._all)
+    @property
+    def give_epoch(self) -> bool:
+        """Return whether one of them resumes an unfinished epoch. Another iterable may save only its seed."""
+        return any(isinstance(one, DataLoader) for one in self._all)
 
     def __contains__(self, loader: object) -> bool:
         return any(loader is one for one in self._all)

@@ -259,3 +259,21 @@ def test_an_optimizer_outside_keep_may_get_new_parameters():
     state.step()
     resumed.load(state.dump())
     assert resumed.steps == 1
+
+
+def test_a_kept_sampler_that_saves_no_position_repeats_its_epoch():
+    class Sampler(list):
+        state_dict, load_state_dict = dict, len
+
+    def run(state, until):
+        for _ in state.cursor.epochs(3):
+            for _ in state.parts[0]:
+                state.step()
+                if state.steps == until:
+                    return
+
+    state, resumed = (LoopState([Sampler(range(5))]) for _ in range(2))
+    run(state, until=7)
+    resumed.load(state.dump())
+    run(resumed, until=None)
+    assert resumed.steps == 15
