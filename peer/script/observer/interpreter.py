@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, NoReturn
 
-ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGPROF", "SIGVTALRM")  # no request to end
+ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGPROF", "SIGALRM", "SIGVTALRM")  # no request to end
 
 OnLastLine = Callable[[int, BaseException | None], None]
 
@@ -40,8 +40,6 @@ class SignalWatch:
 
     def take(self) -> str:
         """Return the name of a signal that has asked for the end since the last call, or ""."""
-        if any(signal.getitimer(signal.ITIMER_REAL)):  # the script has set its own alarm
-            self._routine.add(signal.SIGALRM)
         with contextlib.suppress(BlockingIOError):
             numbers = [one for one in os.read(self._pipe, 1 << 16) if one not in self._routine]
             names = {one.value: one.name for one in signal.Signals}

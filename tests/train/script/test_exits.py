@@ -75,8 +75,7 @@ def script_with(text, tmp_path):
         ("os.wait() if os.fork() else atexit.register(os._exit, 0)", "0 True"),
         ("signal.raise_signal(signal.SIGHUP)", "0 True SIGHUP"),
         ("signal.raise_signal(signal.SIGUSR1)", "0 True SIGUSR1"),
-        ("signal.raise_signal(signal.SIGALRM)", "0 True SIGALRM"),
-        ("signal.alarm(99); signal.raise_signal(signal.SIGALRM)", "0 True"),
+        ("signal.raise_signal(signal.SIGALRM)", "0 True"),
     ],
 )
 def test_the_runner_reports_the_code_before_python_ends(tmp_path, line, seen):
