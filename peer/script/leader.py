@@ -454,7 +454,7 @@ class LeaderSession(ScriptSession):
     def _note_exit(self, code: int | None, error: BaseException | None) -> str:
         """Return why the script has not finished, or "". Report that at once if its last lines have failed."""
         command, is_in_loop = self._pending, not self._life.has_begun_last_lines
-        if not is_in_loop and (name := self._signals.take()):  # a handler may exit with code 0
+        if not is_in_loop and (name := self._signals.take()) in interpreter.ENDING:  # a handler may exit with code 0
             failure = f"{name} has interrupted the script's last lines"
         else:
             failure = self._failure or self._interruption(is_exiting=True)

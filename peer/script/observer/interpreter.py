@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, NoReturn
 
+ENDING = ("SIGTERM", "SIGINT", "SIGHUP")  # any other signal may be only a warning
 ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGPROF", "SIGALRM", "SIGVTALRM")  # no request to end
 
 OnLastLine = Callable[[int, BaseException | None], None]
@@ -43,6 +44,7 @@ class SignalWatch:
         with contextlib.suppress(BlockingIOError):
             numbers = [one for one in os.read(self._pipe, 1 << 16) if one not in self._routine]
             names = {one.value: one.name for one in signal.Signals}
+            numbers.sort(key=lambda one: names.get(one) in ENDING)
             return names.get(numbers[-1], f"signal {numbers[-1]}") if numbers else ""
         return ""
 

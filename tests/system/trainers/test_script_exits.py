@@ -149,3 +149,14 @@ def test_the_socket_is_private_and_knows_the_processes_of_a_batch_queue(tmp_path
     listening.close()
     with pytest.raises(TrainerError, match="daemon's machine"):
         connect_to_daemon(str(listening.path))
+
+
+async def test_a_warning_signal_does_not_fail_the_last_lines():
+    warning = "signal.signal(signal.SIGUSR1, lambda *_: None)\nsignal.raise_signal(signal.SIGUSR1)"
+    Path("train.py").write_text((SCRIPTS / "endings.py").read_text() + warning)
+    command = ["python", "train.py", "with", "return"]
+    async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=2), command)) as device:
+        await train(device)
+        await device.release()
+        await device.over()
+        assert device.outcome == ScriptOutcome(has_finished=True)
