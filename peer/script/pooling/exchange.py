@@ -82,6 +82,7 @@ def _shortened(form: str) -> str:
 def _answer(request: PoolRequest) -> PoolAnswer:
     stamp = input_stamp(request.call.function, request.value)
     is_reused = _inputs.setdefault(request.call.name, stamp) != stamp
+    is_reused &= request.call.function != "pooled_categories"  # that call checks that the result has all its values
     if path := os.environ.get(POOL_VARIABLE):
         return PoolAnswer(error=REUSED) if is_reused else request_result(path, request)
     if any(name.startswith(MODULE) for name in running_modules()):

@@ -116,7 +116,7 @@ def test_the_memory_does_not_grow_with_the_data(monkeypatch, shape, axis):
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("function", [all_gather, pooled_categories, pooled_mean_std])
+@pytest.mark.parametrize("function", [all_gather, pooled_mean_std])
 def test_a_name_for_other_data_warns_without_a_daemon_and_fails_with_one(monkeypatch, function):
     first = function("x", [1, 2])
     with pytest.warns(UserWarning, match="another name") as caught:
@@ -235,3 +235,9 @@ def test_the_readme_of_an_export_applies_the_results(requests, tmp_path, monkeyp
     assert torch.equal(program["standardise"]("inputs", x), (x - mean) / std)
     torch.testing.assert_close(program["unstandardise"]("inputs", (x - mean) / std), x)
     assert program["decode"]("classes", program["encode"]("classes", ["dog"])) == ["dog"]
+
+
+def test_a_validation_set_may_ask_for_the_categories_again(monkeypatch):
+    monkeypatch.setenv(POOL_VARIABLE, "socket")
+    monkeypatch.setattr(exchange, "request_result", lambda *_: PoolAnswer(msgspec.msgpack.encode(["cat", "dog"])))
+    assert pooled_categories("x", ["cat", "dog"]) == pooled_categories("x", ["dog"])
