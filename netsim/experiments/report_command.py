@@ -8,7 +8,7 @@ import click
 from click.core import ParameterSource
 from rich.console import Console
 
-from netsim.experiments.report.curves import named, pools_of, write_event_files
+from netsim.experiments.report.curves import drawn_pools, named, pools_of, write_event_files
 from netsim.experiments.report.graph_plots import write_animation
 from netsim.experiments.report.page import read_runs, write_report
 from netsim.experiments.report.paper import write_paper
@@ -116,7 +116,8 @@ def report(
         pictures = write_report(runs, out, png_folder=png_folder, group_by=group_by, names=names, panels=panels)
         pools = pools_of(read_runs(runs), group_by, panels) if names or paper_folder is not None else []
         if paper_folder is not None:
-            paper = write_paper(named(pools, names), paper_folder, look)
+            drawn = drawn_pools(read_runs(runs), names, group_by, panels)
+            paper = write_paper(named(pools, names), paper_folder, look, drawn)
         if event_folder is not None:
             write_event_files(read_runs(runs), event_folder)
     for pool, renamed in zip(pools, named(pools, names), strict=True) if names else ():

@@ -32,6 +32,7 @@ from netsim.experiments.report.curves import (
     MeanEstimate,
     Pool,
     differing,
+    drawn_pools,
     flat,
     named,
     pools_of,
@@ -448,7 +449,7 @@ class Runs(Sequence[Run]):
         """
         look = parse_style(style) if style else PAGE._replace(has_title=False)
         with using_style(look):
-            pools = self._pools(names)
+            pools = drawn_pools(self._runs, names)
             found = pool_plots(pools, only=what)
             if not found:
                 known = ", ".join(plot.name for plot in pool_plots(pools) if not plot.name.startswith("graph"))
@@ -463,7 +464,7 @@ class Runs(Sequence[Run]):
 
     def paper(self, folder: str | Path, *, names: Sequence[str] = (), style: str = COLUMN) -> list[Path]:
         """Write figures as PDF and SVG, and tables with tests as LaTeX and CSV; return the files."""
-        return write_paper(self._pools(names), Path(folder), parse_style(style))
+        return write_paper(self._pools(names), Path(folder), parse_style(style), drawn_pools(self._runs, names))
 
     def event_files(self, folder: str | Path) -> Path:
         """Write the curves for TensorBoard and Weights & Biases; return the folder."""

@@ -285,12 +285,12 @@ class Pool(NamedTuple):
         )
 
 
-def pools_of(runs: Sequence[Run], group_by: str = "", panels: str = "") -> list[Pool]:
+def pools_of(runs: Sequence[Run], group_by: str = "", panels: str = "", *, joins_worlds: bool = False) -> list[Pool]:
     """Pool the runs with the same scenario and world, or the runs with the same value at the key path `group_by`.
 
     Pools that differ in one numeric key are sorted by it. Others keep the order of their first runs, unless that is the
-    order of their hashes: then they get the order of their sweep. `panels` is explained at `factors.split`. Raises
-    `ConfigError` for a key that no scenario has.
+    order of their hashes: then they get the order of their sweep. `factors.split` explains the other options.
+    Raises `ConfigError` for a key that no scenario has.
     """
     settings = {id(run): flat(_scenario_with_world(run)) for run in runs}
     if group_by and not any(group_by in table for table in settings.values()):
@@ -315,7 +315,12 @@ def pools_of(runs: Sequence[Run], group_by: str = "", panels: str = "") -> list[
         keys: Sequence[Any] = places or [factors.by_value(toml_value(dict(sorted(first.items())))) for first in firsts]
         members = [members[place] for place in sorted(range(len(members)), key=keys.__getitem__)]
     tables = [{path: _value_at(settings[id(one[0])], path) for path in paths} for one in members]
-    return [pool._replace(is_ordered=is_ordered) for pool in _labelled(members, tables, panels)]
+    return [pool._replace(is_ordered=is_ordered) for pool in _labelled(members, tables, panels, joins_worlds)]
+
+
+def drawn_pools(runs: Sequence[Run], names: Sequence[str] = (), group_by: str = "", panels: str = "") -> list[Pool]:
+    """Return the pools of a figure. Simulated and real runs share a panel, unless `names` label the methods."""
+    return named(pools_of(runs, group_by, panels, joins_worlds=not names), names)
 
 
 def _value_at(settings: dict[str, Any], path: str) -> Any:
@@ -402,7 +407,9 @@ def _scenario_with_world(run: Run) -> dict[str, Any]:
     return {**run.record.scenario, factors.WORLD: _world(run)}
 
 
-def _labelled(members: Sequence[Sequence[Run]], settings: Sequence[dict[str, Any]], panels: str) -> list[Pool]:
+def _labelled(
+    members: Sequence[Sequence[Run]], settings: Sequence[dict[str, Any]], panels: str, joins_worlds: bool
+) -> list[Pool]:
     names = [one[0].record.name for one in members]
     found = factors.factors_of(settings)
     methods = [one for one in found if factors.is_method(one) and not factors.determines(names, one.levels)]
@@ -423,7 +430,8 @@ def _labelled(members: Sequence[Sequence[Run]], settings: Sequence[dict[str, Any
         hashes = [one[0].record.scenario_hash[:8] for one in members]
         labels = [f"{label} [{digits}]" for label, digits in zip(labels, hashes, strict=True)]
     pools = [Pool(label, one, table) for label, one, table in zip(labels, members, settings, strict=True)]
-    pairs = factors.split(found, panels or "name" * (are_studies and len(set(names)) <= factors.MAX_PANELS))
+    key = panels or "name" * (are_studies and len(set(names)) <= factors.MAX_PANELS)
+    pairs = factors.split(found, key, joins_worlds=joins_worlds)
     if not pairs:
         return pools
     curves, titles = (sorted(set(texts), key=factors.by_value) for texts in zip(*pairs, strict=True))

@@ -54,11 +54,11 @@ def determines(levels: Sequence[str], others: Sequence[str]) -> bool:
     return len(set(zip(levels, others, strict=True))) == len(set(levels))
 
 
-def split(factors: Sequence[Factor], key: str = "") -> list[tuple[str, str]]:
+def split(factors: Sequence[Factor], key: str = "", *, joins_worlds: bool = False) -> list[tuple[str, str]]:
     """Return the curve and the panel of each scenario, or nothing if all belong into one panel.
 
     The factor with the path `key` gives the panels. By default the first factor gives the curves, and the others give
-    the panels, if that makes a grid. But simulated and real runs of one setting share a panel.
+    the panels, if that makes a grid. With `joins_worlds`, simulated and real runs of one setting share a panel.
     Raises `ConfigError` if the scenarios do not differ in `key`.
     """
     if key == ONE_PANEL:
@@ -67,7 +67,7 @@ def split(factors: Sequence[Factor], key: str = "") -> list[tuple[str, str]]:
     if key and not chosen:
         keys = ", ".join(one.key for one in factors)
         raise ConfigError(f"--panels {key}: the runs do not differ in it; choose one of {keys}, {ONE_PANEL}")
-    of_curves = next((one for one in factors if one.key == WORLD), factors[0])
+    of_curves = next((one for one in factors if joins_worlds and one.key == WORLD), factors[0])
     of_panels = chosen if key else [one for one in factors if not determines(of_curves.levels, one.levels)]
     if not of_panels:
         return []

@@ -18,9 +18,8 @@ from netsim.experiments.report.curves import (
     Pool,
     as_toml,
     column,
+    drawn_pools,
     has_one_model,
-    named,
-    pools_of,
     shown_value,
     thresholds,
     time_to,
@@ -180,7 +179,7 @@ def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
 def _of_many(
     runs: Sequence[Run], group_by: str, curve_names: Sequence[str], panels: str
 ) -> tuple[str, str, list[Plot]]:
-    pools = named(pools_of(runs, group_by, panels), curve_names)
+    pools = drawn_pools(runs, curve_names, group_by, panels)
     names = list(dict.fromkeys(run.record.name for run in runs))
     title = f"{', '.join(names[:4])}{', …' if len(names) > 4 else ''}: {len(runs)} runs"
     plots = pool_plots(pools)

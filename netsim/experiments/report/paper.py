@@ -124,14 +124,14 @@ _LATEX = {
 }
 
 
-def write_paper(pools: Sequence[Pool], folder: Path, look: PlotStyle) -> list[Path]:
+def write_paper(pools: Sequence[Pool], folder: Path, look: PlotStyle, drawn: Sequence[Pool] = ()) -> list[Path]:
     """Write the figures and tables of pools into a folder, and return the files. Raises `StoreError`, `ConfigError`.
 
-    A single run gets its detailed figures and no tables.
+    A single run gets its detailed figures and no tables. `drawn` replaces the pools in the figures.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        return [*_figures(pools, folder, look), *_tables(pools, folder)]
+        return [*_figures(drawn or pools, folder, look), *_tables(pools, folder)]
     except OSError as error:
         raise StoreError(f"cannot write {error.filename or folder}: {plain_reason(error)}") from error
 

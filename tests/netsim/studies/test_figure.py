@@ -8,9 +8,10 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from netsim.experiments.report.conclusion import sentences
-from netsim.experiments.report.curves import pools_of
+from netsim.experiments.report.curves import drawn_pools, pools_of
 from netsim.experiments.report.figure import final_value, why_no_figure, with_figure
 from netsim.experiments.report.page import _events, write_report
+from netsim.experiments.report.paper import comparisons
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.running import simulate
 from netsim.experiments.sim_command import sim
@@ -84,11 +85,15 @@ def test_targets_that_are_no_labels_cannot_be_split_by_label(study):
 def test_simulated_and_real_runs_of_a_variant_share_a_panel(runs):
     facts = {"began": "", "machine": "", "cores": 1, "load_mean": 0.0, "load_max": 0.0, "libp2p": "", "peer_ids": []}
     real = [replace(run, record=replace(run.record, live=LiveRecord(world="processes", **facts))) for run in runs]
-    pools = pools_of(with_figure([*runs, *real], FigureSettings()))
+    pools = drawn_pools(with_figure([*runs, *real], FigureSettings()))
     assert {(pool.panel, pool.curve) for pool in pools} == {
         (variant, world) for variant in ("slow", "fast") for world in ("virtual time", "processes")
     }
     assert mentions(sentences(pools)[0], "simulated and real … at most 0.0 points apart")
+    tested = {(one.name, one.other) for one in comparisons(pools_of([*runs, *real]))}
+    assert tested == {(f"fast, {world}", f"slow, {world}") for world in ("virtual time", "processes")}
+    names = {(pool.variant, pool.curve) for pool in drawn_pools([*runs, *real], ["hare", "snail"])}
+    assert names == {("fast", "hare"), ("slow", "snail")}
 
 
 def test_an_event_names_its_peers_and_their_return(study):
