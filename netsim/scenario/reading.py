@@ -32,6 +32,7 @@ from peer.config.traits import REGISTRIES, plug_ins, with_recorded_traits
 from peer.core.messages import PeerId
 from peer.errors import ConfigError
 from peer.quoting import listed
+from peer.tasks.least_squares import PARTS
 from peer.train.local_task import note
 from topology.errors import TopologyError
 from topology.families import registry as families
@@ -181,12 +182,20 @@ def is_split_as_usual(scenario: Scenario) -> bool:
 
 
 def split_as_usual(scenario: Scenario) -> Scenario:
-    """Return the scenario with its task's default split: by person if the task names one, otherwise iid."""
+    """Return the scenario with its task's default split: by its persons or parts if it has any, otherwise iid."""
     return msgspec.structs.replace(scenario, data=msgspec.structs.replace(scenario.data, how=_usual(scenario)))
 
 
 def _usual(scenario: Scenario) -> Literal["groups", "iid"]:
-    return "groups" if scenario.task.params.get("person") else "iid"
+    return "groups" if scenario.task.params.get("person") or scenario.task.name == "least-squares" else "iid"
+
+
+def _with_parts_for_peers(changed: Scenario, earlier_count: int) -> Scenario:
+    """Let a task that had one part for each peer follow their new count."""
+    task, count = changed.task, changed.peers.count
+    if task.name != "least-squares" or count == earlier_count or task.params.get("parts", PARTS) != earlier_count:
+        return changed
+    return msgspec.structs.replace(changed, task=ComponentSpec(task.name, {**task.params, "parts": count}))
 
 
 ADVICE = "`murmuration sim --list` names those that come with murmuration"
@@ -542,6 +551,8 @@ def _overridden(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
         changed = _with_steps_for_graph(changed, graph)
     changed = _shortened(changed, "at_round", scenario.rounds.total, changed.rounds.total, settings)
     changed = _shortened(changed, "at_s", scenario.stop.time_s, changed.stop.time_s, settings)
+    if settings.keys().isdisjoint(("task", "task.parts")):
+        changed = _with_parts_for_peers(changed, scenario.peers.count)
     if settings.keys().isdisjoint(("data", "data.how")) and is_split_as_usual(scenario):
         changed = split_as_usual(changed)
     sets_weights = any(path == "method" or path.startswith("method.weights") for path in settings)

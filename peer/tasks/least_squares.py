@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor, nn
 
+PARTS = 8
 ROWS = 32
 COLUMNS = 8
 DISTANCE = "squared distance to the optimum"
@@ -30,7 +31,7 @@ class LeastSquares:
         f_p(w) = ‖X_p w − y_p‖² / R,   y_p = X_p w_p,   w_p = 1 + N(0, I),   w* = argmin Σ_p f_p
 
     Each part has 32 rows and 8 columns. The eigenvalues of its Hessian are between μ = 1 / `condition` and L = 1.
-    With `data.how = "groups"`, each peer gets whole parts. The test targets are X w*, so R² is 1 at the optimum.
+    By default, each simulated peer gets whole parts. The test targets are X w*, so R² is 1 at the optimum.
     A scenario also measures "squared distance to the optimum", which is ‖w − w*‖².
     """
 
@@ -39,8 +40,8 @@ class LeastSquares:
     class Config(Parameters, frozen=True):
         """The size and the difficulty of the problem."""
 
-        parts: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 8
-        """Number of parts. Use one for each peer."""
+        parts: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = PARTS
+        """Number of parts. Use one for each peer. They then follow `--set peers.count`."""
         condition: Annotated[float, msgspec.Meta(ge=1, le=1e6)] = 25.0
         """L / μ. Larger: gradient methods need more steps."""
         seed: Annotated[int, msgspec.Meta(ge=0, lt=2**32)] = 0

@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from netsim.experiments.campaign import load_scenario
 from netsim.experiments.report.conclusion import sentences
 from netsim.experiments.report.curves import drawn_pools, pools_of
 from netsim.experiments.report.figure import final_value, why_no_figure, with_figure
@@ -16,7 +17,7 @@ from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.running import simulate
 from netsim.experiments.sim_command import sim
 from netsim.results.run_folder import LiveRecord
-from netsim.scenario.reading import warn_once
+from netsim.scenario.reading import warn_once, with_settings
 from netsim.scenario.scenario_file import FigureSettings
 from peer.errors import ConfigError
 from peer.tasks.least_squares import DISTANCE
@@ -112,6 +113,15 @@ def test_an_event_names_its_peers_and_their_return(study):
     """)
     rows = [re.findall("<td.*?>(.*?)</td>", row)[3:] for row in _events(run).split("<tr>")[2:]]
     assert rows == [["south", "7.0 s"], ["east", "14.0 s"], ["east", ""], ["north", "the end of the run"]]
+
+
+def test_the_study_of_dadao_takes_other_peers_and_another_task():
+    scenario = load_scenario("why-dadao")
+    larger = with_settings(scenario, {"variant": "DADAO", "peers.count": 12})
+    assert (larger.task.params["parts"], larger.data.how) == (12, "groups")
+    assert with_settings(scenario, {"peers.count": 12, "task.parts": 24}).task.params["parts"] == 24
+    digits = with_settings(scenario, {"task.name": "digits-mlp"})
+    assert (digits.task.params, digits.data.how) == ({}, "iid")
 
 
 def test_the_list_of_scenarios_prints_no_warning():
