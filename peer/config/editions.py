@@ -38,6 +38,7 @@ class Edition:
     repeats_epochs: bool = False  # scripts go back for sites that are far behind, and wait for lost ones at the end
     loop_gives_epochs: bool = False  # `swarm.epochs` shows the length of an epoch, whatever the site's size
     mixes_frozen_statistics: bool = False  # of a script's frozen norm layers, which `model.train()` lets change
+    rejects_reused_names: bool = False  # of pooled calls; an older model may have learned with the first result
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
     tasks_without_values: tuple[str, ...] = ()  # by name, because a swarm's id must not depend on installed plug-ins
@@ -82,7 +83,12 @@ _FIRST = Edition(
 )
 
 _SECOND = replace(
-    _FIRST, always_ends_process=True, repeats_epochs=True, loop_gives_epochs=True, mixes_frozen_statistics=True
+    _FIRST,
+    always_ends_process=True,
+    repeats_epochs=True,
+    loop_gives_epochs=True,
+    mixes_frozen_statistics=True,
+    rejects_reused_names=True,
 )
 
 EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: _SECOND}

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import structlog
 import trio
 
+from peer.config.editions import edition_of
 from peer.core.pooling.agreement import PoolView, awaited, dissent, longer_list
 from peer.core.pooling.posts import PoolCall
 from peer.core.pooling.results import MAX_RESULTS, PoolResult, input_stamp
@@ -21,12 +22,14 @@ from peer.pooling.server import serve_calls
 from peer.quoting import escape_unprintable
 from peer.status.failures import POOLING
 from peer.status.waiting import Wait
-from peer.train.client.pool_socket import PoolRequest
+from peer.train.client.pool_socket import REUSED, PoolRequest
 from peer.train.client.requests import Executor
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.files import VersionFiles
 from peer.versions.posts import PostBoard
 from peer.versions.retries import Retries
+
+REUSED_TOPIC = "pooled twice"
 
 log = structlog.get_logger()
 
@@ -68,6 +71,8 @@ class PoolService:
         call, policy = request.call, self._board.policy
         if not policy.allows(Source.POOLED):
             raise TrainerError(f"no value leaves this site, because {policy.why_hidden}; use constants instead")
+        if request.is_reused:
+            self._note_reuse(call)
         stamp = await self._device.node.offload(input_stamp, call.function, request.value)
         self._note_input(request, stamp)
         if call.name not in self._files.results:
@@ -94,12 +99,19 @@ class PoolService:
     def _forget_earlier_start(self) -> None:
         if self._script is not None and self._script.num_starts != self._num_starts:
             self._num_starts, self._inputs, self._changed = self._script.num_starts, {}, set()
+            self._notices.end(REUSED_TOPIC)
             self._show_notices()
 
     def _joined_with(self) -> frozenset[str] | None:
         self._forget_earlier_start()
         has_joined = self._script is not None and self._script.has_joined
         return frozenset(self._inputs.keys() & self._files.results.keys()) if has_joined else None
+
+    def _note_reuse(self, call: PoolCall) -> None:
+        if edition_of(self._board.settings.genesis.method).rejects_reused_names:
+            raise TrainerError(REUSED)
+        says = f"The script has called {call} again with other data, and has got the result of its first call."
+        self._notices.say(REUSED_TOPIC, says, f"If these data need their own result, {RENAME}.")
 
     def _note_input(self, request: PoolRequest, stamp: bytes) -> None:
         if self._joined_with() is not None:

@@ -13,7 +13,7 @@ from peer.daemon import Daemon
 from peer.errors import TrainerError
 from peer.learning.trainer_setup import train_config
 from peer.planning.plan import SwarmRequest, plan_swarm
-from peer.train.client.pool_socket import PoolRequest
+from peer.train.client.pool_socket import REUSED, PoolRequest
 from peer.train.client.script_executor import ScriptExecutor
 from tests.node.version_worlds import identity_of
 from tests.node.worlds import MemoryNetwork, inline, peer_file
@@ -50,9 +50,9 @@ class Site:
         self.scope.cancel()
         await trio.sleep(5)
 
-    async def gather(self, value, name="x", form="a number", rank="0"):
+    async def gather(self, value, name="x", form="a number", rank="0", is_reused=False):
         """Return the result, the error or what the status waits for. The daemon keeps the offer in each case."""
-        request = PoolRequest(PoolCall("all_gather", name, form), encode(value), "", rank)
+        request = PoolRequest(PoolCall("all_gather", name, form), encode(value), "", rank, is_reused)
         outcome = []
 
         async def call():
@@ -109,6 +109,16 @@ async def test_a_result_outlasts_its_founder_its_store_and_new_inputs(sites, aut
     await north.start()
     assert (await north.gather(7), await north.gather(7, "y")) == ([1, 2], [3, 5, 7])
     assert mentions(north.notices, "different sites")
+
+
+@pytest.mark.parametrize("edition", [1, 2])
+async def test_a_reused_name_fails_only_from_edition_2(sites, autojump_clock, edition):
+    north, *_ = sites(1)
+    north.swarm = replace(north.swarm, method=replace(north.swarm.method, edition=edition))
+    await north.start()
+    assert await north.gather(1) == [1]
+    assert await north.gather(2, is_reused=True) == (REUSED if edition == 2 else [1])
+    assert ("result of its first call" in north.notices) == (edition == 1)
 
 
 async def test_different_calls_fail_at_both_sites_until_one_is_corrected(sites, autojump_clock):

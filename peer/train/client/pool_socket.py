@@ -17,6 +17,7 @@ from peer.train.client.script_socket import connect_to_daemon
 
 POOL_VARIABLE = "MURMURATION_POOL"
 LENGTH = struct.Struct(">I")
+REUSED = "the script has used this name for other data, and a swarm has one result for a name; choose another name"
 
 
 class PoolRequest(msgspec.Struct, frozen=True):
@@ -26,6 +27,7 @@ class PoolRequest(msgspec.Struct, frozen=True):
     value: bytes
     content: str
     rank: str = "0"
+    is_reused: bool = False  # its process has used the name for other data
 
 
 class PoolAnswer(msgspec.Struct, frozen=True):

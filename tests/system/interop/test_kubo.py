@@ -22,7 +22,12 @@ pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 HEART = Path(__file__).parents[3] / "examples" / "heart"
 HOSPITALS = ("cleveland", "budapest", "zurich", "long-beach")
 LARGE_MODEL = ("--param", "hidden=1024")  # 300 kB, more than a circuit carries
-WITHOUT_REST = ("--set", "rounds.total=9999", "--set", "rounds.interval_s=2")  # after a version, no models would be sent
+WITHOUT_REST = (
+    "--set",
+    "rounds.total=9999",
+    "--set",
+    "rounds.interval_s=2",
+)  # a version would end the exchanges
 PUNCH_BYTES = 16_000  # per circuit: handshakes, identify and the messages of a punch
 
 

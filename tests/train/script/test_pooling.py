@@ -16,7 +16,7 @@ from peer.core.pooling.results import combined, input_stamp, next_result
 from peer.export.pooled import write_pooled
 from peer.script.pooling import columns, exchange
 from peer.store.pooled import PoolRecord
-from peer.train.client.pool_socket import POOL_VARIABLE, PoolAnswer
+from peer.train.client.pool_socket import POOL_VARIABLE, REUSED, PoolAnswer
 from peer.train.team.running import run_user_file
 from tests.wording import mentions
 
@@ -123,7 +123,11 @@ def test_a_name_for_other_data_warns_without_a_daemon_and_fails_with_one(monkeyp
         assert function("x", [1]) != first
     assert caught[0].filename == __file__
     monkeypatch.setenv(POOL_VARIABLE, "socket")
-    monkeypatch.setattr(exchange, "request_result", lambda _, one: PoolAnswer(combined(one.call.function, [one.value])))
+
+    def answer(_, request):
+        return PoolAnswer(combined(request.call.function, [request.value]), error=REUSED * request.is_reused)
+
+    monkeypatch.setattr(exchange, "request_result", answer)
     for _ in range(2):
         with pytest.raises(MurmurationError, match="another name"):
             function("x", [1])
@@ -238,6 +242,7 @@ def test_the_readme_of_an_export_applies_the_results(requests, tmp_path, monkeyp
 
 
 def test_a_validation_set_may_ask_for_the_categories_again(monkeypatch):
+    both = msgspec.msgpack.encode(["cat", "dog"])
     monkeypatch.setenv(POOL_VARIABLE, "socket")
-    monkeypatch.setattr(exchange, "request_result", lambda *_: PoolAnswer(msgspec.msgpack.encode(["cat", "dog"])))
+    monkeypatch.setattr(exchange, "request_result", lambda _, one: PoolAnswer(both, error=REUSED * one.is_reused))
     assert pooled_categories("x", ["cat", "dog"]) == pooled_categories("x", ["dog"])
