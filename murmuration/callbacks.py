@@ -239,10 +239,10 @@ class LightningSwarm(SwarmCallback):
         swarm = self._join(module, loop)
         if loop.is_resumed:  # Lightning loads its checkpoint later
             return
-        if trainer.fit_loop.epoch_loop.batch_progress.is_last_batch:
+        saved_steps = swarm.saved_steps
+        if saved_steps and trainer.fit_loop.epoch_loop.batch_progress.is_last_batch:
             # Lightning would begin the next epoch without its hooks and counters, and repeat it after another restart.
             _begin_epoch(trainer, trainer.current_epoch + 1)
-        saved_steps = swarm.saved_steps
         if loop.epoch_steps or not loop.by_epochs:
             turns = (trainer.max_epochs or 0) if loop.by_epochs else trainer.max_steps
             steps = swarm.skip_missed(loop.epoch_steps if loop.by_epochs else None, turns=turns)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from pathlib import Path
 
@@ -19,6 +20,28 @@ from tests.train.samples import slot_of, values
 from tests.waiting import OTHERS_GUARD_S
 
 pytestmark = pytest.mark.processes
+
+TWO_FITS = """
+import lightning, murmuration, torch
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(2, 1)
+
+    def training_step(self, batch):
+        print(self.current_epoch)
+        return self.layer(batch).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+model, loader = Model(), torch.utils.data.DataLoader(torch.ones(2, 2), batch_size=2)
+trainer = lightning.Trainer(max_epochs=2, barebones=True, callbacks=[murmuration.lightning_callback()])
+trainer.fit(model, loader)
+trainer.fit_loop.max_epochs = 4
+trainer.fit(model, loader)
+"""
 
 
 @pytest.fixture(params=["transformers", pytest.param("lightning", marks=pytest.mark.slow)])
@@ -128,3 +151,10 @@ def test_the_callback_for_lightning_needs_its_package(monkeypatch: pytest.Monkey
         monkeypatch.delitem(sys.modules, name, raising=False)
     with pytest.raises(TrainerError, match="import lightning or pytorch_lightning first"):
         murmuration.lightning_callback()
+
+
+@pytest.mark.slow
+def test_a_second_fit_of_lightning_skips_no_epoch(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(TWO_FITS)
+    done = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["0", "1", "2", "3"]
