@@ -403,6 +403,16 @@ def recorded(scenario: Scenario) -> dict[str, Any]:
     return tables
 
 
+def completed(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a run's record, with the defaults of those that its release did not have."""
+    tables = dict(record)
+    for path, setting in settings_by_path(Scenario).items():
+        table, _, name = path.rpartition(".")
+        if setting.is_newer and table in tables and name not in tables[table]:
+            tables[table] = {**tables[table], name: msgspec.to_builtins(setting.default)}
+    return tables
+
+
 def swarm_of(scenario: Scenario) -> bytes:
     """Return the 32-byte swarm id: a hash of the settings that members share, without events and churn.
 

@@ -24,6 +24,7 @@ from netsim.experiments.report import factors
 from netsim.experiments.report.factors import UNSET
 from netsim.results.run_folder import Run, TotalsRow
 from netsim.results.run_order import is_by_hash, requested_places
+from netsim.scenario.reading import completed
 from netsim.scenario.scenario_file import ALONE, BASELINES
 from peer.config.protocols import traits_of
 from peer.config.toml_text import toml_key, toml_value
@@ -181,7 +182,7 @@ def as_toml(scenario: Mapping[str, Any]) -> str:
 
 def flat(scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings by the paths of their keys, as `--set` takes them: "links.loss", "timeline[0].at_s"."""
-    table = {key: value for key, value in plain(scenario).items() if key not in IS_NO_SETTING}
+    table = {key: value for key, value in plain(completed(scenario)).items() if key not in IS_NO_SETTING}
     table.get("measure", {}).pop("adaptive", None)  # it follows from every_rounds
     return dict(_leaves(table, ""))
 

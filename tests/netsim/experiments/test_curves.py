@@ -204,6 +204,13 @@ def test_pieces_are_flat_as_in_the_file() -> None:
     assert differing([settings, scenario(links={"loss": 0.5, "up_bytes_s": None}, name="x")]) == ["links.loss"]
 
 
+def test_a_setting_that_an_older_record_lacks_has_its_default() -> None:
+    older, newer, other = (msgspec.to_builtins(Scenario(name="bare")) for _ in range(3))
+    del older["rounds"]["repeats"]
+    other["rounds"]["repeats"] = 0.0
+    assert (differing([older, newer]), differing([older, other])) == ([], ["rounds.repeats"])
+
+
 def test_the_scenario_is_shown_as_toml_that_reads_as_the_same() -> None:
     for settings in (scenario(), msgspec.to_builtins(Scenario(name="bare"))):
         assert tomllib.loads(as_toml(settings)) == plain(settings)
