@@ -157,7 +157,8 @@ class ScriptFiles:
             for path in removed:
                 path.unlink()
             (self.folder / NEW_RUN).unlink(missing_ok=True)
-        has_others = any(path.stem != self._state.stem and not is_temporary(path.name) for path in removed)
+        stems = {path.stem for path in removed if not is_temporary(path.name)}
+        has_others = bool(stems - {self._state.stem, FIRST_MODEL})
         return has_others and not is_new_run
 
     def name_attempt(self, *, is_trained: bool) -> None:

@@ -10,7 +10,7 @@ from torch import nn
 from peer.config.disclosure import Disclosure
 from peer.core.versions.buffers import BufferChecksums
 from peer.core.versions.posts import MemberPosts
-from peer.script.files import ScriptFiles
+from peer.script.files import FIRST_MODEL, ScriptFiles
 from peer.script.local_buffers import ConstantBuffers
 from peer.script.script import Script
 from peer.status.notices import Notices
@@ -152,3 +152,12 @@ def test_the_export_names_the_buffers_that_it_lacks(tmp_path):
     files.open(has_checkpoint=False)
     files.write_layout(layout)
     assert ScriptWeights(tmp_path).buffer_note.endswith("makes itself: records.")
+
+
+def test_the_first_model_is_no_file_of_another_script(tmp_path):
+    files = ScriptFiles(tmp_path, b"hash")
+    files.open(has_checkpoint=False)
+    (files.folder / FIRST_MODEL).touch()
+    assert not files.open(has_checkpoint=True)
+    files.encores.touch()
+    assert ScriptFiles(tmp_path, b"other").open(has_checkpoint=True)
