@@ -4,8 +4,8 @@
     release    it has judged the version, so it saves, runs its last lines and ends as in plain Python
     later      our own worker stands in, because a restart of the script could overwrite its files
 
-That needs `Edition.always_ends_process`, or `Edition.ends_process` and `may_end`. Otherwise the last lines run at once,
-and the process then answers until the daemon stops.
+That needs a wrapper, `Edition.always_ends_process`, or `Edition.ends_process` and `may_end`. Otherwise the last lines
+run at once, and the process then answers until the daemon stops.
 
 A process can answer after its last line only under `script_runner`. Behind a wrapper, it saves and ends there.
 """
@@ -71,7 +71,8 @@ class ScriptExecutor(ProcessExecutor):
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
         self._last_position: Position | None = None  # it counts only if the script has finished
         edition = edition_of(config)
-        self._ends_process = edition.always_ends_process or (may_end and edition.ends_process)
+        has_wrapper = with_runner(script) == list(script)
+        self._ends_process = has_wrapper or edition.always_ends_process or (may_end and edition.ends_process)
 
     @property
     def pid(self) -> int | None:
