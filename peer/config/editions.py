@@ -39,6 +39,8 @@ class Edition:
     loop_gives_epochs: bool = False  # `swarm.epochs` shows the length of an epoch, whatever the site's size
     mixes_frozen_statistics: bool = False  # of a script's frozen norm layers, which `model.train()` lets change
     rejects_reused_names: bool = False  # of pooled calls; an older model may have learned with the first result
+    encores_after_end: bool = False  # a script that restarts after its loop runs its last turn again, and undoes it
+    restores_rates: bool = False  # also those that a restarted script sets to new values before its loop
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
     tasks_without_values: tuple[str, ...] = ()  # by name, because a swarm's id must not depend on installed plug-ins
@@ -89,6 +91,8 @@ _SECOND = replace(
     loop_gives_epochs=True,
     mixes_frozen_statistics=True,
     rejects_reused_names=True,
+    encores_after_end=True,
+    restores_rates=True,
 )
 
 EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: _SECOND}

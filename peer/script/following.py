@@ -85,6 +85,7 @@ class Following:
         elif self._goal is not None and self._asks_loop:
             guidance = guidance._replace(is_guess=not shown)
         guidance = guidance._replace(wants_encores=self._process.state.wants_encores, loop_gives_epochs=self._asks_loop)
+        guidance = guidance._replace(restores_rates=edition_of(self._learner.config).restores_rates)
         if guidance != cursor.guidance:
             self._process.guide(guidance)
 

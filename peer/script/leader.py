@@ -23,6 +23,7 @@ from typing import NoReturn
 from msgspec.structs import replace
 from torch import Tensor
 
+from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
 from peer.core.sources import Source
 from peer.core.versions.position import Position, Restart
@@ -92,7 +93,7 @@ class LeaderSession(ScriptSession):
             self._stop()
         if self._life.phase is not Phase.LOOP:
             self._trainer.show(self._final)
-            self._site.guide(Guidance(is_over=True, has_loop_ended=self._end.has_loop_ended))
+            self._site.guide(self._guidance_after_end())
             self._site.broadcast(RankCommand.START)  # the script runs an encore, or a step whose `step` call ends it
         self._may_unwind = True
         interpreter.after_last_line(self._after_last_line)
@@ -176,6 +177,11 @@ class LeaderSession(ScriptSession):
     def _showing_shared(self) -> AbstractContextManager[None]:
         return contextlib.nullcontext() if self._pending is None else self._site.showing(self._trainer.show)
 
+    def _guidance_after_end(self) -> Guidance:
+        has_ended, edition = self._end.has_loop_ended, edition_of(self._trainer.learner.config)
+        wants_encores = has_ended and (self._state.wants_encores or edition.encores_after_end)
+        return Guidance(is_over=True, has_loop_ended=has_ended, wants_encores=wants_encores)
+
     def _new_watch(self) -> LoopWatch | None:
         return LoopWatch(self._script.trained, self._state, self._channel.notice)
 
@@ -190,19 +196,19 @@ class LeaderSession(ScriptSession):
         cursor = self._state.cursor
         return self._begins_at_steps and not (cursor.has_stepped or cursor.encore.num_dropped) and bool(cursor.steps)
 
-    def _note_signal(self) -> bool:
-        """Return whether a new one has come."""
+    def _note_signal(self) -> str:
+        """Return the name of a new one, or ""."""
         if name := self._signals.take():
             self._life.note_signal(name, self._state.steps - self._state.cursor.place.missed, self._trainer.epoch_steps)
-        return bool(name)
+        return name
 
     def _interruption(self, *, is_exiting: bool = False) -> str:
         """Return why the script is unfinished if it ends now, or "".
 
         An exhausted loop has finished. But without `with`, a signal after its last step may have cut the last lines.
         """
-        cursor, is_new = self._state.cursor, self._note_signal()
-        if cursor.is_exhausted and not (is_exiting and is_new):
+        cursor, name = self._state.cursor, self._note_signal()
+        if cursor.is_exhausted and not (is_exiting and name in interpreter.ENDING):
             return ""
         return self._life.interruption(cursor.place.steps, cursor.place.missed)
 
@@ -465,15 +471,21 @@ class LeaderSession(ScriptSession):
         if not is_in_loop and failure and not self._failure and self._life.phase is not Phase.STOPPED:
             self._failure = failure[: protocol.MAX_TEXT]
             self._report()
+        if isinstance(error, NameError):
+            self._request_encores()
         if self._life.phase not in NEXT:  # the daemon has no further commands
             return failure
         self._state.cursor.encore.end()
         if isinstance(command, protocol.Close):
             self._site = self._site.alone()
             self._close_after_loop(command, is_interrupted=code != 0 or bool(failure))
-        elif code != 0 and is_in_loop and self._saved and self._state.steps and not self._state.cursor.has_stepped:
-            self._saved.request_encores()
+        elif code != 0 and is_in_loop:
+            self._request_encores()
         return failure
+
+    def _request_encores(self) -> None:
+        if self._saved and self._state.steps and not self._state.cursor.has_stepped:
+            self._saved.request_encores()
 
     def _continue_alone(self, *, can_evaluate: bool) -> bool:
         """Let the other ranks end. Return whether the site's model has the steps of the pending command."""

@@ -51,6 +51,7 @@ class _Moment(NamedTuple):
     phase_start: Mark = Mark()
     unfinished_loaders: tuple[int, ...] = ()
     trained: tuple[str, ...] = ()
+    before_loop: tuple[tuple[Any, float], ...] = ()  # the items of `Numbers`
 
     @property
     def newest(self) -> Hyperparameters | None:
@@ -73,9 +74,9 @@ class _Moment(NamedTuple):
         steps, states, *rest = torch.load(io.BytesIO(dumped), map_location="cpu", weights_only=False)
         if len(rest) < 2:  # releases before 0.9.0 saved only the steps
             return cls(Place(**rest[0]) if rest else Place(steps), states)
-        place, *records, phase_start, loaders, trained = rest
+        place, records, phase_start, plain = rest[0], rest[1:4], rest[4], rest[5:]
         now, at_next_step, at_epoch_start = (one and Hyperparameters(*one) for one in records)
-        return cls(Place(**place), states, now, at_next_step, at_epoch_start, Mark(*phase_start), loaders, trained)
+        return cls(Place(**place), states, now, at_next_step, at_epoch_start, Mark(*phase_start), *plain)
 
 
 class LoopState:
@@ -153,6 +154,7 @@ class LoopState:
             cursor.for_next_step = moment.at_next_step
             cursor.schedules.start, cursor.at_epoch_start = moment.phase_start, moment.at_epoch_start
             cursor.loaders.unfinished = set(moment.unfinished_loaders)
+            cursor.before_loop = dict(moment.before_loop)
         cursor.place, self.trained, self._loaded = moment.place, moment.trained, dumped
         self._has_states = moment.states is not None
 
@@ -200,6 +202,7 @@ class LoopState:
                 phase_start=cursor.schedules.start,
                 unfinished_loaders=tuple(cursor.loaders.unfinished),
                 trained=self.trained,
+                before_loop=tuple(cursor.before_loop.items()),
             )
 
     def _before_turn(self) -> Callable[[], None]:

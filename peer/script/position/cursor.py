@@ -19,7 +19,7 @@ from peer.core.versions.position import Position
 from peer.errors import TrainerError
 from peer.script.copies import SavedWeights
 from peer.script.position.encore import Encore, Hold
-from peer.script.position.hyperparameters import Hyperparameters, Recorder
+from peer.script.position.hyperparameters import Hyperparameters, Numbers, Recorder, changed
 from peer.script.position.loaders import KeptLoaders, length_of, new_pass
 from peer.script.position.place import Guidance, Moves, Place
 from peer.script.position.schedules import Mark, Point, Schedules
@@ -42,6 +42,7 @@ class Cursor:
         self.saved: Hyperparameters | None = None  # until the loop has reached the saved place
         self.at_epoch_start: Hyperparameters | None = None
         self.for_next_step: Hyperparameters | None = None  # an earlier process has recorded them at that point
+        self.before_loop: Numbers = {}  # of the last process that has reached its loop
         self.moves = Moves.NEVER
         self.guidance: Guidance | None = None
         self.stride = 1  # a loop that moves at its start begins at a multiple of these steps
@@ -51,7 +52,7 @@ class Cursor:
         self.num_epochs_begun = 0  # in this process
         self._model, self._before_turn = model, before_turn
         self._weights: SavedWeights | None = None  # while the lines between finished phases run a second time
-        self._has_resumed = False
+        self._has_entered = self._has_resumed = False
         self._before_head: Hyperparameters | None = None  # if the lines before this epoch's batches run a second time
         self._shown_epoch = 0  # its steps, as the script's code or loader shows them
         self._shown_batches = 0  # of that loader
@@ -155,6 +156,7 @@ class Cursor:
         place = self.place
         self.moves, self._stated_turns = Moves.AT_START, max(0, turns)
         self.encore.end()
+        self._enter_loop()
         self._restore_saved()
         if epoch_steps == 0 and not place.pass_steps:
             return
@@ -180,6 +182,8 @@ class Cursor:
         """Give a loop that begins at `steps` an encore, if it may have no step left. Its end is unknown."""
         place, goal = self.place, self._goal
         taken = max(0, place.steps - place.missed - 1) // self.stride * self.stride  # the loop has had that step
+        if self._has_loop_ended and not self._wants_encores:
+            return
         if self._is_over:
             self.encore.begin(range(taken, taken + self.stride))
         elif self.moves is Moves.AT_START and place.missed and self._wants_encores:
@@ -296,7 +300,7 @@ class Cursor:
 
     @property
     def _wants_encores(self) -> bool:
-        return self._has_loop_ended or (self.guidance is not None and self.guidance.wants_encores)
+        return self.guidance is not None and self.guidance.wants_encores
 
     @property
     def _accumulated(self) -> int:
@@ -312,6 +316,7 @@ class Cursor:
         """Return whether the phase has turns left."""
         place, first_epoch, first_number = self.place, self._num_epochs, self._num_numbers
         self.encore.end()
+        self._enter_loop()
         self.moves, self.is_exhausted = moves, False
         self._given, self._is_cut, self._longest_epoch = None, False, 0
         self.num_phases += 1
@@ -344,6 +349,17 @@ class Cursor:
             self.encore.begin(range(steps - 1, steps), counts_steps=False)
             yield last
             self.encore.end()
+
+    def _enter_loop(self) -> None:
+        """Keep the rates that the lines after `join` have changed, unless they did the same in the earlier process."""
+        if self._has_entered or self.guidance is None or self.guidance.restores_rates:
+            return
+        self._has_entered = True
+        earlier, self.before_loop = self.before_loop, self.recorder.numbers()
+        if self.saved is not None:
+            new = changed(changed(self.before_loop, earlier), self.saved.numbers)
+            for record in filter(None, (self.saved, self.at_epoch_start, self.for_next_step)):
+                record.update(new)
 
     def _restore_saved(self) -> None:
         """The lines between `join` and the loop have run a second time."""

@@ -20,6 +20,8 @@ from peer.script.position.schedules import scheduler_of
 PLAIN = (int, float, str, Tensor, type(None))  # other values may refuse to be saved
 
 Group = dict[str, Any]
+Numbers = dict[tuple[int, int, str], float]
+"""The numbers of all groups, such as their rates. A key has the places of an optimizer and its group, and a name."""
 
 
 class Hyperparameters(NamedTuple):
@@ -28,6 +30,19 @@ class Hyperparameters(NamedTuple):
     trainable: dict[str, bool]  # `requires_grad`, by name
     groups: list[list[Group]]  # of each optimizer; "params" has names
     schedulers: list[Any]  # their states
+
+    @property
+    def numbers(self) -> Numbers:
+        return _numbers_of(self.groups)
+
+    def update(self, numbers: Numbers) -> None:
+        for optimizer, group, name in numbers.keys() & self.numbers.keys():
+            self.groups[optimizer][group][name] = numbers[optimizer, group, name]
+
+
+def changed(numbers: Numbers, earlier: Numbers) -> Numbers:
+    """Return the numbers that had another value earlier."""
+    return {key: value for key, value in numbers.items() if value != earlier.get(key, value)}
 
 
 class Recorder:
@@ -53,6 +68,9 @@ class Recorder:
         trainable = {name: flag for name, flag in flags if flag or not is_in_step}
         groups = [[self._described(group) for group in one.param_groups] for one in self._optimizers]
         return Hyperparameters(trainable, groups, [copied(self._state_of(one)) for one in self._schedulers])
+
+    def numbers(self) -> Numbers:
+        return _numbers_of([one.param_groups for one in self._optimizers])
 
     def restore(self, record: Hyperparameters) -> None:
         """Raises `ValueError` if the record does not fit."""
@@ -121,6 +139,16 @@ def _add_unless_restored(
     parameters = {one[1] if isinstance(one, tuple) else one for one in param_group["params"]}
     if parameters != restored or parameters.isdisjoint(_parameters_of(optimizer)):
         add(param_group)
+
+
+def _numbers_of(optimizers: Sequence[Sequence[Group]]) -> Numbers:
+    return {
+        (optimizer, place, name): value
+        for optimizer, groups in enumerate(optimizers)
+        for place, group in enumerate(groups)
+        for name, value in group.items()
+        if isinstance(value, int | float)
+    }
 
 
 def _is_plain(value: object) -> bool:

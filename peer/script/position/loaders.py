@@ -7,8 +7,8 @@ from itertools import chain, islice
 from typing import Any, Generic, TypeVar
 
 from torch import nn
-from torch.utils.data import DataLoader
 
+from peer.script.copies import copied
 from peer.train.failures import Attempt
 
 T = TypeVar("T")
@@ -65,8 +65,8 @@ class KeptLoaders:
 
     @property
     def give_epoch(self) -> bool:
-        """Return whether one of them resumes an unfinished epoch. Another iterable may save only its seed."""
-        return any(isinstance(one, DataLoader) for one in self._all)
+        """Return whether one of them resumes an unfinished epoch."""
+        return any(map(_saves_its_pass, self._all))
 
     def __contains__(self, loader: object) -> bool:
         return any(loader is one for one in self._all)
@@ -76,7 +76,7 @@ class KeptLoaders:
         if loader not in self:
             return iter(loader)
         place = next(place for place, one in enumerate(self._all) if one is loader)
-        if is_new_pass and place in self.unfinished - self._used:
+        if is_new_pass and place in self.unfinished - self._used and _saves_its_pass(loader):
             iter(loader)  # this takes the saved pass, which the script has left
         self._used.add(place)
         self.unfinished.add(place)
@@ -86,11 +86,25 @@ class KeptLoaders:
         """Let the loaders of this length notice their end, because they were saved at their last batch."""
         for loader in self._all:
             if length_of(loader) == length:
-                next(iter(loader), None)
+                _end_pass(loader)
 
     def _until_end(self, place: int, batches: Iterable[T]) -> Iterator[T]:
         yield from batches
         self.unfinished.discard(place)
+
+
+def _saves_its_pass(loader: object) -> bool:
+    """Only torchdata's loader promises that. Any other may save only its seed, or the number of its passes."""
+    return any(kind.__name__ == "StatefulDataLoader" for kind in type(loader).__mro__)
+
+
+def _end_pass(loader: Any) -> None:
+    """Ask for a further batch. If there is one, the loader has begun a new pass, so it gets its state back."""
+    state = copied(loader.state_dict())
+    with Attempt():
+        if not list(islice(loader, 1)):
+            return
+    loader.load_state_dict(state)
 
 
 def new_pass(loader: Iterable[T]) -> Iterator[T]:

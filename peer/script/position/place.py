@@ -55,5 +55,6 @@ class Guidance(NamedTuple):
     is_guess: bool = False  # `pass_steps` is assumed, so the loop's epoch replaces it
     is_over: bool = False  # only the script's last lines are left
     has_loop_ended: bool = False  # by itself, in an earlier process
-    wants_encores: bool = False  # also in finished phases, because the script has failed without them
+    wants_encores: bool = False  # also in finished phases and after the end
     loop_gives_epochs: bool = False  # as in `Edition`
+    restores_rates: bool = False  # as in `Edition`

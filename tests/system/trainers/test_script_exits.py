@@ -9,6 +9,7 @@ from subprocess import PIPE
 
 import psutil
 import pytest
+import trio
 
 from peer.errors import TrainerError
 from peer.train.client.outcome import ScriptOutcome
@@ -18,6 +19,7 @@ from peer.train.client.script_socket import SOCKET_VARIABLE, ScriptSocket, conne
 from peer.train.client.version_requests import EvaluateModel, WriteModel
 from tests.system.trainers.test_script import SCRIPTS, config
 from tests.train.samples import values
+from tests.waiting import OTHERS_GUARD_S, until
 
 pytestmark = pytest.mark.processes
 
@@ -108,13 +110,14 @@ async def test_a_loop_in_another_thread_outlasts_the_last_line():
 
 
 @pytest.mark.slow
-async def test_a_wrapper_of_an_older_swarm_ends_after_the_last_lines():
+async def test_a_wrapper_ends_after_the_last_lines_if_no_version_comes(monkeypatch):
+    monkeypatch.setattr("peer.train.client.script_executor.VERSION_WAIT_S", 0.0)
     async with device_for("wrapper", "with", "return", edition=1) as device:
         await train(device)
         await device.over()
-        assert device.outcome.has_finished
         with pytest.raises(TrainerError):
             await device.do(WriteModel())
+        assert device.outcome.has_finished
         assert device.has_left
         await device.open()
         figures = (await device.do(EvaluateModel((await device.do(WriteModel())).path))).figures
@@ -160,3 +163,38 @@ async def test_a_warning_signal_does_not_fail_the_last_lines():
         await device.release()
         await device.over()
         assert device.outcome == ScriptOutcome(has_finished=True)
+
+
+SHORT_LOOP = """
+import os, signal, torch, murmuration
+signal.signal(signal.SIGUSR1, lambda *_: None)
+swarm = murmuration.join(torch.nn.Linear(2, 1), samples=160)
+for step in swarm.range(7):
+    swarm.step(1.0)
+"""
+
+
+@pytest.mark.slow
+async def test_a_warning_signal_after_an_exhausted_loop_needs_no_with():
+    Path("train.py").write_text(SHORT_LOOP + "signal.raise_signal(signal.SIGUSR1)")
+    async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=1), ["python", "train.py"])) as device:
+        await train(device)
+        assert device.outcome == ScriptOutcome(has_finished=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("edition", "errors"), [(1, ["Key", "Name", ""]), (2, ["Key", ""])])
+async def test_last_lines_that_read_a_variable_of_the_loop_get_an_encore(monkeypatch, edition, errors):
+    Path("train.py").write_text(SHORT_LOOP + "swarm.finish()\nprint(step, os.environ['RESULTS'])")
+    for start, error in enumerate(errors):
+        settings = config(Path("state").absolute(), edition=edition)
+        async with aclosing(ScriptExecutor(settings, ["python", "train.py"])) as device:
+            await train(device, until=3 + start)
+            if device.is_release_due(has_judged=True):
+                await device.release()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(device.over)
+                await until(lambda: device.outcome != ScriptOutcome(), within_s=OTHERS_GUARD_S)
+                nursery.cancel_scope.cancel()
+            assert device.outcome.failure.partition("Error")[0] == error
+        monkeypatch.setenv("RESULTS", "here")

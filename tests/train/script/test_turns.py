@@ -1,6 +1,7 @@
 """`swarm.batches`, `swarm.range`, phases that skip, encores, and the parameters that a site trains. No daemon runs."""
 
 import io
+from itertools import islice
 from types import SimpleNamespace
 
 import pytest
@@ -133,7 +134,7 @@ def test_no_scheduler_moves_at_a_cadence_that_no_site_has_seen(of_member, is_lef
 
 @pytest.mark.parametrize(
     ("saved_at", "guidance"),
-    [(3, goal(25, has_ended=True)), (None, Guidance(is_over=True, has_loop_ended=True))],
+    [(3, goal(25, has_ended=True)), (None, Guidance(is_over=True, has_loop_ended=True, wants_encores=True))],
     ids=["the others have ended", "it has ended"],
 )
 def test_a_loop_without_steps_gets_an_encore_that_changes_nothing(saved_at, guidance):
@@ -141,6 +142,12 @@ def test_a_loop_without_steps_gets_an_encore_that_changes_nothing(saved_at, guid
     weight = site.model.weight.item()
     site.run()
     assert (site.last_epochs, site.rates, site.swarm.steps, site.model.weight.item()) == ([1, 2], {}, 25, weight)
+
+
+def test_an_ended_loop_gets_no_encore_unasked():
+    site = TwoPhases(Guidance(is_over=True, has_loop_ended=True), TwoPhases().run().state.dump())
+    site.state.cursor.prevent_empty_loop()
+    assert (site.swarm.steps, site.run().last_epochs) == (25, [None, None])
 
 
 @pytest.mark.parametrize("wants_encores", [False, True])
@@ -261,8 +268,9 @@ def test_an_optimizer_outside_keep_may_get_new_parameters():
     assert resumed.steps == 1
 
 
-def test_a_kept_sampler_that_saves_no_position_repeats_its_epoch():
-    class Sampler(list):
+@pytest.mark.parametrize("base", [list, DataLoader])
+def test_a_kept_sampler_that_saves_no_position_repeats_its_epoch(base):
+    class Sampler(base):
         state_dict, load_state_dict = dict, len
 
     def run(state, until):
@@ -277,3 +285,70 @@ def test_a_kept_sampler_that_saves_no_position_repeats_its_epoch():
     resumed.load(state.dump())
     run(resumed, until=None)
     assert resumed.steps == 15
+
+
+class Shards:
+    """Each pass reads the next shard."""
+
+    passes = 0
+
+    def __len__(self):
+        return 4
+
+    def __iter__(self):
+        self.passes += 1
+        return iter("abc"[self.passes - 1] * 4)
+
+    def state_dict(self):
+        return self.passes
+
+    def load_state_dict(self, passes):
+        self.passes = passes
+
+
+def plain_passes(cursor, shards):
+    cursor.start(len(shards), repeats_epoch=True)
+    for _ in range(cursor.steps // len(shards), 3):
+        yield from shards
+
+
+def passes_that_end_by_break(cursor, shards):
+    for _ in cursor.epochs(3):
+        yield from islice(cursor.batches(shards), len(shards))
+
+
+@pytest.mark.parametrize("loop", [plain_passes, passes_that_end_by_break])
+def test_a_restart_uses_up_no_pass_of_a_kept_loader(loop):
+    state, resumed = (LoopState([Shards()]) for _ in range(2))
+    for _ in islice(loop(state.cursor, state.parts[0]), 4):
+        state.step()
+    resumed.load(state.dump())
+    seen = ""
+    for shard in loop(resumed.cursor, resumed.parts[0]):
+        seen += shard
+        resumed.step()
+    assert seen == "bbbbcccc"
+
+
+@pytest.mark.parametrize("saved_at", [7, 10])
+@pytest.mark.parametrize(
+    ("new_rate", "restores_rates", "expected"), [(0.1, False, 0.05), (0.001, False, 0.001), (0.001, True, 0.05)]
+)
+def test_an_older_swarm_keeps_a_new_rate_of_the_lines_after_join(saved_at, new_rate, restores_rates, expected):
+    def rates(rate, saved=None):
+        optimizer = SGD([torch.zeros(1)], 1.0)
+        state = LoopState([optimizer])
+        if saved:
+            state.load(saved)
+        state.cursor.guidance = Guidance(restores_rates=restores_rates)
+        (group,) = optimizer.param_groups
+        group["lr"] = rate
+        for _ in state.cursor.epochs(3):
+            for _ in LOADER:
+                if state.steps == 2:
+                    group["lr"] /= 2
+                state.step()
+                yield group["lr"], state.dump()
+
+    *_, (_, saved) = islice(rates(0.1), saved_at)
+    assert {rate for rate, _ in rates(new_rate, saved)} == {expected}
