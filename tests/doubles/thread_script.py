@@ -201,7 +201,7 @@ class ThreadScript(ScriptExecutor):
     """The daemon's executor for the script `main`."""
 
     def __init__(self, config, main):
-        super().__init__(config, ["script"])
+        super().__init__(config, ["python", __file__])
         self._new_process = partial(ThreadProcess, main)
         self.over_at = None  # when the daemon has first found the model final
 

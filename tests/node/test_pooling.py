@@ -36,7 +36,7 @@ class Site:
         self.swarm, self.network, self.nursery = swarm, network, nursery
 
     async def start(self, *, trains=True):
-        self.script = StartingScript(train_config(self.peer, self.swarm, self.identity), ()) if trains else None
+        self.script = StartingScript(train_config(self.peer, self.swarm, self.identity), ["train"]) if trains else None
         transport = self.network.transport(self.name, self.identity.peer_id)
         self.daemon = Daemon(self.peer, self.swarm, self.identity, transport, self.script, offload=inline)
         await self.nursery.start(self._run)
