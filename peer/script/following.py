@@ -123,6 +123,8 @@ class Following:
             self._keep_up()
         if is_first and cursor.place.missed and not self._has_named_schedule:
             self._check_schedules()
+        if cursor.discarded:
+            self._report_discarded()
         is_in_place = self._goal is None or self._gap_at is None
         if is_first and not length.turn and (is_in_place or length.has_own_epochs):  # the others keep up with that post
             self.on_post(self._position(cursor.place.steps - 1))
@@ -170,6 +172,11 @@ class Following:
         if schedules.is_one_left_out or None in schedules.seen(self._cursor.point, schedules.start):
             self._has_named_schedule = True
             self._learner.on_notice(SCHEDULE_BEHIND, "The script has skipped steps, but a scheduler could not follow.")
+
+    def _report_discarded(self) -> None:
+        settings = sorted({f"{name} = {value:g}" for (_, _, name), value in self._cursor.discarded.items()})
+        self._cursor.discarded = {}
+        self._learner.on_notice("script_rates_restored", f"the lines after join had set {', '.join(settings)}")
 
     def _report_lag(self, lag: int) -> None:
         cursor = self._cursor

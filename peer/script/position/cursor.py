@@ -43,6 +43,7 @@ class Cursor:
         self.at_epoch_start: Hyperparameters | None = None
         self.for_next_step: Hyperparameters | None = None  # an earlier process has recorded them at that point
         self.before_loop: Numbers = {}  # of the last process that has reached its loop
+        self.discarded: Numbers = {}  # new ones from the lines after `join`, which the saved ones have replaced
         self.moves = Moves.NEVER
         self.guidance: Guidance | None = None
         self.stride = 1  # a loop that moves at its start begins at a multiple of these steps
@@ -351,13 +352,17 @@ class Cursor:
             self.encore.end()
 
     def _enter_loop(self) -> None:
-        """Keep the rates that the lines after `join` have changed, unless they did the same in the earlier process."""
-        if self._has_entered or self.guidance is None or self.guidance.restores_rates:
+        """Find the rates that the lines after `join` have set to other values than in the earlier process."""
+        if self._has_entered or self.guidance is None:
             return
         self._has_entered = True
         earlier, self.before_loop = self.before_loop, self.recorder.numbers()
-        if self.saved is not None:
-            new = changed(changed(self.before_loop, earlier), self.saved.numbers)
+        if self.saved is None:
+            return
+        new = changed(changed(self.before_loop, earlier), self.saved.numbers)
+        if self.guidance.restores_rates:
+            self.discarded = new
+        else:
             for record in filter(None, (self.saved, self.at_epoch_start, self.for_next_step)):
                 record.update(new)
 
