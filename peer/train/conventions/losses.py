@@ -5,7 +5,6 @@ Shapes: N samples, C classes.
 
 from __future__ import annotations
 
-import copy
 import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -15,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook
 
 from peer.train.batches import targets_of
+from peer.train.conventions.copies import copy_of
 from peer.train.conventions.graph import Node, inputs_of, name_of, saved_by, signs_in
 from peer.train.failures import Attempt
 from peer.train.local_task import Labels, LocalTask
@@ -62,7 +62,7 @@ class LossGraph:
                 self._outputs[output.grad_fn] = output.detach().clone()
 
         with Attempt():
-            batch = copy.deepcopy(batch)  # a loss may change it
+            batch = copy_of(batch)  # a loss may change it
         if label is not None:
             if batch is self._call[-1] or (targets := targets_of(batch)) is None:
                 return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -14,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from peer.train.batches import SQUASHED, parts_of, size_of, targets_of
+from peer.train.conventions.copies import copy_of
 from peer.train.conventions.outputs import Doubt, Finding, outputs_of, scores_of, tried_output
 from peer.train.data.loaders import Collate, even_picks, is_float64, to_device
 from peer.train.data.splits import is_indexable
@@ -75,7 +75,7 @@ def _finding_in_memory(task: LocalTask, model: nn.Module, some: list[Any], colla
 def _finding(task: LocalTask, model: nn.Module, some: list[Any], collate: Collate, at_once: int) -> Finding:
     targets: list[Tensor | None] = []
     with Attempt():
-        targets = [targets_of(collate(copy.deepcopy([sample]))) for sample in some]
+        targets = [targets_of(collate(copy_of([sample]))) for sample in some]
     if not targets:
         return Finding("")
     varied = _varied(some, targets)
@@ -142,7 +142,7 @@ def layout_of(sample: Any, collate: Collate) -> BatchLayout:
     """Find the dimension that grows with the number of samples."""
     pairs = []
     with torch.random.fork_rng(devices=[]), Attempt():
-        two, three = (collate([copy.deepcopy(sample) for _ in range(count)]) for count in (2, 3))
+        two, three = (collate([copy_of(sample) for _ in range(count)]) for count in (2, 3))
         if (size_of(two), size_of(three)) != (2, 3):
             pairs = [(fewer.shape, more.shape) for fewer, more in zip(parts_of(two), parts_of(three), strict=True)]
     for part, (fewer, more) in enumerate(pairs):
@@ -163,7 +163,7 @@ def some_of(samples: Any, count: int) -> list[Any]:
 
 def tried_batch(model: nn.Module, samples: list[Any], collate: Collate, at_once: int = TRIED) -> Any:
     """Return a small batch of the first `samples`, on the model's device."""
-    batch = collate(copy.deepcopy(samples[: min(TRIED, at_once)]))
+    batch = collate(copy_of(samples[: min(TRIED, at_once)]))
     return to_device(batch, next(model.parameters()).device, keeps_float64=is_float64(model))
 
 

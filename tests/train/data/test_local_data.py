@@ -7,6 +7,7 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -19,6 +20,7 @@ from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.settings import TrainConfig
+from peer.train.conventions.copies import copy_of
 from peer.train.data import loaders
 from peer.train.oracles.local import LocalOracle
 from peer.train.trainer.rounds import Trainer
@@ -406,6 +408,15 @@ def from_file(folder: Path, kind: str, size_bytes: int) -> TrainConfig:
 @pytest.mark.parametrize("kind", ["Rows", "Mapped"])
 def test_samples_are_read_from_a_file_when_they_are_used(kind: str, tmp_path: Path) -> None:
     assert opened(from_file(tmp_path, kind, 2_000_000)).train(0).steps == 20
+
+
+def test_the_copy_of_a_sample_has_only_its_own_values() -> None:
+    rows = torch.ones(1000, 3)
+    sample = SimpleNamespace(inputs=rows[5])
+    copied = copy_of(sample)
+    copied.inputs += 1
+    assert (copied.inputs.tolist(), sample.inputs.tolist()) == ([2, 2, 2], [1, 1, 1])
+    assert copied.inputs.untyped_storage().nbytes() == 3 * 4
 
 
 @pytest.mark.slow
