@@ -43,7 +43,7 @@ from peer.planning.fitting import (
 from peer.planning.hop_fits import with_small_tensors_exact
 from peer.planning.method_fits import METHOD_FITS, compares_rates, with_tried_steps
 from peer.planning.private_fits import LINEAR_TABLE, check_recipe, with_guarantee, with_person
-from peer.planning.recipe_fits import NOT_CONVEX, WITH_NETWORK, needed_of_task, recipe_for
+from peer.planning.recipe_fits import NOT_CONVEX, WITH_NETWORK, check_head, needed_of_task, recipe_for
 from peer.planning.script_fits import without_interval
 from peer.planning.site_fits import with_choice
 from peer.planning.trial import try_task, wants_trial
@@ -201,6 +201,7 @@ def draft_plan(
     if "method.exact_tensors" not in own:
         swarm = with_small_tensors_exact(swarm)
     check_components(swarm, path)
+    check_head(swarm)
     if old is None and _may_fit_ridges(swarm, task, request):
         from peer.tasks.table.defaults import with_correlated
 

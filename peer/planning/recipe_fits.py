@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
+from aggregation.selectors import registry as selectors
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
 from peer.tasks.table.config import ROUNDED, TableTaskConfig
@@ -122,6 +123,16 @@ def fit(recipe: str, task: ComponentSpec) -> Settings:
     if recipe in NEED_CLASSES and not task.params.get("classes"):
         raise ConfigError(f"--method {recipe} predicts classes, but the target is an amount. Use --method d-psgd")
     return {"method": {**method, **TABLE_METHODS.get(recipe, {})}, "rounds": rounds}
+
+
+def check_head(swarm: SwarmFile) -> None:
+    """Raise `ConfigError` if Bristle would find no last layer, so that each mix of a new swarm would fail."""
+    selector = swarm.method.selector.name
+    if swarm.method.mixer.name == "bristle" and selector != "head" and selectors.is_builtin(selector):
+        raise ConfigError(
+            "Bristle mixes only the model's last layer. Select it by --set method.selector=head, with "
+            "--set 'method.selector.layers=[\"NAME\"]' for an unusual name. To train all layers, use --method monna"
+        )
 
 
 def _dadao(task: ComponentSpec) -> Settings:

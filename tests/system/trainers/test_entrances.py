@@ -160,6 +160,18 @@ def test_a_new_swarm_and_its_simulation_and_emulation(recipe, kind, trains, task
         assert run_scenario(spec.scenario, 1, tmp_path / spec.folder).outcome.num_node_rounds
 
 
+def test_bristle_needs_a_last_layer_and_its_advice_gives_one(tasks, in_process, tmp_path):
+    device, path = tmp_path / "a", tmp_path / "own.toml"
+    new = ["swarm", "new", str(device), "-y", "--method=bristle"]
+    new += [f"--{name}={value}" for name, value in tasks["file"].items()]
+    with pytest.raises(ConfigError, match=r"--set method\.selector=head"):
+        command(*new)
+    command(*new, "--set", "method.selector=head", "--set", 'method.selector.layers=["2"]')
+    path.write_text(OwnSwarm(device, [f"b={tasks['file']['data']}"]).scenario([], 1))
+    spec, *_ = run_specs(load_scenario(str(path), [1]), {"rounds.total": [2]}, str(path))
+    assert run_scenario(spec.scenario, 1, tmp_path / spec.folder).outcome.num_node_rounds == 4
+
+
 class AboutToStart(BaseException):
     """Ends a demo before its first process."""
 
