@@ -20,6 +20,7 @@ from peer.config.recipes import DEFAULT, IN_SWARM, PLAIN
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.planning.hop_fits import (
     CHANGE_SHARE,
+    for_language_adapters,
     for_model_size,
     with_fewer_bytes,
     with_profile,
@@ -62,7 +63,8 @@ def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
     """Return the final settings of a new swarm. `trial` is None if the task was not tried, as with a script."""
     if trial is None:
         return with_small_tensors_exact(with_every_site(draft, None))
-    swarm = with_fewer_bytes(with_every_site(settings_after(draft, trial), trial.model_bytes), trial)
+    swarm = for_language_adapters(draft, trial)
+    swarm = with_fewer_bytes(with_every_site(settings_after(swarm, trial), trial.model_bytes), trial)
     return with_small_tensors_exact(for_model_size(swarm, trial.model_bytes))
 
 

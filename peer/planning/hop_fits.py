@@ -43,6 +43,14 @@ def with_profile(swarm: SwarmFile, kind: Kind) -> SwarmFile:
     return replace(swarm, method=method, rounds=replace(swarm.rounds, leaves=profile.leaves))
 
 
+def for_language_adapters(swarm: SwarmFile, trial: Trial) -> SwarmFile:
+    """Give a Python file that tunes a part of a language model the momentum of the built-in task. More overshoots."""
+    is_adapter = trial.writes_text and trial.trained < trial.parameters
+    if swarm.recipe != DEFAULT or kind_of(swarm.task) is not Kind.FILE or not is_adapter:
+        return swarm
+    return replace(swarm, method=replace(swarm.method, round_momentum=PROFILES[Kind.LANGUAGE_ADAPTERS].momentum))
+
+
 def with_fewer_bytes(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     """Return the settings with the codec for the tried model, unless the founder has chosen another one."""
     method = swarm.method

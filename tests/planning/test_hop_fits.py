@@ -129,3 +129,11 @@ def test_speeds_stay_on_the_device_with_older_scripts_and_under_noise():
     script = changed(draft_settings("hops", ComponentSpec("script")), {"method.max_growth": 0.0})
     noisy = changed(NEW, {"privacy.noise": 1.0})
     assert [pace_of(one) is None for one in (NEW, script, noisy)] == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("writes_text", "parameters", "momentum"), [(True, 2000, 0), (True, 1000, 0.8), (False, 2000, 0.8)]
+)
+def test_a_file_with_adapters_of_a_language_model_gets_no_momentum(writes_text, parameters, momentum):
+    trial = replace(TRIAL, writes_text=writes_text, parameters=parameters, trained=1000)
+    assert fit_settings(NEW, trial).method.round_momentum == momentum

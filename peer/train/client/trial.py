@@ -67,6 +67,7 @@ class Trial(msgspec.Struct, frozen=True):
     trains_on_logits: bool = False
     exact_share: float = 0.0  # of the exchanged entries, which `method.exact_tensors` leaves in float32
     has_huge_tensors: bool = False  # that half precision would round, and cannot hold
+    writes_text: bool = False  # the model has a part from transformers that can generate
 
     @property
     def conventions(self) -> dict[str, str | bool]:

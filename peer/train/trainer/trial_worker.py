@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import deque
 from collections.abc import Callable
@@ -110,6 +111,7 @@ class TrialTrainer:
             has_samples_first=own is None or own.task.layout.has_samples_first,
             exact_share=sum(one.size for one in space.segments if is_small(one) or one.kind == "buffer") / space.width,
             has_huge_tensors=any(is_huge(one, self.learner.x[one.span]) for one in space.segments),
+            writes_text=_writes_text(self.learner.model),
             skipped_gpus=tuple(self._skipped_gpus),
             rate=None if start is None else self._suited_rate(start, step_s),
             largest_weight=max(
@@ -194,3 +196,10 @@ def report_on(request: TrialRequest) -> protocol.CommandDone | protocol.CommandF
         return protocol.CommandFailed(
             1, message[: protocol.MAX_TEXT], traceback=user_traceback(error, protocol.MAX_TEXT)
         )
+
+
+def _writes_text(model: torch.nn.Module) -> bool:
+    library = sys.modules.get("transformers")
+    if library is None:
+        return False
+    return any(isinstance(part, library.PreTrainedModel) and part.can_generate() for part in model.modules())
