@@ -153,8 +153,8 @@ async def test_lightning_keeps_the_layers_that_it_has_unfrozen(tmp_path, monkeyp
     assert found == expected
 
 
-def last_lines_device(folder, swarm=None):
-    device = Device(folder, "last_lines.py", edition=1)
+def last_lines_device(folder, swarm=None, edition=1):
+    device = Device(folder, "last_lines.py", edition=edition)
     device.directions = lambda: Directions(swarm)
     return aclosing(device)
 
@@ -174,22 +174,22 @@ async def steps_of_this_start(device):
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("loop", ["range", "steps"])
 @pytest.mark.parametrize(
-    ("rounds", "swarm", "steps"),
+    ("edition", "rounds", "swarm", "steps"),
     [
-        (1, Position(steps=12.0, follows_rows=False, has_ended=True), 0),
-        (1, Position(steps=90.0, follows_rows=False), 0),
-        (2, None, 2),
-        (3, None, 0),
+        (1, 1, Position(steps=12.0, follows_rows=False, has_ended=True), 0),
+        (1, 1, Position(steps=90.0, follows_rows=False), 0),
+        (1, 2, None, 2),
+        (2, 3, None, 0),  # earlier editions repeat an ended loop only after a NameError
     ],
     ids=["the others have ended", "they have longer loops", "in the second phase", "after its own end"],
 )
-async def test_no_loop_of_a_returning_script_is_empty(tmp_path, monkeypatch, loop, rounds, swarm, steps):
+async def test_no_loop_of_a_returning_script_is_empty(tmp_path, monkeypatch, loop, edition, rounds, swarm, steps):
     monkeypatch.setenv("LOOP", loop)
     with trio.fail_after(OTHERS_GUARD_S):
-        async with last_lines_device(tmp_path) as device:
+        async with last_lines_device(tmp_path, edition=edition) as device:
             await device.open()
             await device.rounds(0, rounds)
-        async with last_lines_device(tmp_path, swarm) as device:
+        async with last_lines_device(tmp_path, swarm, edition) as device:
             assert await steps_of_this_start(device) == steps
 
 
