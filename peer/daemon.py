@@ -15,6 +15,7 @@
     PoolService       peer.pooling                the values that scripts pool before they join
     Executor          peer.train.client.process   the trainer process, which alone imports torch
     StatusReporter    peer.monitoring.device_status   the status document and the metrics
+    Workload          peer.jobs                   in a swarm of jobs, a further `Daemon` for each job
     control           peer.control                HTTP for the command line, Prometheus and the status page
 
     Transport ─ Links ─ Node ─ CurrentLearning ─ Executor
@@ -31,13 +32,15 @@ stops. The daemon starts again when the other device is gone.
 
 from __future__ import annotations
 
+import contextlib
 import random
 import secrets
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 import structlog
@@ -46,7 +49,7 @@ from starlette.routing import Route
 
 from peer.admission.settings import check_unchanged, save_file_copy
 from peer.attacker import HostileTraining
-from peer.config.components import SCRIPT_TASK
+from peer.config.components import SCRIPT_TASK, has_trainer
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -61,6 +64,7 @@ from peer.control.handlers import (
 )
 from peer.control.page import Page
 from peer.control.server import ControlAddress, serve_control
+from peer.core.admission.policy import AdmissionPolicy
 from peer.core.membership.duplicate_key import DuplicateKeyDetector
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId
@@ -113,6 +117,7 @@ from peer.state.member_report import MemberReport, publish_report, published_mod
 from peer.state.schema import OfferedModel
 from peer.state.shared_state import SYSTEM_CLOCK, SharedState, WallClock
 from peer.status.device import Finding, Status
+from peer.status.jobs import JobRow
 from peer.status.members import PeerList
 from peer.status.notices import Notices
 from peer.status.waiting import Wait
@@ -136,7 +141,27 @@ from topology.families import registry as families
 
 INSTANCE_BYTES = 8  # of the random id that distinguishes two daemons with the same key
 
+E = TypeVar("E", bound=ProcessExecutor)
+
 log = structlog.get_logger()
+
+
+class Workload(Protocol):
+    """The work of a daemon in a swarm of jobs. It runs and stops like the learning."""
+
+    def routes(self) -> Sequence[Route]: ...
+
+    def rows(self) -> tuple[JobRow, ...]: ...
+
+    async def run(self) -> None: ...
+
+
+class Host(NamedTuple):
+    """The parts that a job's daemon takes from that of its site."""
+
+    policy: AdmissionPolicy
+    uplink: Uplink
+    pauses: TrainingPauses | None
 
 
 async def run_daemon(
@@ -147,6 +172,7 @@ async def run_daemon(
     prewarmed: PrewarmedTrainer | None = None,
     on_done: Callable[[RunEnd], None] | None = None,
     ends_script: bool = False,
+    workload: Callable[[Daemon], Workload] | None = None,
 ) -> None:
     """Run until cancelled. `script` is a command that trains in place of our trainer. `prewarmed` is the first trainer.
 
@@ -157,30 +183,23 @@ async def run_daemon(
     Raises `ConfigError` for an unusable setting, or for a state folder of another device or swarm. Raises `StoreError`
     if the disk fails.
     """
-    with only_one_daemon(peer.store.folder / "daemon.lock", "store.folder"):
-        check_unchanged(peer.store.folder, swarm, peer.swarm.file)
-        claim(peer.store.folder, Owner(swarm=swarm_id(swarm).hex(), name=swarm.name, peer=identity.peer_id))
-        save_file_copy(peer.store.folder, swarm)
+    with claimed(peer, swarm, identity):
         if advice := consent_needed(peer, swarm):
             log.warning("no_consent_to_code", advice=advice)
-        trains = peer.train.enabled and not advice
+        trains = has_trainer(peer, swarm) and not advice
         new_transport = partial(
             Libp2pTransport, identity.seed, limits=transport_limits(peer), websockets=websocket_config(peer)
         )
-        new_executor = partial(ScriptExecutor, script=script, may_end=ends_script) if script else ProcessExecutor
+        kind = partial(ScriptExecutor, script=script, may_end=ends_script) if script else ProcessExecutor
         while True:
             with memory_folder(peer.store.folder) as memory:
                 transport = new_transport(peer.net.listen)
                 reach = Reachability(transport, reach_config(peer), random.Random(f"{identity.peer_id}/reach"))
                 transport.hop.set_limits(relay_limits(peer))
-                config = train_config(peer, swarm, identity)
-                executor = new_executor(
-                    msgspec.structs.replace(config, memory=memory, version_space=SavedVersions.of(peer).space),
-                    hang_timeout_s=peer.train.hang_timeout_s,
-                    start_timeout_s=peer.train.start_timeout_s,
-                    prewarmed=prewarmed,
+                executor = new_executor(partial(kind, prewarmed=prewarmed), peer, swarm, identity, memory)
+                daemon = Daemon(
+                    peer, swarm, identity, transport, executor if trains else None, reach, memory, workload=workload
                 )
-                daemon = Daemon(peer, swarm, identity, transport, executor if trains else None, reach, memory)
                 if on_done is None:
                     await daemon.run()  # returns only if another device uses our key
                 elif await daemon.run_until_done(on_done):
@@ -188,11 +207,34 @@ async def run_daemon(
             await daemon.wait_for_key(partial(new_transport, []))
 
 
+@contextlib.contextmanager
+def claimed(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> Iterator[None]:
+    """Lock the state folder, and check that it belongs to this device and swarm. Raises as `run_daemon` does."""
+    with only_one_daemon(peer.store.folder / "daemon.lock", "store.folder"):
+        check_unchanged(peer.store.folder, swarm, peer.swarm.file)
+        claim(peer.store.folder, Owner(swarm=swarm_id(swarm).hex(), name=swarm.name, peer=identity.peer_id))
+        save_file_copy(peer.store.folder, swarm)
+        yield
+
+
+def new_executor(
+    kind: Callable[..., E], peer: PeerFile, swarm: SwarmFile, identity: Identity, memory: Path | None
+) -> E:
+    """Return an executor of this `kind` with a device's settings."""
+    config = train_config(peer, swarm, identity)
+    return kind(
+        msgspec.structs.replace(config, memory=memory, version_space=SavedVersions.of(peer).space),
+        hang_timeout_s=peer.train.hang_timeout_s,
+        start_timeout_s=peer.train.start_timeout_s,
+    )
+
+
 class Daemon:
     """The parts of one daemon. Tests pass a transport in memory and a fake executor.
 
     `executor` is None if the device does not train. `reach` is None on a network without routers. `memory` is a folder
     in RAM for small, short-lived models; with None they are written to disk. `offload` runs blocking work.
+    A site of jobs has a `workload`, and each of its jobs has a `host`.
     """
 
     def __init__(
@@ -207,7 +249,10 @@ class Daemon:
         *,
         offload: Offload = trio.to_thread.run_sync,
         wall_clock: WallClock = SYSTEM_CLOCK,
+        workload: Callable[[Daemon], Workload] | None = None,
+        host: Host | None = None,
     ) -> None:
+        self.host = host
         self._peer, self._swarm, self._identity = peer, swarm, identity
         self._transport, self._reach = transport, reach
         self._swarm_id = swarm_id(swarm)
@@ -226,7 +271,8 @@ class Daemon:
         self.notices = Notices()
         self.notices.find_quarantined(folder)
         note_doubtful_matches(self.notices, peer.data)
-        self._access_control = AccessControl(swarm, identity, peer.swarm.card, peer.swarm.file.parent, folder)
+        policy = host.policy if host else None
+        self._access_control = AccessControl(swarm, identity, peer.swarm.card, peer.swarm.file.parent, folder, policy)
         self.store = ContentStore(
             folder / "content",
             max_bytes=peer.store.content_bytes,
@@ -257,16 +303,25 @@ class Daemon:
             else MemberSearch(peer, reach, self.node, self.state, self.admission, self._access_control.secrets)
         )
         self.content = self._make_content()
-        self._parts = DeviceParts(
-            peer, identity, transport, self.node, self.content, self._incarnation, self.notices, self._rng
+        self.parts = DeviceParts(
+            peer,
+            identity,
+            transport,
+            self.node,
+            self.content,
+            self._incarnation,
+            self.notices,
+            self._rng,
+            awaits_failing=host is not None,
         )
 
         # Learning
         if isinstance(executor, ProcessExecutor):
             executor.output.notice = partial(note_report, self.notices)
-        self.pauses = TrainingPauses(folder, peer.when) if executor is not None else None
+        may_train = executor is not None or (workload is not None and peer.train.enabled)
+        self.pauses = host.pauses if host else TrainingPauses(folder, peer.when) if may_train else None
         training_class = VersionedTraining if peer.attack.attack is None else HostileTraining
-        self.versions = VersionService(self._parts, self.state, self.admission, training_class)
+        self.versions = VersionService(self.parts, self.state, self.admission, training_class)
         self.current = self._make_learning(executor)
         self.node.layouts = LayoutChecker(
             transport,
@@ -276,8 +331,9 @@ class Daemon:
             on_mismatch=self.node.leave_out,
         )
         shared = self.versions.parts
-        self.pool = PoolService(self._parts, shared.board, shared.files, executor, self.current.supervisor)
+        self.pool = PoolService(self.parts, shared.board, shared.files, executor, self.current.supervisor)
         self._alone = SoloBaselines(self.content, self.current.common, self.current.supervisor, self.notices)
+        self.workload = workload(self) if workload else None
 
         # Output for users
         self.reporting = self._make_reporting(executor)
@@ -345,7 +401,7 @@ class Daemon:
                 )
                 task_status.started(control)
                 with self._learning_scope:
-                    await self.current.run()
+                    await (self.workload or self.current).run()
             finally:
                 with trio.CancelScope(shield=True):
                     await self._stop_links()
@@ -405,7 +461,7 @@ class Daemon:
             await nursery.start(self.pool.run)
         nursery.start_soon(self._history.run, self.node.offload)
         nursery.start_soon(self.reporting.watch_weights)
-        if self.pauses is not None:
+        if self.pauses is not None and self.current.learning is not None:
             nursery.start_soon(self.pauses.run, self.node, self.current.supervisor)
             nursery.start_soon(self._alone.run)
         await nursery.start(self.page.run)
@@ -479,7 +535,7 @@ class Daemon:
             family=families.build(swarm.topology.name, swarm.topology.params),
             seed=swarm.seed,
             store=self.store,
-            uplink=Uplink(net.upload_bytes_per_s, net.upload_bytes_per_s_per_peer),
+            uplink=self.host.uplink if self.host else Uplink(net.upload_bytes_per_s, net.upload_bytes_per_s_per_peer),
             on_incarnation_behind=self._on_incarnation_behind,
             offload=offload,
             notices=self.notices,
@@ -533,7 +589,7 @@ class Daemon:
 
     def _make_learning(self, executor: Executor | None) -> CurrentLearning:
         return CurrentLearning(
-            self._parts,
+            self.parts,
             self._swarm,
             executor,
             settings=self.settings,
@@ -546,7 +602,7 @@ class Daemon:
 
     def _make_reporting(self, executor: Executor | None) -> StatusReporter:
         return StatusReporter(
-            self._parts,
+            self.parts,
             self._swarm,
             learning=self.current.learning,
             executor=executor,
@@ -556,6 +612,7 @@ class Daemon:
             reach=self._search.status if self._search is not None else None,
             discovery=self.discovery,
             pauses=self.pauses,
+            jobs=self.workload.rows if self.workload else lambda: None,
         )
 
     # Events from the parts -------------------------------------------------------------------------------------
@@ -597,7 +654,7 @@ class Daemon:
 
     def members(self) -> PeerList:
         metric, weights = self.reporting.metric, self.reporting.weights()
-        changes = self._parts.outliers.typical()
+        changes = self.parts.outliers.typical()
         return peer_rows(
             self.node.membership, self.state, self._transport.path, self._started, metric, weights, changes
         )
@@ -677,10 +734,16 @@ class Daemon:
 
 def owner_routes(daemon: Daemon) -> list[Route]:
     """Return all routes that only the device's owner may call."""
-    return [
-        *training_routes(daemon.pauses, daemon.current.save),
+    of_swarm = [
         *admission_routes(daemon.admission, daemon.leave),
         *settings_routes(daemon.settings, daemon.current.pace, daemon.members),
+    ]
+    if daemon.host is not None:  # the members and settings of a job are fixed
+        of_swarm = [route for route in of_swarm if "POST" not in (route.methods or ())]
+    return [
+        *training_routes(daemon.pauses, daemon.current.save),
+        *of_swarm,
+        *(daemon.workload.routes() if daemon.workload else ()),
         *version_routes(daemon.versions),
         *state_routes(daemon.state, daemon.members),
         *content_routes(daemon.content, daemon.store),

@@ -133,7 +133,7 @@ def _run_device(
     new_run: bool,
 ) -> None:
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
-    from peer.config.components import check_script, check_site_privacy, has_flower_app
+    from peer.config.components import check_script, check_site_privacy, has_flower_app, has_trainer
     from peer.config.reading import read_swarm_file
     from peer.flower.project import trainer_command
     from peer.identity import Identity
@@ -146,9 +146,11 @@ def _run_device(
     with _advising_update():
         peer = peer_file_in(folder)
         swarm = read_swarm_file(peer.swarm.file)
-        if peer.train.enabled and not script:
+        if has_trainer(peer, swarm) and not script:
             need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
         check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
+    if until_done and swarm.jobs:
+        raise click.UsageError("a swarm of jobs has no end; leave out --until-done, and use `murmuration job wait`")
     check_site_privacy(peer, swarm)
     check_attacker(peer.attack, folder / PEER_FILE)
     peer = with_consent(peer, swarm, folder, trust)
@@ -160,9 +162,8 @@ def _run_device(
     identity = Identity.load(peer.identity.key, passphrase_for(peer.identity.key))
     if new_run:
         _forget_script(peer)
-    prewarmed = (
-        _prewarm_trainer(peer) if peer.train.enabled and not script and not consent_needed(peer, swarm) else None
-    )
+    needs_trainer = has_trainer(peer, swarm) and not script and not consent_needed(peer, swarm)
+    prewarmed = _prewarm_trainer(peer) if needs_trainer else None
     from peer.monitoring.logs import configure_logs
 
     ends: list[RunEnd] = []
@@ -172,11 +173,13 @@ def _run_device(
             import trio
 
             from peer.daemon import run_daemon
+            from peer.jobs.service import JobService
 
         if invites:
             _invite_when_started(peer, folder, invites, show)
         on_done = ends.append if until_done else None
-        daemon = partial(run_daemon, peer, swarm, identity, script, prewarmed, on_done, ends_script)
+        workload = JobService if swarm.jobs else None
+        daemon = partial(run_daemon, peer, swarm, identity, script, prewarmed, on_done, ends_script, workload)
         trio.run(until_interrupted, daemon, on_stop)
 
     log_file = peer.log.file or peer.store.folder / LOG_FILE
@@ -186,7 +189,7 @@ def _run_device(
         serve(click.echo)
     else:
         view = RunView(peer, folder, log_file, may_invite=may_make_tickets(peer, swarm, identity))
-        on_output = view.output.append if script else None
+        on_output = view.output.append if script or swarm.jobs else None
         configure_logs(msgspec.structs.replace(peer.log, file=log_file), on_output=on_output)
         with view.shown() as end_view:
             serve(view.output.append, end_view)

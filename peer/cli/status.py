@@ -20,6 +20,7 @@ import click
 
 from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, print_wide, seconds, share
+from peer.cli.job_folders import record_of_resting_job, show_resting_job
 from peer.cli.status_view import piped_view, short_view, status_of, swarm_view_of, view
 from peer.cli.terminal import (
     command_for,
@@ -61,6 +62,9 @@ STDIN = 0
 def status(folder: Path, as_json: bool, shows_all: bool, watch: bool) -> None:
     """Show the progress, the neighbours and the problems of the device in DIR (default: here)."""
     peer = peer_file_in(folder)
+    if (record := record_of_resting_job(folder, peer)) is not None:
+        show_resting_job(record, folder, peer, as_json=as_json)
+        return
     if as_json:
         click.echo(STATUS.send_raw(peer))
         with contextlib.suppress(KeyboardInterrupt):

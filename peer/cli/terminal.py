@@ -6,6 +6,7 @@ import contextlib
 import difflib
 import itertools
 import os
+import re
 import shlex
 import signal
 import sys
@@ -35,6 +36,12 @@ MAX_ENTRIES = 1000  # of a folder that is searched for devices
 EXIT_INTERRUPTED = 130
 SAVING = "Saving. Press Ctrl-C again to quit without saving."
 
+_OF_SITES = re.compile(
+    r"run|stop|join|invite|backup|leave|move|service .*"
+    r"|swarm (?:ticket|withdraw|allow|(?:un)?ban|(?:pro|de)mote|set|undo|move)"
+)
+"""The commands that would change a job's key, members or settings, or run it apart from its site."""
+
 folder_argument = click.argument("folder", metavar="[DIR]", default=Path(), type=click.Path(path_type=Path))
 json_option = click.option("--json", "as_json", is_flag=True, help="One JSON object, for programs.")
 trust_option = click.option(
@@ -52,8 +59,21 @@ def peer_file_in(folder: Path) -> PeerFile:
         if not _is_device(folder) and (advice := _other_folder(folder, meta.get("words", ()))):
             raise type(error)(advice) from None
         raise
+    if peer.jobs.site is not None and ctx is not None and _OF_SITES.fullmatch(ctx.command_path.partition(" ")[2]):
+        site = shlex.quote(str(site_of(folder)))
+        raise ConfigError(
+            escape_unprintable(
+                f"{folder} is a job, and this command is for its site, {site}. "
+                f"To end only the job: murmuration job cancel {folder.resolve().name} {site}"
+            )
+        )
     meta.setdefault("devices", {})[folder] = peer
     return peer
+
+
+def site_of(job_folder: Path) -> Path:
+    """Return the folder of a job's site, in the form in which the user has named the job's."""
+    return Path(os.path.normpath(job_folder / ".." / ".."))
 
 
 def _is_device(folder: Path) -> bool:
@@ -122,6 +142,9 @@ def with_folder(error: MurmurationError, ctx: click.Context) -> str:
 
 def message_for(error: MurmurationError, folder: Path, peer: PeerFile) -> str:
     """Return the message of an error about the device in `folder`, with commands that work as printed."""
+    if _is_not_running(error, peer) and peer.jobs.site is not None:
+        show = command_for(f"job show {folder.resolve().name}", site_of(folder))
+        return f"The job {name_of(folder)} does not run now. Its state: {show}"
     if _is_not_running(error, peer):
         return f"{name_of(folder)} is not running. Start it: {start_command(folder, peer)}"
     return with_commands(str(error), folder, peer)

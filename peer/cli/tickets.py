@@ -128,6 +128,7 @@ def invitation_lines(peer: PeerFile, text: str, label: str) -> list[str]:
         *(["Replace `python train.py` with that site's command."] if has_script else []),
         *(["APP_FOLDER is that site's copy of the app. Add its --node-config."] if has_flower_app(swarm) else []),
         *(["Add --data FILE with that device's data, or `join` asks for it."] if reads_local_data(swarm.task) else []),
+        *(["Add --data PATH with that site's data, or --no-train if it has none."] if swarm.jobs else []),
     ]
 
 

@@ -229,7 +229,7 @@ def check_site_privacy(peer: PeerFile, swarm: SwarmFile) -> None:
         return
     if 0 < demand < MIN_EPSILON:
         raise ConfigError(f"train.max_epsilon: must be at least {MIN_EPSILON:g}")
-    if demand and not swarm.privacy.epsilon:
+    if demand and not (swarm.privacy.epsilon or swarm.jobs):
         raise ConfigError(
             f"this site demands ε = {demand:g} (train.max_epsilon), but the swarm has no guarantee for records; ask for"
             " a swarm from `murmuration swarm new --epsilon`"
@@ -262,6 +262,11 @@ def check_profiles(sampler: ComponentSpec, protocol: ComponentSpec, privacy: Pri
 def codec_name(method: MethodSettings) -> str:
     """Return the name of the snapshots' encoding, as manifests contain it."""
     return "f32" if method.codec is None else method.codec.name
+
+
+def has_trainer(peer: PeerFile, swarm: SwarmFile) -> bool:
+    """Return whether a device trains the swarm's task. In a swarm of jobs, only each job has a task."""
+    return peer.train.enabled and not swarm.jobs
 
 
 def needs_script(peer: PeerFile, swarm: SwarmFile) -> bool:
@@ -301,6 +306,8 @@ def run_command(folder: Path, peer: PeerFile, swarm: SwarmFile, script: Sequence
 
 def check_script(script: Sequence[str], peer: PeerFile, swarm: SwarmFile, folder: Path) -> None:
     """Raise `ConfigError` if the device in `folder` needs a script and has none, or the other way round."""
+    if script and swarm.jobs:
+        raise ConfigError(f"{folder}: this swarm runs jobs; a founder sends a script with `murmuration job submit`")
     if script and not peer.train.enabled:
         raise ConfigError(f"{folder}: this device does not train (train.enabled = false): leave {script[0]!r} out")
     if script and has_flower_app(swarm):

@@ -97,7 +97,8 @@ class TrainSettings(Section, frozen=True, kw_only=True):
         float,
         setting(
             "The weakest guarantee for each record that this site accepts. The device adds more noise than the swarm "
-            "if necessary, and does not train in a swarm without privacy.epsilon. 0: no demand.",
+            "if necessary, and does not train in a swarm without privacy.epsilon. In a swarm of jobs, it limits the "
+            "sum of all jobs. 0: no demand.",
             ge=0.0,
             le=MAX_EPSILON,
             larger="this site teaches the model more",
@@ -539,6 +540,32 @@ class FlowerSettings(Section, frozen=True, kw_only=True):
     node_config: Annotated[FlowerConfig | None, setting("Its node config.", example={"partition-id": 0})] = None
 
 
+Approval = Literal["each", "code", "founders"]
+
+
+class JobSettings(Section, frozen=True, kw_only=True):
+    """How this site runs the jobs of a swarm from `swarm new --jobs`. A change needs no restart."""
+
+    approval: Annotated[
+        Approval,
+        setting(
+            "The jobs that run without a question. each: none. code: those with approved files and other arguments, "
+            "although arguments can run code too. founders: all."
+        ),
+    ] = "each"
+    python: Annotated[
+        Path | None,
+        setting("The interpreter of the jobs' scripts and Flower apps. Not set: ours.", example="env/bin/python"),
+    ] = None
+    shares_errors: Annotated[
+        bool, setting("Whether all members get the message of a job's error at this site. It can quote records.")
+    ] = False
+    site: Annotated[
+        Path | None,
+        setting("Only the folder of a job has this setting. It is the folder of the job's site.", example="../.."),
+    ] = None
+
+
 class PeerFile(Section, frozen=True, kw_only=True):
     """The whole of `peer.toml`."""
 
@@ -552,6 +579,7 @@ class PeerFile(Section, frozen=True, kw_only=True):
     when: Annotated[WhenSettings, setting(since="0.2.0")] = WhenSettings()
     data: DataSettings = DataSettings()
     flower: Annotated[FlowerSettings, setting(since="0.5.0")] = FlowerSettings()
+    jobs: Annotated[JobSettings, setting(since="0.11.0")] = JobSettings()
     control: ControlSettings = ControlSettings()
     log: LogSettings = LogSettings()
     attack: AttackerSettings = AttackerSettings()

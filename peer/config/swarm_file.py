@@ -864,6 +864,14 @@ class SwarmFile(Section, frozen=True, kw_only=True):
     name: Annotated[str, setting("Name of the swarm, for people.", example="digits", min_length=1, max_length=64)]
     seed: Annotated[int, setting("Seed of the initial model and the graph.", ge=0, le=2**53)] = 1
     task: Annotated[ComponentSpec, setting("The model, data and loss.", example={"name": "digits-mlp"})]
+    jobs: Annotated[
+        bool,
+        setting(
+            "Whether the swarm runs the jobs that its founders submit, instead of one task. Each job has its own "
+            "settings, so only [membership] and limits.max_members apply then. `swarm new --jobs` writes this.",
+            since="0.11.0",
+        ),
+    ] = False
     topology: Annotated[ComponentSpec, setting("The graph of neighbours.", change="between rounds")] = ComponentSpec(
         "regular", {"degree": 4}
     )

@@ -31,6 +31,7 @@ from peer.status.content import (
     OnProgress,
     ProvideRequest,
 )
+from peer.status.jobs import JobRow, SiteList
 from peer.status.members import PeerList, Register
 from peer.status.versions import VersionStatus
 
@@ -266,6 +267,18 @@ class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     number: int
 
 
+class SubmitRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A job whose files wait in a folder of the daemon's outbox."""
+
+    folder: Annotated[str, msgspec.Meta(pattern=r"^\w{1,64}\Z")]
+
+
+class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A job by its whole id. That hash covers all that an operator approves."""
+
+    id: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+
+
 class PageAddress(msgspec.Struct, frozen=True, kw_only=True):
     """The URL of the status page. It contains a secret token that admits one browser."""
 
@@ -305,6 +318,13 @@ UNDO_SETTINGS = Call("POST", "/swarm/undo", Empty, Changed)
 
 FINISH = Call("POST", "/swarm/finish", FinishRequest, VersionStatus)  # answers the state before the order
 ROLLBACK = Call("POST", "/swarm/rollback", RollbackRequest, VersionStatus)
+
+JOB_SITES = Call("GET", "/jobs/sites", Empty, SiteList)
+SUBMIT = Call("POST", "/jobs/submit", SubmitRequest, JobRow)
+APPROVE = Call("POST", "/jobs/approve", JobRequest, JobRow)
+DECLINE = Call("POST", "/jobs/decline", JobRequest, JobRow)
+CANCEL = Call("POST", "/jobs/cancel", JobRequest, JobRow)
+REMOVE = Call("POST", "/jobs/remove", JobRequest, JobRow)
 
 MODELS = Call("GET", "/models", Empty, ModelList)
 PIN = Call("POST", "/store/pin", CidRequest, ModelRow)

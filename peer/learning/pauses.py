@@ -87,10 +87,9 @@ class TrainingPauses:
 
     async def run(self, node: Node, supervisor: Callable[[], TrainerSupervisor]) -> None:
         """Stop the trainer whenever there is a reason, until cancelled. `supervisor()` returns the current one."""
+        self._held = None  # a site's jobs call this one after the other
         async with trio.open_nursery() as nursery:
-            if self._when != WhenSettings():
-                await self._poll_once()
-                nursery.start_soon(self._follow_conditions)
+            await nursery.start(self.follow_conditions)
             while True:
                 if wait := self.wait:
                     log.info("training_held_back", waits_for=wait.sentence)
@@ -105,6 +104,17 @@ class TrainingPauses:
                     node.flush()
                     continue
                 await self._next_change()
+
+    async def follow_conditions(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep `wait` up to date, until cancelled. Calls `started` after the first check."""
+        if self._when == WhenSettings():
+            task_status.started()
+            return
+        await self._poll_once()
+        task_status.started()
+        while True:
+            await trio.sleep(LOOK_S)
+            await self._poll_once()
 
     async def settle(self, supervisor: TrainerSupervisor) -> None:
         """Wait until `supervisor` may be used. During a pause it must be held back first, so that no trainer loads."""
@@ -131,11 +141,6 @@ class TrainingPauses:
             deadline = min(deadline, trio.current_time() + min(left_s, LOOK_S))  # the clock may be set meanwhile
         with trio.move_on_at(deadline):
             await self._changed.wait()
-
-    async def _follow_conditions(self) -> None:
-        while True:
-            await trio.sleep(LOOK_S)
-            await self._poll_once()
 
     async def _poll_once(self) -> None:
         seen = await trio.to_thread.run_sync(self._look, self._when)

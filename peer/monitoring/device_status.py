@@ -52,6 +52,7 @@ from peer.state.schema import CONTRIBUTION_PREFIX, read
 from peer.state.shared_state import SharedState
 from peer.status.device import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, WeightRow
 from peer.status.history import finite
+from peer.status.jobs import JobRow
 from peer.status.members import PeerList, PeerRow
 from peer.status.picture import SwarmGraph
 from peer.status.prometheus import DaemonMetrics
@@ -165,6 +166,7 @@ class StatusReporter:
         reach: Callable[[], ReachStatus] | None = None,
         discovery: Discovery | None = None,
         pauses: TrainingPauses | None = None,
+        jobs: Callable[[], tuple[JobRow, ...] | None] = lambda: None,
     ) -> None:
         self.http = ""  # the address of the status page, once it listens
         self._peer = peer = parts.peer
@@ -178,6 +180,7 @@ class StatusReporter:
         self.metrics = DaemonMetrics()
         self._outliers = parts.outliers
         self._version = version
+        self._jobs = jobs
         self._common, self._site_gain = common, site_gain
         consent = consent_needed(peer, swarm)
         self._relay = LearningProgress(state="relay", wait=Waiting(Wait.CONSENT, consent) if consent else Waiting())
@@ -418,6 +421,7 @@ class StatusReporter:
             labels_unchecked=why_labels_are_unchecked(self._swarm),
             notices=(*self._notices.all(), *notices_of_data(progress)),
             version=self._version(),
+            jobs=self._jobs(),
             http=self.http,
         )
 

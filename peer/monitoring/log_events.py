@@ -15,7 +15,7 @@ _STRANGER = "Another device sent a request or an answer that was invalid or late
 _DAEMON = {
     "daemon_started": "This device has started.",
     "stopping": "This device was asked to stop.",
-    "run_done": "This device stops, because its run with --until-done has ended.",
+    "run_done": "This device's run has ended.",
     "no_consent_to_code": "This device does not train until you allow the swarm's Python file to run.",
     "key_is_free": "The other device with this device's key has stopped, so this one continues.",
     "settings_changed": "A founder has changed the swarm's settings, and this device now uses the new values.",
@@ -23,6 +23,19 @@ _DAEMON = {
     "training_held_back": "Training is paused.",
     "training_goes_on": "The pause is over, and training continues.",
     "notice_ended": "This problem is over.",
+}
+
+_JOBS = {
+    "job_received": "A founder has submitted a job.",
+    "job_unreadable": "This site declines a job that it cannot read. If its founder has a newer release, update.",
+    "job_approved": "This site may run a job.",
+    "job_declined": "This site does not run a job.",
+    "job_started": "This site starts or resumes a job.",
+    "job_stopped": "This site no longer runs a job.",
+    "job_failed": "A job has failed at this site.",
+    "job_ended": "A job has ended at all sites.",
+    "job_removed": "The operator has deleted a job's folder.",
+    "job_step_failed": "A step for a job has failed. " + _RETRIED,
 }
 
 _TRAINING = {
@@ -209,4 +222,4 @@ _DISK = {
     "pinned_file_not_kept": "A pinned file could not be checked or downloaded again. The device tries again later.",
 }
 
-SENTENCES = _DAEMON | _TRAINING | _EXCHANGES | _MEMBERS | _NETWORK | _DISK
+SENTENCES = _DAEMON | _JOBS | _TRAINING | _EXCHANGES | _MEMBERS | _NETWORK | _DISK

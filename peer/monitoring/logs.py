@@ -13,7 +13,8 @@ import logging
 import math
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from functools import partial
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -33,6 +34,8 @@ MAX_FILE_BYTES = 10_000_000
 OLD_FILES = 2
 FIRST_ROUNDS = 10  # these are all logged, because the user may be watching
 ROUNDS = ("round", "round_without_exchange")
+
+_copy: ContextVar[TextIO | None] = ContextVar("copy of the log", default=None)
 
 log = structlog.get_logger()
 
@@ -54,6 +57,7 @@ def configure_logs(
         structlog.processors.TimeStamper(fmt="iso", utc=True),
         _with_sentence,
         _short_fields,
+        _write_copy,
         *([partial(_copy_output, on_output)] if on_output is not None else []),
     ]
     rendering = _console(stream) if is_console else _json()
@@ -65,6 +69,26 @@ def configure_logs(
         cache_logger_on_first_use=False,  # a test, or a second daemon in one process, configures again
     )
     _route_standard_logging(forgiving, shared, rendering)
+
+
+@contextlib.contextmanager
+def logging_also_to(path: Path, **fields: str) -> Iterator[None]:
+    """Add `fields` to the events of this task and its children, and copy them to a file. Raises `ConfigError`."""
+    with _rotating(path) as stream, structlog.contextvars.bound_contextvars(**fields):
+        token = _copy.set(stream)
+        try:
+            yield
+        finally:
+            _copy.reset(token)
+
+
+def _write_copy(logger: WrappedLogger, method: str, event: EventDict) -> EventDict:
+    if (stream := _copy.get()) is not None and not stream.closed:
+        line: Any = dict(event)
+        for processor in _json():
+            line = processor(logger, method, line)
+        stream.write(line)
+    return event
 
 
 class RoundLogSampler:

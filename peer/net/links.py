@@ -65,7 +65,7 @@ from peer.net.link import (
     greet,
     refuse,
 )
-from peer.net.transport import FaultLog, Stream, Transport, is_better
+from peer.net.transport import FaultLog, PathListener, Stream, Transport, is_better
 
 # Reasons in a Goodbye
 FULL = "full"
@@ -227,6 +227,7 @@ class Links:
         self._slots = LinkSlots(self._links, self._dialer, transport, self.settings, ip_of)
         self.knows: Callable[[PeerId], bool] = lambda peer: False  # noqa: ARG005  # the owner's test for membership
         self.faults: Counter[str] = self._fault_log.counts  # protocol violations by kind
+        self.path_listeners: list[PathListener] = []  # of others that share the transport, which takes only one
 
     # The owner's interface
 
@@ -240,7 +241,7 @@ class Links:
             self._links_scope.shield = True  # so that links can send Goodbye after a cancellation
             self._transport.set_handler(LINK_PROTOCOL, self._accept)
             self._transport.set_handler(MOVE_PROTOCOL, partial(self._accept, moves=True))
-            self._transport.set_path_listener(self._path_has_changed)
+            self._transport.set_path_listener(self._note_path)
             outer.start_soon(self._dialer.run)
             outer.start_soon(self._tidy)
             task_status.started()
@@ -419,6 +420,10 @@ class Links:
             if is_stranger and not is_expected:
                 # It may be a member with older keys only, and it avoids us for `ban_s`. Let it dial first after that.
                 self._dialer.avoid(peer, trio.current_time() + 2 * self.settings.ban_s)
+
+    def _note_path(self, peer: PeerId) -> None:
+        for listener in (self._path_has_changed, *self.path_listeners):
+            listener(peer)
 
     def _path_has_changed(self, peer: PeerId) -> None:
         """Move the link to `peer` if we opened it and a better path exists."""

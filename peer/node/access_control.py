@@ -61,10 +61,18 @@ log = structlog.get_logger()
 class AccessControl:
     """One daemon's access control. `folder` contains the task's files, and `state` is the state folder.
 
-    Raises `ConfigError` if this device is not a member itself.
+    `policy` replaces the one from the swarm file. Raises `ConfigError` if this device is not a member itself.
     """
 
-    def __init__(self, swarm: SwarmFile, identity: Identity, card: Path, folder: Path, state: Path) -> None:
+    def __init__(
+        self,
+        swarm: SwarmFile,
+        identity: Identity,
+        card: Path,
+        folder: Path,
+        state: Path,
+        policy: AdmissionPolicy | None = None,
+    ) -> None:
         self._swarm = swarm
         self._files = content_to_send(swarm.task, folder)
         self._identity = identity
@@ -72,7 +80,9 @@ class AccessControl:
         self._frozen = FrozenDocuments(state)
         self._restored = RestoredStatements(state)
         self._allow_list = AllowList(identity.peer_id, state)
-        self.policy = AdmissionPolicy(rules_of(swarm), verify=verify, peer_id_of=peer_id_of, own=identity.peer_id)
+        self.policy = policy or AdmissionPolicy(
+            rules_of(swarm), verify=verify, peer_id_of=peer_id_of, own=identity.peer_id
+        )
         self._keyring = Keyring(card, self._own_card(card), identity) if self.policy.rules.is_private else None
 
     def _own_card(self, path: Path) -> MembershipCard:

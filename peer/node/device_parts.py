@@ -28,6 +28,7 @@ class DeviceParts:
     incarnation: Incarnation
     notices: Notices
     rng: UniformSource
+    awaits_failing: bool = False  # the first round also waits for members whose scripts keep failing
     outliers: RecentOutliers = field(default_factory=RecentOutliers)
 
     def looks_broken(self, peer: PeerId) -> bool | None:

@@ -74,7 +74,7 @@ def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[
     """Yield each check with the setting that it blames. A check may assume that the earlier ones have passed."""
     task, protocol, method = swarm.task, swarm.protocol, swarm.method
     yield "topology", lambda: families.check(swarm.topology.name, swarm.topology.params)
-    if not trains:
+    if not trains or swarm.jobs:
         return
     yield "protocol", lambda: _check_protocol(swarm)
     yield "task", lambda: tasks.check(task.name, task.params)

@@ -137,6 +137,8 @@ class SwarmPlan:
         inviters: Literal["members", "founder"] = "members" if request.members_invite else "founder"
         membership = MembershipSettings(admission=request.admission or "invite", founder=founder, inviters=inviters)
         swarm = replace(self.swarm, membership=membership)
+        if swarm.jobs:
+            return dataclasses.replace(self, swarm=swarm)
         try:
             check_versions(swarm)
         except ComponentError as error:
@@ -149,6 +151,13 @@ def plan_swarm(request: SwarmRequest, *, tries: bool = True) -> SwarmPlan:
     plan = draft_plan(request, choose_task(request, proposal))
     trial = plan.try_on() if tries and wants_trial(plan.task) else None
     return plan.fitted(trial)
+
+
+def plan_for_jobs(request: SwarmRequest) -> SwarmPlan:
+    """Return the plan of a swarm that has no task of its own, and runs jobs."""
+    task = ChosenTask(ComponentSpec("jobs"), data=request.data)
+    swarm = SwarmFile(name=request.name or "jobs", task=task.piece, jobs=True)
+    return SwarmPlan(_starting_with(swarm, request.start_members), task, is_settled=True)
 
 
 def proposal(question: str, proposed: str, parameter: str = "") -> str:  # noqa: ARG001  the signature of `Ask`

@@ -271,6 +271,11 @@ class SharedState:
         """Return the authors that are proven to have forked their chain."""
         return list(self._forked_authors)
 
+    def outdate_admission(self) -> None:
+        """Make the daemon judge its members again, although no statement has changed."""
+        self.num_statements += 1
+        self._signal_change()
+
     def timestamp(self) -> int:
         """Return the time of the hybrid logical clock."""
         return self.clock.timestamp()
@@ -334,8 +339,7 @@ class SharedState:
 
     def _note_fork(self, author: PublicKey) -> None:
         self._forked_authors[author] = None
-        self.num_statements += 1
-        self._signal_change()
+        self.outdate_admission()
         if author == self._own:
             log.error("this_device_is_banned", reason="two devices have used its key, or an old copy of its files")
         else:
@@ -371,8 +375,7 @@ class SharedState:
             self.core.forget(author)
             self._note(ChainDeleted(author))
         if self.retention.departed() != departed:
-            self.num_statements += 1
-            self._signal_change()
+            self.outdate_admission()
         if self.values.obsolete(self._own, self.clock.timestamp()):
             self._has_puts.set()
         self._check_room()

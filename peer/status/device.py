@@ -19,6 +19,7 @@ from peer.core.routing.reachability import ReachStatus
 from peer.evaluation.histograms import RankingMetrics
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.quoting import short_id
+from peer.status.jobs import JobRow
 from peer.status.versions import VersionRow, VersionStatus
 
 SCHEMA = 1
@@ -240,6 +241,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     labels_unchecked: str = ""  # why labels are not compared with the models of others; "": they are
     notices: tuple[Notice, ...] = ()  # the oldest first
     version: VersionStatus | None = None  # of the model; None: the swarm has no versions
+    jobs: tuple[JobRow, ...] | None = None  # the newest ones, without their details; None: the swarm runs no jobs
     http: str = ""  # where the loopback HTTP listens, "" when it is off
 
 

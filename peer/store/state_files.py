@@ -10,7 +10,7 @@ RESTORED_FILE = "restored-statements"
 FLOWER_STATE_FILE = "flower-state"
 POOLED_FILE = "pooled"
 
-# In the folder of snapshots: the personal layers of a restored device (`peer.cli.device.personal_layers`).
+# In the folder of snapshots: the personal layers of a restored device (`peer.store.personal_layers`).
 PERSONAL_FILE = "personal-layers"
 
 # In the folder of snapshots: the side of each sample (`peer.train.data.saved_split`).

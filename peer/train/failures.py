@@ -6,7 +6,7 @@ import re
 import signal
 import sysconfig
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -105,6 +105,12 @@ def describe_script_end(script: Sequence[str], returncode: int, printed: Iterabl
     return f"{name} {describe_exit(returncode)}{words}"
 
 
+def tracebacks_in(printed: Iterable[str]) -> Iterator[tuple[list[TracebackEntry], str]]:
+    """Yield the entries and the last line of each traceback in a process's output."""
+    for found in _TRACEBACK.finditer("\n".join(_RANK.sub("", line) for line in printed)):
+        yield _entries_in(found["frames"]), found["error"]
+
+
 def as_trainer_error(error: Exception) -> MurmurationError:
     """Return `error` if it is one of ours. Otherwise wrap it in a `TrainerError`."""
     return error if isinstance(error, MurmurationError) else TrainerError(describe_error(error))
@@ -138,9 +144,7 @@ def _describe_traceback(text: str) -> str:
     described: list[tuple[bool, str]] = []
     end = 0
     for found in _TRACEBACK.finditer(text):
-        frames = [
-            TracebackEntry(at["file"], int(at["line"]), at["function"]) for at in _FRAME.finditer(found["frames"])
-        ]
+        frames = _entries_in(found["frames"])
         if described and any(words in text[end : found.start()] for words in _CHAINED):
             del described[-1]  # this exception is chained to the previous one and replaces it
         error = found["error"][:_MAX_LINE].removeprefix("peer.errors.TrainerError: ")  # its message is enough
@@ -149,6 +153,10 @@ def _describe_traceback(text: str) -> str:
         described.append((any(map(_is_user_code, frames)), f"{error}{_place(frames)}"))
         end = found.end()
     return max(described, key=lambda one: one[0], default=(False, ""))[1]
+
+
+def _entries_in(text: str) -> list[TracebackEntry]:
+    return [TracebackEntry(at["file"], int(at["line"]), at["function"]) for at in _FRAME.finditer(text)]
 
 
 def _place(frames: Sequence[TracebackEntry]) -> str:

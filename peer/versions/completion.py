@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, Protocol
 
 from peer.core.messages import PeerId
 from peer.core.versions.posts import MemberPosts
@@ -52,6 +52,15 @@ class Outlook(NamedTuple):
     end: RunEnd
     wait_s: float
     awaited: str = ""
+
+
+class EndRule(Protocol):
+    """Decides when a run ends."""
+
+    outlook: Outlook | None
+
+    def end(self, survey: Survey, local: LocalRun, now: float) -> RunEnd | None:
+        """Return the end of the run once it is due. It is called regularly."""
 
 
 class Completion:
@@ -121,7 +130,7 @@ def _with_failed_starts(survey: Survey, end: RunEnd) -> RunEnd:
 
 def _handing_over(survey: Survey, end: RunEnd, own_id: PeerId) -> Outlook:
     others = survey.online.union(survey.sites) - survey.gone - {own_id}
-    lacking = {peer for peer in others if _lacks_version(survey, peer)}
+    lacking = {peer for peer in others if lacks_version(survey, peer)}
     if not lacking:
         return Outlook(end, SETTLING_S)
     end = end._replace(says=f"{end.says} It may be missing at {names_of(survey, lacking)}.")
@@ -130,7 +139,7 @@ def _handing_over(survey: Survey, end: RunEnd, own_id: PeerId) -> Outlook:
     return Outlook(end, OFFLINE_WAIT_S, f"{names_of(survey, lacking)} (offline)")
 
 
-def _lacks_version(survey: Survey, peer: PeerId) -> bool:
+def lacks_version(survey: Survey, peer: PeerId) -> bool:
     """Return whether a member still needs others. Up to version 0.8.0, only its vote and its evaluation show that."""
     posts, version = survey.posts.get(peer, MemberPosts()), survey.current
     assert version is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 
 import trio
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 
 from peer.config.components import SCRIPT_TASK
 from peer.core.messages import PeerId
-from peer.core.versions.failures import REPEATED, FailedStarts, FailureCount, Withdrawal
+from peer.core.versions.failures import MENDING_S, REPEATED, FailedStarts, FailureCount, Withdrawal
 from peer.core.versions.posts import RunState
 from peer.learning.shell import LearningLoop
 from peer.learning.sites import Sites
@@ -28,7 +29,13 @@ class RunReporter:
     """Reports on one device, over all its learning loops. `status()` is None while versions are off."""
 
     def __init__(
-        self, board: PostBoard, node: Node, notices: Notices, status: Callable[[], VersionStatus | None]
+        self,
+        board: PostBoard,
+        node: Node,
+        notices: Notices,
+        status: Callable[[], VersionStatus | None],
+        *,
+        awaits_failing: bool = False,
     ) -> None:
         self.supervisor: TrainerSupervisor | None = None
         self.failures = FailureCount()
@@ -36,7 +43,7 @@ class RunReporter:
         self._node = node
         self._sites: Sites | None = None
         self._withdrawal = Withdrawal()
-        self._failed_starts = FailedStarts()
+        self._failed_starts = FailedStarts(math.inf if awaits_failing else MENDING_S)
         self._notices = notices
         self._status = status
         self._num_counted = 0  # of the crashes under `supervisor`

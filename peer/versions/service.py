@@ -30,7 +30,7 @@ from peer.status.device import Status
 from peer.status.failures import COMMON_START, OLDER_VERSIONS, PUBLISHING, VERSION_STEP
 from peer.status.versions import VersionRow, VersionState, VersionStatus
 from peer.versions.buffers import compare_buffers
-from peer.versions.completion import RunEnd
+from peer.versions.completion import Completion, EndRule, RunEnd
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
 from peer.versions.left_out import note_left_out
@@ -90,7 +90,9 @@ class VersionService:
         self._member_log = MemberLog(self._files, self._board.own_id)
         self._shared_state = state
         self._position = PositionRelay(self._board, device.node)
-        self._run = RunReporter(self._board, device.node, device.notices, self.status)
+        self._run = RunReporter(
+            self._board, device.node, device.notices, self.status, awaits_failing=device.awaits_failing
+        )
 
     @property
     def parts(self) -> MemberParts:
@@ -133,9 +135,10 @@ class VersionService:
         while not (self.is_on or len(self._log)):
             await self._board.changed()
 
-    async def until_done(self, status: Callable[[], Status]) -> RunEnd:
-        """Return when a run with `--until-done` ends. `status()` is that of the daemon."""
-        return await UntilDone(self._board, self._run, self._shared_state, self._notices, status, self._saved).wait()
+    async def until_done(self, status: Callable[[], Status], rule: EndRule | None = None) -> RunEnd:
+        """Return when `rule` ends the run, by default as `--until-done` does. `status()` is that of the daemon."""
+        watcher = UntilDone(self._board, self._run, self._shared_state, self._notices, status, self._saved)
+        return await watcher.wait(rule or Completion(self._board.own_id, trio.current_time()))
 
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""

@@ -16,7 +16,7 @@ from peer.status.device import Status
 from peer.status.notices import Notices
 from peer.status.versions import VersionRow
 from peer.status.waiting import Wait
-from peer.versions.completion import MAX_FAILURES, Completion, LocalRun, Outlook, RunEnd, duration
+from peer.versions.completion import MAX_FAILURES, EndRule, LocalRun, Outlook, RunEnd, duration
 from peer.versions.ledger import SavedVersions
 from peer.versions.posts import LOOK_S, PostBoard
 from peer.versions.run_state import RunReporter
@@ -60,11 +60,10 @@ class UntilDone:
         self._is_script = board.settings.genesis.task.name == SCRIPT_TASK
         self._quiet_until = 0.0
 
-    async def wait(self) -> RunEnd:
+    async def wait(self, rule: EndRule) -> RunEnd:
         """Return when the daemon may stop."""
-        completion = Completion(self._board.own_id, trio.current_time())
-        while (end := completion.end(self._board.survey(), self._local(), trio.current_time())) is None:
-            self._show_wait(completion.outlook)
+        while (end := rule.end(self._board.survey(), self._local(), trio.current_time())) is None:
+            self._show_wait(rule.outlook)
             await self._board.changed()
         self._notices.end(TOPIC)
         log.info("run_done", result=end.result, detail=end.says)

@@ -117,8 +117,8 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
 
 def _trained_files(folder: Path, swarm: SwarmFile, *, with_model: bool) -> dict[str, bytes]:
     """Return the personal layers in the trainer's `folder`, or its whole state, by their names in that folder."""
-    from peer.cli.device.personal_layers import personal_layers, whole_checkpoint
     from peer.script.files import FOLDER
+    from peer.store.personal_layers import personal_layers, whole_checkpoint
 
     if not (with_model or _needs_checkpoint(folder, swarm)):
         return personal_layers(folder)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import click
 
+from peer.cli.job_folders import check_has_model
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.status_view import status_of
 from peer.cli.terminal import command_for, peer_file_in
@@ -233,6 +234,7 @@ def device_in(
         raise ConfigError(f"{folder}: is an exported model, and its README shows how to use it; name a device's folder")
     peer = peer_file_in(folder)
     swarm = read_swarm_file(peer.swarm.file)
+    check_has_model(folder, peer, swarm)
     if swarm.task.name == SCRIPT_TASK and not only_weights:
         raise ConfigError(
             f"{peer.swarm.file}: the members' scripts have the model's code; get its weights with "
@@ -248,6 +250,8 @@ def _check_code(peer: PeerFile, swarm: SwarmFile, folder: Path) -> None:
     for _, file in code_of(peer, swarm):
         check_file(file, peer.swarm.file)
     if (code := untrusted_file(peer, swarm)) is not None:
+        if peer.jobs.site is not None:
+            raise ConfigError(f"{folder}: this site has not approved the job, so its Python file may not run here")
         command = f"murmuration run {folder} --trust {code.sha256[:MIN_PREFIX]}"
         path = code.path_in(peer.swarm.file.parent)
         raise ConfigError(f"{path}: may not run on this device; read it, then consent: {command}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -55,7 +56,13 @@ def choose_device(folder: Path, origin: Path | None, options: DeviceOptions, *, 
     )
 
 
-def write_device(folder: Path, device: PeerFile, plan: SwarmPlan, app: FlowerSettings | None = None) -> None:
+def write_device(
+    folder: Path,
+    device: PeerFile,
+    plan: SwarmPlan,
+    app: FlowerSettings | None = None,
+    save_site: Callable[[Path], None] | None = None,
+) -> None:
     """Write all files but the key. The swarm file is the last one, so an interrupted command can be repeated."""
     store = store_for(plan.swarm.limits.model_max_bytes)
     make_file(folder / PEER_FILE, peer_toml(msgspec.structs.replace(device, store=store)))
@@ -68,6 +75,8 @@ def write_device(folder: Path, device: PeerFile, plan: SwarmPlan, app: FlowerSet
     _write_task(folder, plan.task)
     if app is not None:
         save_app(folder, app)
+    if save_site is not None:
+        save_site(folder)
     _make_card(folder, plan.swarm)
     settle_budget(written, plan.swarm)
     make_file(folder / SWARM_FILE, swarm_toml(plan.swarm))

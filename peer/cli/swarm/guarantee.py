@@ -76,6 +76,11 @@ def declare_public(task: ComponentSpec, *, is_declared: bool, asks: bool) -> Non
 
 def settle_budget(peer: PeerFile, swarm: SwarmFile, *, is_copy: bool = False) -> None:
     """Open the privacy ledger of a new device. A copy of a device gets no budget."""
+    if swarm.jobs:
+        from peer.jobs.budget import JobBudget
+
+        budget = JobBudget(peer.store.folder)
+        (budget.close if is_copy else budget.open)()
     if not swarm.privacy.epsilon:
         return
     from peer.store.privacy_ledger import close_ledger, open_ledger  # here: it imports structlog, which is slow

@@ -46,13 +46,14 @@ from peer.cli.swarm.member import (
     write_settings,
     write_task_files,
 )
+from peer.cli.swarm.site import SiteOptions, show_site, site_options
 from peer.cli.swarm.trial import device_option, prepare_trial, try_here
 from peer.cli.terminal import PEER_FILE, folder_argument, peer_file_in, trust_option
 from peer.cli.tickets import agrees_to_public_network, public_network_option, ticket_in
 from peer.config.column_map import ColumnMap
-from peer.config.components import check_site_privacy, needs_script, run_command
+from peer.config.components import check_site_privacy, has_trainer, needs_script, run_command
 from peer.config.net_settings import DiscoverySettings
-from peer.config.peer_file import LogSettings, PeerFile
+from peer.config.peer_file import Approval, LogSettings, PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.template import change_setting, swarm_toml
@@ -99,7 +100,8 @@ if TYPE_CHECKING:
     "--epsilon",
     type=float,
     callback=checked_epsilon,
-    help="Demand differential privacy with at most this ε for your records. It may be below the swarm's.",
+    help="Demand differential privacy with at most this ε for your records. It may be below the swarm's. "
+    "In a swarm of jobs, it limits their sum.",
 )
 @click.option(
     "--model",
@@ -108,6 +110,7 @@ if TYPE_CHECKING:
     help="Your copy of the swarm's pretrained model, if it has another path than the founder's.",
 )
 @flower_options
+@site_options
 @trust_option
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
 @announce_option
@@ -130,6 +133,9 @@ def join(
     flower: Path | None,
     flower_python: Path | None,
     node_config: tuple[str, ...],
+    approval: Approval | None,
+    python: Path | None,
+    share_errors: bool | None,
     trust: str,
     listen: tuple[str, ...],
     announce: tuple[str, ...],
@@ -152,6 +158,8 @@ def join(
 
     If the swarm trains with a script, add yours: `murmuration join TICKET DIR -- python train.py`.
 
+    If the swarm runs jobs, this site asks for your approval of each one, unless you choose another --approval.
+
     With `-` as TICKET, the ticket is read from standard input, where other users of this machine cannot see it. You can
     repeat an interrupted command, because a device uses its ticket only once.
 
@@ -168,7 +176,8 @@ def join(
     ticket = ticket_in(ticket_word)
     check_data(data)
     with_program_found(script)
-    app = given_app(flower, flower_python, node_config)
+    site = SiteOptions(approval, python, share_errors, flower_python, node_config)
+    app = given_app(flower, flower_python, node_config) if flower else None
     check_folder(folder, ticket)
     own_key = key_in(folder)
     key = pending_key(own_key, folder) if new_key else own_key
@@ -196,8 +205,10 @@ def join(
     is_new = new_key or not (folder / SWARM_FILE).exists()
     admitted = functools.partial(_request_admission, identity, ticket, present, listen, discovery, is_new=is_new)
     try:
-        if trains:
-            offered = admitted(only_looks=True)[1]
+        offered = admitted(only_looks=True)[1] if trains or any(site) or until_done else None
+        if offered is not None:
+            _check_site_options(offered, site, has_app=app is not None, until_done=until_done)
+        if trains and offered is not None:
             click.echo(f"reached {escape_unprintable(offered.name)}; checking this device's data", err=True)
             if script and not needs_script(present, offered):
                 raise ConfigError(f"this swarm trains without a script; leave out `-- {script[0]}` and the rest")
@@ -242,14 +253,28 @@ def join(
         save_app(folder, app)
     if own is not None:
         save_data_settings(folder, own)
-    peer, swarm = peer_file_in(folder), read_swarm_file(folder / SWARM_FILE)
-    peer = with_consent(peer, swarm, folder, trust)
+    swarm = read_swarm_file(folder / SWARM_FILE)
+    _check_site_options(swarm, site, has_app=app is not None, until_done=until_done)
+    if swarm.jobs:
+        site.save(folder)
+        show_site(folder)
+    peer = with_consent(peer_file_in(folder), swarm, folder, trust)
     if no_run or (needs_script(peer, swarm) and not script and not until_done):
         click.echo(f"\nNext:\n  {run_command(folder, peer, swarm, script)}")
         if advice := consent_needed(peer, swarm):
             click.echo(f"\nThis device only connects and relays. It waits for {advice}")
     else:
         run_here(folder, secret, _try_data(peer, swarm, folder, prewarmed), script=script, until_done=until_done)
+
+
+def _check_site_options(swarm: SwarmFile, site: SiteOptions, *, has_app: bool, until_done: bool) -> None:
+    """Raise `click.UsageError` for options that need the other kind of swarm."""
+    if swarm.jobs and until_done:
+        raise click.UsageError("a swarm of jobs has no end; leave out --until-done, and use `murmuration job wait`")
+    if not swarm.jobs:
+        site.check_without_jobs()
+        if not has_app:
+            given_app(None, *site.app_options)
 
 
 def _choose_discovery(
@@ -322,7 +347,7 @@ def _print_once(line: str) -> None:
 def _check_task(swarm: SwarmFile, own_model: Path | None, *, runs: bool) -> None:
     """Raise `ConfigError` if the task is of a newer release, or if a device that `runs` lacks its pretrained model."""
     task = swarm.task
-    if own_model is not None and MODEL not in task.params:
+    if own_model is not None and MODEL not in task.params and not swarm.jobs:
         raise ConfigError("this swarm has no pretrained model; leave out --model")
     if not tasks.is_builtin(task.name):
         return
@@ -343,9 +368,14 @@ def _choose_data(
 
     Raises `ConfigError` if the data do not fit.
     """
+    path = present.data.path
+    if swarm.jobs:  # each job matches the columns itself
+        path = data_given(given, example="") if given else path
+        if path is None and columns != present.data.column_map:
+            raise click.UsageError("--column and --value need --data")
+        return (path, columns) if path else None
     if not reads_local_data(swarm.task):
         return None
-    path = present.data.path
     if given or path is None:
         path = data_given(given, example=f"murmuration join TICKET {quoted(folder)} --data FILE")
     return path, map_columns(with_absolute_paths(swarm.task, folder, present.train.model), path, columns, yes=yes)
@@ -361,7 +391,7 @@ def _try_data(
     """
     from peer.train.client.trial import dismiss
 
-    if not peer.train.enabled or consent_needed(peer, swarm):
+    if not has_trainer(peer, swarm) or consent_needed(peer, swarm):
         if prewarmed is not None:
             prewarmed.end()
         return None

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from peer.cli.advice import for_device
+from peer.cli.job_folders import check_has_model
 from peer.cli.status_view import history_of, status_of
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.config.peer_file import PeerFile
@@ -89,6 +90,8 @@ def write_version_report(folder: Path, number: int | None, out: Path) -> int:
     from peer.versions.report.version_page import VersionPage
 
     peer = peer_file_in(folder)
+    swarm = read_swarm_file(peer.swarm.file)
+    check_has_model(folder, peer, swarm)
     saved = SavedVersions.of(peer)
     version = saved.current if number is None else saved.numbered(number)
     if version is None:
@@ -96,7 +99,7 @@ def write_version_report(folder: Path, number: int | None, out: Path) -> int:
             f"{folder}: this device has no version yet; a founder makes one with `murmuration swarm finish FOUNDER_DIR`"
         )
     own_id = peer_id_of(public_key_in(peer.identity.key))
-    page = VersionPage(saved, version, read_swarm_file(peer.swarm.file), own_id)
+    page = VersionPage(saved, version, swarm, own_id)
     with atomic_path(out, replaces=True) as path:
         path.write_text(page.html(history_of(peer), read_ledger(peer.store.folder).events), encoding="utf-8")
     return version.number

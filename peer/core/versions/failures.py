@@ -57,12 +57,13 @@ class Withdrawal:
 
 
 class FailedStarts:
-    """Finds the members that the first round no longer waits for."""
+    """Finds the members that the first round no longer waits for, because they have failed for `mending_s`."""
 
-    def __init__(self) -> None:
+    def __init__(self, mending_s: float = MENDING_S) -> None:
+        self._mending_s = mending_s
         self._since: dict[PeerId, float] = {}
 
     def count(self, withdrawn: Iterable[PeerId], now: float) -> int:
         """Return their number. Call this regularly."""
         self._since = {peer: self._since.get(peer, now) for peer in withdrawn}
-        return sum(now >= since + MENDING_S for since in self._since.values())
+        return sum(now >= since + self._mending_s for since in self._since.values())

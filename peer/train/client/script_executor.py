@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -45,9 +46,20 @@ log = structlog.get_logger()
 
 
 class ScriptExecutor(ProcessExecutor):
-    """`script` is a command that calls `murmuration.join`. `ProcessExecutor` describes the `options`."""
+    """`script` is a command that calls `murmuration.join`. It runs in `folder`, or else in the daemon's folder.
 
-    def __init__(self, config: TrainConfig, script: Sequence[str], *, may_end: bool = False, **options: Any) -> None:
+    `ProcessExecutor` describes the `options`.
+    """
+
+    def __init__(
+        self,
+        config: TrainConfig,
+        script: Sequence[str],
+        *,
+        may_end: bool = False,
+        folder: Path | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__(config, **options)
         self.position: Position | None = None
         self.on_position: Callable[[], None] = lambda: None  # the loop has made a step at the swarm's position
@@ -62,6 +74,7 @@ class ScriptExecutor(ProcessExecutor):
         self.socket_folder = config.folder.parent / "script-sockets"
         self.socket_places = (self.socket_folder, config.memory) if config.memory else (self.socket_folder,)
         self._command = tuple(script)
+        self._folder = folder
         self._script: WorkerProcess | None = None  # after its release, this is no longer the worker
         self._report = protocol.ScriptReport()
         self._attempt = b""  # of `steps` and `position`
@@ -71,7 +84,7 @@ class ScriptExecutor(ProcessExecutor):
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
         self._last_position: Position | None = None  # it counts only if the script has finished
         edition = edition_of(config)
-        has_wrapper = with_runner(script) == list(script)
+        has_wrapper = with_runner(script, folder) == list(script)
         self._ends_process = has_wrapper or edition.always_ends_process or (may_end and edition.ends_process)
 
     @property
@@ -197,8 +210,9 @@ class ScriptExecutor(ProcessExecutor):
         self.is_restarting = False
         self.output.kept.clear()
         self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
+        command = with_runner(self._command, self._folder)
         self._script = await WorkerProcess.start_script(
-            self.output, with_runner(self._command), self.socket_places, self._take_news, self.environment
+            self.output, command, self.socket_places, self._take_news, self.environment, self._folder
         )
         return self._script
 

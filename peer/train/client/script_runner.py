@@ -23,13 +23,24 @@ _PYTHON = re.compile(r"python(3(\.\d+)?t?)?")
 _OPTION = re.compile(r"-[bBdEIOPqRsSuv]*(?:[WX](?P<value>.*))?")
 
 
-def with_runner(command: Sequence[str]) -> list[str]:
-    """Put this file before the FILE of `python [OPTION...] FILE [ARGUMENT...]`. Leave any other command as it is."""
+def is_python(program: str) -> bool:
+    """Return whether a command's first word names an interpreter."""
+    return bool(_PYTHON.fullmatch(Path(program).name))
+
+
+def place_of_file(command: Sequence[str]) -> int | None:
+    """Return the place of FILE in `python [OPTION...] FILE [ARGUMENT...]`, or None for any other command."""
     place = 1
     while place < len(command) and (option := _OPTION.fullmatch(command[place])):
         place += 2 if option["value"] == "" else 1
-    file = command[place] if place < len(command) else ""
-    if _PYTHON.fullmatch(Path(command[0]).name) and file.endswith(".py") and Path(file).is_file():
+    has_file = place < len(command) and command[place].endswith(".py")
+    return place if has_file and is_python(command[0]) else None
+
+
+def with_runner(command: Sequence[str], folder: Path | None = None) -> list[str]:
+    """Put this file before the FILE of a `python FILE` that runs in `folder`. Leave any other command as it is."""
+    place = place_of_file(command)
+    if place is not None and Path(folder or "", command[place]).is_file():
         return [*command[:place], __file__, *command[place:]]
     return list(command)
 

@@ -32,9 +32,14 @@ _LAUNCHER_S = 60.0  # from the end of rank 0 to that of its launcher; torchrun g
 _REAP_S = 5.0  # SIGKILL is immediate, except in a system call that hangs (a dead network disk)
 
 
+def search_path(python: Path) -> str:
+    """Return a PATH that begins with the programs of an interpreter's environment."""
+    return os.pathsep.join([str(python.parent), os.environ.get("PATH", os.defpath)])
+
+
 def _for_script(address: Path) -> dict[str, str]:
     """Return the extra environment of a script. Its `python` is the daemon's interpreter."""
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
+    path = search_path(Path(sys.executable))
     return {SOCKET_VARIABLE: str(address), "PYTHONUNBUFFERED": "1", "PATH": path} | spin_wait_environment()
 
 
@@ -125,12 +130,14 @@ class WorkerProcess:
         folders: Sequence[Path],
         on_report: Callable[[protocol.ScriptNews], None],
         environment: Mapping[str, str],
+        working_folder: Path | None = None,
     ) -> WorkerProcess:
         """Start a script, whose socket may be in one of `folders`. Raises `TrainerError`."""
         with _starting() as undo:
             listening = ScriptSocket(*folders)
             undo.callback(listening.close)
-            process = await _open_process(list(script), env=os.environ | environment | _for_script(listening.path))
+            variables = os.environ | _for_script(listening.path) | dict(environment)
+            process = await _open_process(list(script), env=variables, cwd=working_folder)
         return cls(process, listening, output, on_report)
 
     @classmethod

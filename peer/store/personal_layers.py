@@ -1,4 +1,4 @@
-"""The tensors of a checkpoint that no other member has, as a file for a backup. Imports no torch.
+"""The tensors of a checkpoint that no other member has, for a backup or a finished job. Imports no torch.
 
 A restored trainer that has no checkpoint takes them from that file, and the rest of its model from the swarm.
 """
@@ -31,6 +31,11 @@ def whole_checkpoint(folder: Path) -> Files:
     return _of_newest(folder, _whole)
 
 
+def newest_checkpoint_files(folder: Path) -> list[Path]:
+    """Return the paths of the newest intact checkpoint."""
+    return [folder / name for name in _of_newest(folder, lambda stored: dict.fromkeys(_names_of(stored), b""))]
+
+
 def _of_newest(folder: Path, read: Callable[[StoredSnapshot], Files]) -> Files:
     """Without a checkpoint, return the personal layers that a restore has left. Raises `StoreError`."""
     for _ in range(TRIES):
@@ -44,7 +49,11 @@ def _of_newest(folder: Path, read: Callable[[StoredSnapshot], Files]) -> Files:
 
 
 def _whole(checkpoint: StoredSnapshot) -> Files:
-    return {path.name: path.read_bytes() for path in (checkpoint.path, checkpoint.path.with_suffix(".json"))}
+    return {name: checkpoint.path.with_name(name).read_bytes() for name in _names_of(checkpoint)}
+
+
+def _names_of(checkpoint: StoredSnapshot) -> tuple[str, str]:
+    return checkpoint.path.name, checkpoint.path.with_suffix(".json").name
 
 
 def _local_tensors(checkpoint: StoredSnapshot) -> Files:

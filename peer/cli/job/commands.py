@@ -1,0 +1,218 @@
+"""The group `job`, and its commands for jobs that exist. `submit.py` makes new ones."""
+
+from __future__ import annotations
+
+import importlib
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+import click
+
+from peer.cli.job.output import only_json
+from peer.cli.job.site import ARRIVAL_S, LOOK_S, Site
+from peer.cli.job_view import detail_lines, show_lines, show_list, state_line, with_local_error
+from peer.cli.terminal import PEER_FILE, command_for, echo_json, folder_argument, is_terminal, json_option
+from peer.control import calls
+from peer.control.calls import Call, JobRequest
+from peer.errors import ConfigError, MurmurationError
+from peer.jobs.records import JobRecord
+from peer.quoting import escape_unprintable
+from peer.status.jobs import JobList, JobRow
+
+F = TypeVar("F", bound=Callable[..., None])
+
+LAZY = {"submit": "peer.cli.job.submit", "check": "peer.cli.job.check"}  # they import the planner and the readers
+FILES_S = 60.0  # that `approve` waits for a job's files
+
+
+class JobGroup(click.Group):
+    """Imports the slow commands only to run or to list them."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  # click's signature
+        return [*LAZY, *self.commands]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name in LAZY:
+            command: click.Command = getattr(importlib.import_module(LAZY[cmd_name]), cmd_name)
+            return command
+        return super().get_command(ctx, cmd_name)
+
+
+@click.group(cls=JobGroup)
+def job() -> None:
+    """Run experiments at all sites of a swarm from `murmuration swarm new --jobs`.
+
+    Each job is an ordinary swarm in DIR/jobs/NAME, so `status`, `report`, `export` and `predict` take that folder.
+    """
+
+
+def names_argument(command: F) -> F:
+    """Add NAME... [DIR], which `_site_and_names` splits."""
+    return click.argument("words", metavar="NAME... [DIR]", nargs=-1, required=True)(json_option(command))
+
+
+def _site_and_names(words: Sequence[str]) -> tuple[Site, Sequence[str]]:
+    """The last word is the site's folder, unless that is the current one."""
+    last = Path(words[-1])
+    has_folder = len(words) > 1 and ((last / PEER_FILE).exists() or "/" in words[-1] or not Path(PEER_FILE).exists())
+    return (Site(last), words[:-1]) if has_folder else (Site(Path()), words)
+
+
+@job.command("list")
+@folder_argument
+@json_option
+def list_(folder: Path, as_json: bool) -> None:
+    """Compare the jobs of the site in DIR (default: here): state, score, time, and the arguments that differ."""
+    site = Site(folder)
+    rows = tuple(record.row for record in site.records())
+    if as_json:
+        echo_json(JobList(jobs=rows))
+    elif rows:
+        show_list(rows)
+    else:
+        click.echo(f"No jobs yet. A founder sends one: {command_for('job submit', folder)} -- python train.py {{data}}")
+    if not all(row.has_ended for row in rows):
+        site.note_if_stopped()
+
+
+@job.command()
+@click.argument("name")
+@folder_argument
+@json_option
+def show(name: str, folder: Path, as_json: bool) -> None:
+    """Show each site's state of the job NAME, what it waits for, and why it has failed."""
+    site = Site(folder)
+    row = with_local_error(site.named(name), site.own)
+    if as_json:
+        echo_json(row)
+    else:
+        show_lines(detail_lines(row))
+    if not row.has_ended:
+        site.note_if_stopped()
+
+
+@job.command()
+@click.argument("name")
+@folder_argument
+@click.option("--timeout", type=click.FloatRange(min=0), metavar="SECONDS", help="Give up after this time.")
+@json_option
+def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
+    """Wait until the job NAME has ended, also if it has not arrived yet.
+
+    The exit code is 0 only after a success, and `murmuration export DIR/jobs/NAME` then works.
+    """
+    site = Site(folder)
+    site.note_if_stopped()
+    deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+    record, shown = None, ""
+    while True:
+        record = site.newest(record) if record else site.find(name)
+        if record is not None and (record.row.has_ended or not record.row.gets_model):
+            break
+        if (line := state_line(record.row) if record else "it has not arrived yet") != shown:
+            click.echo(escape_unprintable(f"{name}: {line}"), err=True)
+            shown = line
+        if time.monotonic() > deadline:
+            raise MurmurationError(f"job {name} has not ended within {timeout:g} s")
+        time.sleep(LOOK_S)
+    row = with_local_error(record, site.own)
+    if as_json:
+        echo_json(row)
+    if cause := _why_no_model(site, record):
+        raise MurmurationError(escape_unprintable(f"job {name} {cause}; see `murmuration job show {row.name}`"))
+    if not as_json:
+        export = f"{command_for('export', site.folder_of(record))} -o model"
+        click.echo(
+            escape_unprintable(f"{name}: {'; '.join(filter(None, [state_line(row), row.figure]))}. Next: {export}")
+        )
+
+
+def _why_no_model(site: Site, record: JobRecord) -> str:
+    row = record.row
+    if not row.gets_model:
+        return "has other sites, so this device does not get its model"
+    if row.state != "done":
+        return f"is no success ({state_line(row)})"
+    has_model = row.version is not None or record.post.stage == "done"
+    return "" if has_model and site.folder_of(record).exists() else "is done, but this device does not have its model"
+
+
+@job.command()
+@names_argument
+@click.option("-y", "--yes", is_flag=True, help="Approve without the question.")
+def approve(words: tuple[str, ...], yes: bool, as_json: bool) -> None:
+    """Let the site in DIR (default: here) run these jobs.
+
+    For each job, it shows the command, the files, their difference from the last approved ones, and what will leave
+    the site. Approved code has all rights of this user. The approval covers exactly that job.
+    """
+    from peer.cli.job.review import show_job
+    from peer.jobs.files import read_code
+
+    site, names = _site_and_names(words)
+    rows = []
+    with only_json(as_json) as show_json:
+        for record in [_with_files(site, site.named(name, patience_s=ARRIVAL_S)) for name in names]:
+            described = site.folders.job(record.row.id)
+            if described is not None and not record.row.has_ended and site.own in described.sites:
+                if record.post.stage != "declined" or not record.post.reason:
+                    show_job(site, record, described, read_code(site.folders.files, described))
+                if not yes and not _agrees(f"Run {record.row.name} at this site?"):
+                    click.echo(f"skipped    {record.row.name}\n")
+                    continue
+            rows.append(calls.APPROVE.send(site.peer, JobRequest(id=record.row.id)))
+            click.echo(f"approved   {record.row.name}\n")
+        show_json(JobList(jobs=tuple(rows)))
+
+
+def _with_files(site: Site, record: JobRecord) -> JobRecord:
+    deadline = time.monotonic() + FILES_S
+    while not (record.post.stage or record.row.has_ended) and any(one.peer == site.own for one in record.row.sites):
+        if time.monotonic() > deadline or not site.is_running:
+            raise MurmurationError(f"the files of job {record.row.name} have not arrived yet")
+        time.sleep(LOOK_S)
+        record = site.newest(record)
+    return record
+
+
+def _agrees(question: str) -> bool:
+    if not is_terminal():
+        raise ConfigError("this needs an answer on a terminal, or -y")
+    return click.confirm(question)
+
+
+def _send_all(call: Call[JobRequest, JobRow], words: Sequence[str], done: str, *, as_json: bool) -> None:
+    site, names = _site_and_names(words)
+    patience_s = 0.0 if call is calls.REMOVE else ARRIVAL_S
+    rows = []
+    for record in [site.named(name, patience_s=patience_s) for name in names]:
+        rows.append(call.send(site.peer, JobRequest(id=record.row.id)))
+        click.echo(f"{done:<11}{record.row.name}", err=as_json)
+    if as_json:
+        echo_json(JobList(jobs=tuple(rows)))
+
+
+@job.command()
+@names_argument
+def decline(words: tuple[str, ...], as_json: bool) -> None:
+    """Refuse to run these jobs at the site in DIR (default: here). A job fails if it then has too few sites."""
+    _send_all(calls.DECLINE, words, "declined", as_json=as_json)
+
+
+@job.command()
+@names_argument
+def cancel(words: tuple[str, ...], as_json: bool) -> None:
+    """End these jobs at all sites. Only a founder can do this. Sites that are offline follow when they reconnect."""
+    _send_all(calls.CANCEL, words, "cancelled", as_json=as_json)
+
+
+@job.command()
+@names_argument
+@click.option("-y", "--yes", is_flag=True, help="Delete without the question that a terminal gets.")
+def remove(words: tuple[str, ...], yes: bool, as_json: bool) -> None:
+    """Delete the folders of these ended jobs at this site, with their models and all files that they have written."""
+    if is_terminal() and not yes:
+        click.confirm(f"Delete the models and files of {', '.join(_site_and_names(words)[1])}?", abort=True, err=True)
+    _send_all(calls.REMOVE, words, "removed", as_json=as_json)

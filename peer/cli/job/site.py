@@ -1,0 +1,79 @@
+"""Finds a site's jobs by their names, in the records that its daemon writes."""
+
+from __future__ import annotations
+
+import difflib
+import time
+from pathlib import Path
+
+import click
+
+from peer.cli.terminal import command_for, name_of, peer_file_in, site_of, start_command
+from peer.config.reading import read_swarm_file
+from peer.errors import ConfigError
+from peer.identity import peer_id_of, public_key_in
+from peer.jobs.records import JobFolders, JobRecord
+from peer.quoting import escape_unprintable, listed
+from peer.store.ownership import lock_holder
+
+LOOK_S = 0.2
+ARRIVAL_S = 10.0  # for a job that was submitted a moment ago
+
+
+class Site:
+    """The device in `folder`. Raises `ConfigError` unless its swarm runs jobs."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.peer = peer_file_in(folder)
+        if self.peer.jobs.site is not None:
+            raise ConfigError(f"{folder}: is a job; name the folder of its site, {site_of(folder)}")
+        self.swarm = read_swarm_file(self.peer.swarm.file)
+        if not self.swarm.jobs:
+            raise ConfigError(f"{folder}: this swarm has one task; `murmuration swarm new --jobs` makes one for jobs")
+        self.own = peer_id_of(public_key_in(self.peer.identity.key))
+        self.folders = JobFolders(self.peer)
+
+    @property
+    def is_running(self) -> bool:
+        return lock_holder(self.peer.store.folder / "daemon.lock") is not None
+
+    def records(self) -> list[JobRecord]:
+        return [record for record in self.folders.records() if not record.is_removed]
+
+    def folder_of(self, record: JobRecord) -> Path:
+        """Return a job's folder in the form in which the user has named the site."""
+        return self.folder / self.folders.folder_of(record.row.name).relative_to(self.folders.site)
+
+    def find(self, name: str) -> JobRecord | None:
+        """Return the job with this name. If other jobs were submitted under it too, print a note on them."""
+        records = self.records()
+        found = next((record for record in records if record.row.name == name), None)
+        namesakes = [record for record in records if record.row.name.casefold().startswith(f"{name.casefold()}@")]
+        if found is not None and namesakes:
+            others = listed([f"{one.row.name} from {one.row.submitter}" for one in namesakes])
+            note = f"note    {name} is the job from {found.row.submitter}. The same name was also given to {others}."
+            click.echo(escape_unprintable(note), err=True)
+        return found
+
+    def named(self, name: str, *, patience_s: float = 0.0) -> JobRecord:
+        """Return the job with this name, which may arrive within `patience_s`. Raises `ConfigError`."""
+        deadline = time.monotonic() + patience_s
+        while (found := self.find(name)) is None and time.monotonic() < deadline and self.is_running:
+            time.sleep(LOOK_S)
+        if found is not None:
+            return found
+        close = difflib.get_close_matches(name, [record.row.name for record in self.records()], n=1)
+        advice = f"did you mean {close[0]}?" if close else f"see `{command_for('job list', self.folder)}`"
+        raise ConfigError(escape_unprintable(f"{name_of(self.folder)} has no job {name!r}; {advice}"))
+
+    def newest(self, record: JobRecord) -> JobRecord:
+        return self.folders.record(record.row.id) or record
+
+    def note_if_stopped(self) -> None:
+        """Print that the records are not being updated."""
+        if not self.is_running:
+            start = start_command(self.folder, self.peer)
+            click.echo(
+                f"note    {name_of(self.folder)} is not running, so no job advances. Start it: {start}", err=True
+            )

@@ -1,0 +1,381 @@
+"""The command `job submit`: plans a job as `swarm new` plans a swarm, and gives it to the site's daemon."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from peer.cli.job.output import only_json
+from peer.cli.job.review import file_lines
+from peer.cli.job.sending import check_command, code_in
+from peer.cli.job.site import LOOK_S, Site
+from peer.cli.job_view import show_lines, state_line
+from peer.cli.scripts import WithScript
+from peer.cli.swarm.chosen_task import parameters
+from peer.cli.swarm.drafting import (
+    TASK_OPTION_NAMES,
+    Invocation,
+    ask_and_draft,
+    ask_for_consent,
+    check_options,
+    show_notes,
+    task_options,
+)
+from peer.cli.swarm.guarantee import checked_epsilon
+from peer.cli.swarm.trial import after_trial
+from peer.cli.swarm.values import settings_in
+from peer.cli.terminal import command_for, folder_argument, is_terminal, json_option
+from peer.config.components import SCRIPT_TASK, has_flower_app
+from peer.config.peer_file import FlowerSettings
+from peer.config.recipes import DEFAULT
+from peer.config.swarm_file import SwarmFile, canonical, swarm_id
+from peer.control.calls import JOB_SITES, SUBMIT, SubmitRequest
+from peer.core.messages import PeerId
+from peer.errors import ConfigError
+from peer.jobs.budget import JobBudget
+from peer.jobs.code import Code, CodeFile, pack
+from peer.jobs.job import DATA, Attachment, Job, check_job_name, needs_data, read_job
+from peer.jobs.records import DESCRIPTION, JobRecord
+from peer.planning.chosen_task import is_file
+from peer.planning.plan import SwarmPlan, SwarmRequest
+from peer.planning.trial import wants_trial
+from peer.quoting import escape_unprintable, listed, short_id
+from peer.status.jobs import JobRow, SiteList, SiteRow
+from peer.store.content_folder import as_store_errors, make_private
+from peer.system.atomic import atomic_write
+from peer.train.team.task_files import reads_local_data
+from topology.registry import ComponentSpec
+
+REPORTS_S = 15.0  # for a member that has just joined to report whether it has data
+HAND_OVER_S = 600.0
+SHOWN_OPTIONS = TASK_OPTION_NAMES - {"task", "public_schema"} | {"epsilon", "origin", "sites", "min_sites"}
+HAS_FILES = ("unapproved", "approved", "ready", "training")
+
+
+@click.command(cls=WithScript)
+@folder_argument
+@click.option("--name", help="Name of the job and of its folder, DIR/jobs/NAME; default: job-1, job-2, ...")
+@task_options
+@click.option(
+    "--flower",
+    type=click.Path(path_type=Path, exists=True, file_okay=False, resolve_path=True),
+    metavar="APP_FOLDER",
+    help="Train with this Flower app. Its folder takes the place of the current one.",
+)
+@click.option(
+    "--epsilon", type=float, callback=checked_epsilon, help="Give each record differential privacy with this ε."
+)
+@click.option("--from", "origin", metavar="JOB", help="Start from the settings, task and model of an earlier job.")
+@click.option("--sites", multiple=True, metavar="NAME,...", help="The sites that train; default: all with data.")
+@click.option("--min-sites", type=click.IntRange(min=1), metavar="N", help="The sites that it needs; default: all.")
+@click.option("--include", multiple=True, metavar="PATH", help="Also send this file, folder or pattern. Repeatable.")
+@click.option("-y", "--yes", is_flag=True, help="Accept all defaults, and ask nothing.")
+@json_option
+def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any) -> None:
+    """Send a job to the sites of the swarm in DIR (default: here). Only a founder can do this, while its daemon runs.
+
+    A job is a script, a table, a Python file or a Flower app. In a command, {data} is each site's own path:
+
+    \b
+      murmuration job submit north --name wide -- python train.py {data} --width 256
+      murmuration job submit north --name robust --task table --param target=outcome --method monna
+
+    A script's job sends the Python, YAML and TOML files of the current folder, and its requirements: at most 1,000
+    files with 10 MB. It leaves out devices, this site's data, environments, hidden files, and what git ignores.
+
+    Submitting approves the job at this site. The other sites decide for themselves.
+    """
+    with only_json(as_json) as show_json:
+        site = Site(folder)
+        members = _members(site)
+        name = _name_for(site, options.pop("name"))
+        origin = _origin(site, options.pop("origin"))
+        chosen, min_sites = options.pop("sites"), options.pop("min_sites")
+        call, request = _requested(site, name, origin, options)
+        sites = _sites_for(members, chosen, needs_data=_needs_data(call, request, origin, site))
+        if origin is not None:
+            _check_heirs(site, origin, sites)
+        if min_sites and min_sites > len(sites):
+            raise ConfigError(f"--min-sites {min_sites}: the job has only {listed([one.name for one in sites])}")
+        code = _script_code(site, call, include)
+        plan = _plan(site, call, dataclasses.replace(request, start_members=min_sites or len(sites)), sites)
+        job, files = _described(site, call, plan, code or _task_code(plan), sites, origin)
+        _confirm(site, job, code or _task_code(plan), sites, asks=not call.yes)
+        row = _send(site, job, files)
+        click.echo(f"submitted  {row.name}")
+        row = row if site.own in job.sites else _handed_over(site, row)
+        _show_next_steps(site, row)
+        show_json(row)
+
+
+def _members(site: Site) -> SiteList:
+    """Return the members, once all online ones have reported."""
+    deadline = time.monotonic() + REPORTS_S
+    while True:
+        members = JOB_SITES.send(site.peer)
+        if not members.is_founder:
+            raise ConfigError("only founders submit jobs; `murmuration swarm founders` shows who they are")
+        if all(one.is_known for one in members.sites if one.is_online) or time.monotonic() > deadline:
+            return members
+        time.sleep(LOOK_S)
+
+
+def _name_for(site: Site, given: str | None) -> str:
+    records = site.folders.records()
+    if given is None:
+        taken = {record.row.name for record in records}
+        return next(name for number in itertools.count(1) if (name := f"job-{number}") not in taken)
+    check_job_name(given)
+    for record in records:
+        if record.row.is_own and record.row.name.partition("@")[0].casefold() == given.casefold():
+            if not record.is_removed:
+                raise ConfigError(f"this device has submitted a job {record.row.name} before; choose another name")
+            click.echo(
+                f"warning Other sites may still have the earlier job {given}, so this one gets a longer name there.",
+                err=True,
+            )
+    return given
+
+
+def _origin(site: Site, name: str | None) -> JobRecord | None:
+    if name is None:
+        return None
+    record = site.named(name)
+    if not record.row.gets_model:
+        raise ConfigError(f"--from {name}: only that job's sites and its submitter have its model")
+    if record.row.version is None:
+        wait = "" if record.row.has_ended else f"; first: `murmuration job wait {record.row.name}`"
+        raise ConfigError(f"--from {name}: that job has no version here, because it is {record.row.state}{wait}")
+    return record
+
+
+def _requested(
+    site: Site, name: str, origin: JobRecord | None, options: dict[str, Any]
+) -> tuple[Invocation, SwarmRequest]:
+    """Return what `swarm new` would get for this job."""
+    app = options.pop("flower")
+    call = Invocation(
+        folder=site.folders.folder_of(name),
+        data="",
+        param=options.pop("param"),
+        origins=(site.folder_of(origin),) if origin else (),
+        public_schema=options.pop("public_schema"),
+        yes=options.pop("yes") or not is_terminal(),
+        script=options.pop("script"),
+        flower=app and _local_app(site, app),
+        run_config=options.pop("run_config"),
+    )
+    settings = settings_in(options.pop("settings"))
+    if "rounds.start_members" in settings:
+        raise click.UsageError("--set rounds.start_members: a job has --min-sites for that")
+    request = SwarmRequest(**options, name=name, settings=settings, params=parameters(call.param), admission="open")
+    if origin is None:
+        task = request.task or (None if call.script or call.flower else "table")
+        request = dataclasses.replace(request, task=task, method=request.method or DEFAULT)
+    check_options(call, request, trains=True)
+    _check_program(site, call, request, origin)
+    if not (call.script or call.flower) and _needs_data(call, request, origin, site) and site.peer.data.path:
+        call = call._replace(data=str(site.peer.data.path))
+    return call, request
+
+
+def _local_app(site: Site, folder: Path) -> FlowerSettings:
+    """Return the app as this site would run it, for the trial."""
+    own = site.peer.flower
+    data = str(site.peer.data.path or "")
+    config = {
+        key: one.replace(DATA, data) if isinstance(one, str) else one for key, one in (own.node_config or {}).items()
+    }
+    return FlowerSettings(app=folder, python=own.python or site.peer.jobs.python, node_config=config)
+
+
+def _earlier_settings(site: Site, origin: JobRecord) -> SwarmFile:
+    job = site.folders.job(origin.row.id)
+    if job is None:
+        raise ConfigError(f"--from {origin.row.name}: the description of that job is damaged")
+    return job.swarm
+
+
+def _check_program(site: Site, call: Invocation, request: SwarmRequest, origin: JobRecord | None) -> None:
+    old = _earlier_settings(site, origin) if origin else None
+    if old is not None and has_flower_app(old) != bool(call.flower):
+        need = "add --flower APP_FOLDER" if has_flower_app(old) else "leave out --flower"
+        raise ConfigError(f"--from: that job has another kind of task; {need}")
+    task = request.task or (old.task.name if old else "")
+    if task == SCRIPT_TASK and not (call.script or call.flower):
+        raise click.UsageError("the job needs its command at the end, such as: -- python train.py {data}")
+    if old is None and not is_file(task) and task and reads_local_data(ComponentSpec(task)) and not site.peer.data.path:
+        raise ConfigError(
+            f"the task {task} is fitted to the submitter's data, and this device has none; submit a script, "
+            "or set data.path in its peer.toml to a sample with the same columns"
+        )
+
+
+def _needs_data(call: Invocation, request: SwarmRequest, origin: JobRecord | None, site: Site) -> bool:
+    if call.script or call.flower:
+        return any(DATA in word for word in call.script)
+    if request.task is None and origin is not None:
+        return needs_data(_earlier_settings(site, origin), ())
+    return is_file(request.task or "") or reads_local_data(ComponentSpec(request.task or ""))
+
+
+def _sites_for(members: SiteList, chosen: Sequence[str], *, needs_data: bool) -> list[SiteRow]:
+    def can_train(member: SiteRow) -> bool:
+        return member.trains and (member.has_data or not needs_data)
+
+    if words := [word.strip() for text in chosen for word in text.split(",") if word.strip()]:
+        sites = list({one.peer: one for one in (_member_named(members, word) for word in words)}.values())
+        if unable := [one.name for one in sites if not can_train(one)]:
+            raise ConfigError(escape_unprintable(f"--sites: {listed(unable)} has reported no trainer with data"))
+        return sites
+    sites = list(filter(can_train, members.sites))
+    if not sites:
+        raise ConfigError("no member trains with data yet; `murmuration invite` prints a ticket for a site")
+    if left_out := [one.name for one in members.sites if not can_train(one) and (one.trains or not one.is_known)]:
+        click.echo(
+            escape_unprintable(f"note    The job leaves out {listed(left_out)}, which has reported no data."), err=True
+        )
+    return sites
+
+
+def _member_named(members: SiteList, word: str) -> SiteRow:
+    """A site can be named without its host, or by its peer id."""
+    exact = [one for one in members.sites if word in (one.peer, short_id(one.peer), one.name)]
+    found = exact or [one for one in members.sites if one.name.partition("@")[0] == word]
+    if len(found) == 1:
+        return found[0]
+    known = ", ".join(f"{one.name} ({short_id(one.peer)})" for one in found or members.sites)
+    cause = "several members have this name; use the id of one" if found else "no member has this name; the members are"
+    raise ConfigError(escape_unprintable(f"--sites {word}: {cause}: {known}"))
+
+
+def _check_heirs(site: Site, origin: JobRecord, sites: Sequence[SiteRow]) -> None:
+    job = site.folders.job(origin.row.id)
+    if others := [one.name for one in sites if job is None or one.peer not in job.audience]:
+        raise ConfigError(
+            escape_unprintable(
+                f"--from {origin.row.name}: {listed(others)} had no part in that job, and must not get its model; "
+                "choose the sites with --sites"
+            )
+        )
+
+
+def _script_code(site: Site, call: Invocation, includes: Sequence[str]) -> Code:
+    if not (call.script or call.flower):
+        if includes:
+            raise click.UsageError("--include needs a script or a Flower app; a Python file brings its own modules")
+        return {}
+    root = call.flower.app if call.flower and call.flower.app else Path.cwd()
+    code = code_in(root, site.peer, includes)
+    if call.script:
+        check_command(call.script, code, root)
+    elif "pyproject.toml" not in code:
+        raise ConfigError(f"{root}: its pyproject.toml is missing, or is not among the files that travel")
+    return code
+
+
+def _task_code(plan: SwarmPlan) -> Code:
+    file = plan.task.files.get("file")
+    files = {file.path.name: file.content, **plan.task.modules} if file else {}
+    return {name: CodeFile(content) for name, content in files.items()}
+
+
+def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[SiteRow]) -> SwarmPlan:
+    """The submitter leads the job if it trains, because it is online now."""
+    request, plan = ask_and_draft(call, request, trains=bool(call.data or call.script or call.flower))
+    ask_for_consent(call, plan)
+    tries = site.peer.train.enabled and wants_trial(plan.task)
+    plan = after_trial(plan, site.peer.train.device) if tries else plan.fitted(None)
+    leader = min(sites, key=lambda one: (one.peer != site.own, not one.is_online, one.peer))
+    plan = plan.founded_by(leader.peer, request)
+    if not (plan.swarm.rounds.versions or plan.swarm.rounds.total):
+        raise ConfigError("this method has no versions, so its job needs a last round, such as --set rounds.total=100")
+    show_notes(request, plan, 0.0)
+    return plan
+
+
+def _described(
+    site: Site, call: Invocation, plan: SwarmPlan, code: Code, sites: Sequence[SiteRow], origin: JobRecord | None
+) -> tuple[Job, list[bytes]]:
+    """Return the job, and the content of each of its attachments."""
+    archive = pack(code)
+    task_files = {file.path.name: file.content for parameter, file in plan.task.files.items() if parameter != "file"}
+    job = Job(
+        swarm_id=swarm_id(site.swarm),
+        author=site.own,
+        name=plan.swarm.name,
+        submitted_ms=time.time_ns() // 1_000_000,
+        sites=tuple(sorted(PeerId(one.peer) for one in sites)),
+        settings=canonical(plan.swarm),
+        recipe=plan.swarm.recipe,
+        code=Attachment.of(archive, site.own),
+        task_files={name: Attachment.of(content, site.own) for name, content in task_files.items()},
+        command=call.script,
+        options=tuple(_given_options()),
+        start_from=origin.row.name[:64] if origin else "",
+    )
+    return read_job(job.content), [archive, *task_files.values()]
+
+
+def _given_options() -> Iterator[str]:
+    """Yield the options that distinguish experiments, without this device's folders."""
+    context = click.get_current_context()
+    for option in context.command.params:
+        name = option.name or ""
+        if name in SHOWN_OPTIONS and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            value = context.params[name]
+            for one in value if isinstance(value, tuple) else [value]:
+                yield from (option.opts[0], Path(one).name if name in ("test", "start") else str(one))
+
+
+def _confirm(site: Site, job: Job, code: Code, sites: Sequence[SiteRow], *, asks: bool) -> None:
+    budget = JobBudget(site.peer.store.folder)
+    if site.own in job.sites and (objection := budget.objection(job, site.peer.train.max_epsilon)):
+        raise ConfigError(f"this site's train.max_epsilon rules out the job, because {objection}")
+    names = ", ".join(one.name + " (offline)" * (not one.is_online) for one in sites)
+    show_lines(iter([("sites", names + (f"; it needs {job.min_sites}" if job.min_sites < len(sites) else ""))]))
+    show_lines(file_lines(code))
+    if asks and not click.confirm("Submit this job?", default=True):
+        raise ConfigError("nothing was sent")
+
+
+def _send(site: Site, job: Job, contents: Sequence[bytes]) -> JobRow:
+    outbox = site.folders.outbox
+    with as_store_errors(outbox):
+        make_private(outbox)
+        with tempfile.TemporaryDirectory(dir=outbox) as folder:
+            atomic_write(Path(folder, DESCRIPTION), job.content, durable=False)
+            for attachment, content in zip(job.attachments, contents, strict=True):
+                atomic_write(Path(folder, attachment.digest.hex()), content, durable=False)
+            return SUBMIT.send(site.peer, SubmitRequest(folder=Path(folder).name))
+
+
+def _handed_over(site: Site, row: JobRow) -> JobRow:
+    """Wait until a site has the job's files, so that this device may go offline."""
+    deadline = time.monotonic() + HAND_OVER_S
+    while not (row.has_ended or any(one.state in HAS_FILES for one in row.sites)):
+        if time.monotonic() > deadline or not any(one.is_online for one in row.sites) or not site.is_running:
+            click.echo("warning No site has the job's files yet, so keep this device online.", err=True)
+            return row
+        time.sleep(LOOK_S)
+        record = site.folders.record(row.id)
+        row = record.row if record else row
+    if not row.has_ended:
+        click.echo("           A site has its files, so this device may go offline.")
+    return row
+
+
+def _show_next_steps(site: Site, row: JobRow) -> None:
+    if row.has_ended:
+        show_lines(iter([("state", state_line(row))]))
+    click.echo("\nNext:")
+    click.echo(f"  {command_for(f'job show {row.name}', site.folder)}    what each site waits for")
+    click.echo(f"  {command_for(f'job wait {row.name}', site.folder)}")

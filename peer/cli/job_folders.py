@@ -1,0 +1,82 @@
+"""Lets the commands for one device work on a job's folder, and points them away from its site's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from peer.cli.job_view import detail_lines, show_lines, state_line, with_local_error
+from peer.cli.terminal import PEER_FILE, command_for, echo_json, site_of
+from peer.config.peer_file import PeerFile
+from peer.config.reading import read_peer_file, read_swarm_file
+from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.errors import ConfigError
+from peer.identity import peer_id_of, public_key_in
+from peer.quoting import escape_unprintable
+from peer.release import AGENT
+from peer.status.device import Status
+from peer.status.versions import VersionStatus
+from peer.store.ownership import lock_holder
+
+if TYPE_CHECKING:
+    from peer.jobs.records import JobRecord
+
+
+def record_of(folder: Path, peer: PeerFile) -> JobRecord | None:
+    """Return the site's record of the job in `folder`. None: it is no job, or was moved away from its site."""
+    if peer.jobs.site is None or not (peer.jobs.site / PEER_FILE).is_file():
+        return None
+    from peer.jobs.records import JobFolders
+
+    records = JobFolders(read_peer_file(peer.jobs.site / PEER_FILE)).records()
+    return next((one for one in records if one.row.name == folder.resolve().name and not one.is_removed), None)
+
+
+def check_has_model(folder: Path, peer: PeerFile, swarm: SwarmFile) -> None:
+    """Raise `ConfigError` for a site of jobs. Print a note if a job's model is not the result of a success."""
+    if swarm.jobs:
+        raise ConfigError(
+            f"{folder}: this swarm runs jobs, and each has its own model; name a job's folder, {folder / 'jobs'}/NAME "
+            f"(see `{command_for('job list', folder)}`)"
+        )
+    if (record := record_of(folder, peer)) is not None and record.row.state != "done":
+        click.echo(
+            escape_unprintable(f"note    The state of job {record.row.name} is {state_line(record.row)}."), err=True
+        )
+
+
+def record_of_resting_job(folder: Path, peer: PeerFile) -> JobRecord | None:
+    """Return the record of the job in `folder`, unless its daemon runs."""
+    is_running = peer.jobs.site is not None and lock_holder(peer.store.folder / "daemon.lock") is not None
+    return None if is_running else record_of(folder, peer)
+
+
+def show_resting_job(record: JobRecord, folder: Path, peer: PeerFile, *, as_json: bool) -> None:
+    """Print the status of a job that has no daemon now."""
+    own = peer_id_of(public_key_in(peer.identity.key))
+    row = with_local_error(record, own)
+    if not as_json:
+        show_lines(detail_lines(row))
+        show_lines(iter([("all jobs", command_for("job list", site_of(folder)))]))
+        return
+    swarm = read_swarm_file(peer.swarm.file)
+    version = VersionStatus(state="ready", current=row.version, is_resting=True) if row.version else None
+    echo_json(
+        Status(
+            peer=own,
+            name=peer.identity.name,
+            swarm=swarm.name,
+            swarm_id=swarm_id(swarm).hex(),
+            agent=AGENT,
+            pid=0,
+            uptime_s=0.0,
+            state="done" if row.has_ended else "waiting",
+            waiting_for="" if row.has_ended else row.detail.removeprefix("for "),
+            round=row.version.round if row.version else 0,
+            total_rounds=swarm.rounds.total,
+            version=version,
+            jobs=(row,),
+        )
+    )

@@ -1,0 +1,107 @@
+"""Shows jobs as text. All names and words come from other members, so each line is escaped."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import click
+from msgspec.structs import replace
+
+from peer.cli.formatting import UNKNOWN, seconds
+from peer.quoting import escape_unprintable
+from peer.status.jobs import FailureRow, JobRow, JobSiteRow, differing_arguments
+
+if TYPE_CHECKING:
+    from peer.jobs.records import JobRecord
+
+LABEL_WIDTH = 11
+
+
+def show_lines(lines: Iterator[tuple[str, str]]) -> None:
+    """Print labelled lines, except those without a value."""
+    for label, value in lines:
+        if value:
+            click.echo(escape_unprintable(f"{label:<{LABEL_WIDTH}}{value}"))
+
+
+def state_line(row: JobRow) -> str:
+    """Describe a job's state with its cause."""
+    is_clause = row.detail.startswith(("for ", "by "))
+    return row.state + (f"{' ' if is_clause else ': '}{row.detail}" if row.detail else "")
+
+
+def show_list(rows: Sequence[JobRow]) -> None:
+    """Print a table of jobs, and below it what needs words."""
+    cells = [("job", "state", "score", "time", "program", "arguments that differ")]
+    for row, arguments in zip(rows, differing_arguments(rows), strict=True):
+        cells.append((row.name, row.state, row.figure or UNKNOWN, _time_of(row), row.program, arguments))
+    table = [[escape_unprintable(cell) for cell in line] for line in cells]
+    widths = [max(len(line[column]) for line in table) for column in range(len(table[0]))]
+    for number, line in enumerate(table):
+        text = "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
+        click.secho(text, bold=not number)
+    if remarks := [f"{row.name}: {state_line(row)}" for row in rows if row.detail]:
+        click.echo("\n".join(["", *map(escape_unprintable, remarks)]))
+
+
+def _time_of(row: JobRow) -> str:
+    if row.state == "training" and row.started_s is not None:
+        return seconds(max(0.0, time.time() - row.started_s))
+    return UNKNOWN if row.duration_s is None else seconds(row.duration_s)
+
+
+def with_local_error(record: JobRecord, own: str) -> JobRow:
+    """Return a job's row with the message that only this site has."""
+
+    def completed(site: JobSiteRow) -> JobSiteRow:
+        if site.peer != own or not record.error:
+            return site
+        if site.failure is not None:
+            return replace(site, failure=replace(site.failure, message=record.error))
+        return replace(site, advice=record.error)
+
+    return replace(record.row, sites=tuple(map(completed, record.row.sites)))
+
+
+def heading_lines(row: JobRow) -> Iterator[tuple[str, str]]:
+    """Yield what was submitted."""
+    submitted = time.strftime("%Y-%m-%d %H:%M", time.localtime(min(row.submitted_s, 2.0**32)))
+    yield "job", f"{row.name}, from {row.submitter} on {submitted}; id {row.id[:16]}"
+    yield ("command", shlex.join(row.command)) if row.command else ("task", row.program)
+    yield "options", shlex.join(row.options)
+    yield "starts", row.start_from and f"from the model of job {row.start_from}"
+
+
+def detail_lines(row: JobRow) -> Iterator[tuple[str, str]]:
+    """Yield a job's state, and that of each site."""
+    yield from heading_lines(row)
+    yield "state", state_line(row)
+    yield "time", "" if _time_of(row) == UNKNOWN else _time_of(row)
+    if row.version is not None:
+        yield "version", f"{row.version.outcome}: {row.version.facts}.{row.version.unlearned_note}{row.version.advice}"
+    yield "sites", f"{len(row.sites)}; it needs {'all' if row.min_sites == len(row.sites) else row.min_sites}"
+    width = max((len(site.name) for site in row.sites), default=0)
+    for site in row.sites:
+        first, *more = _site_lines(site)
+        yield "", f"{site.name:<{width}}  {first}"
+        yield from (("", f"{'':<{width}}  {line}") for line in more)
+
+
+def _site_lines(site: JobSiteRow) -> Iterator[str]:
+    if site.failure is not None:
+        yield from _failure_lines(site.failure)
+        return
+    state = site.state + ", offline" * (not site.is_online)
+    yield (
+        state + f", waits for {site.waits_for}" * bool(site.waits_for) + f", because {site.reason}" * bool(site.reason)
+    )
+    yield from site.advice.splitlines()
+
+
+def _failure_lines(failure: FailureRow) -> Iterator[str]:
+    yield f"failed: {failure.summary}"
+    yield from (f"called from {line}" for line in reversed(failure.lines[:-1]))
+    yield from failure.message.splitlines() or ["The message stays at that site, because it can quote records."]

@@ -1,0 +1,91 @@
+"""Describes what a job discloses, and decides whether a site's rule approves it. It does no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+
+from peer.config.components import SCRIPT_TASK, has_flower_app, shares_app_metrics
+from peer.config.disclosure import Disclosure
+from peer.config.features import features_of
+from peer.config.peer_file import Approval
+from peer.config.protocols import is_secret
+from peer.config.swarm_file import SwarmFile
+from peer.core.sources import Source
+from peer.jobs.job import Job
+
+OF_ALL_TASKS = (
+    Source.MODEL,
+    Source.SIZE,
+    Source.STEPS,
+    Source.SPEED,
+    Source.TRAINING_ERROR,
+    Source.HELD_OUT_SCORE,
+)
+OF_TABLES = (Source.VOTES, Source.COLUMN_MOMENTS, Source.COLUMN_HISTOGRAMS)
+COLUMN_PARAMETERS = ("target", "numbers", "dates", "categories", "text", "label")
+PLAIN_ALGORITHM = "gossip"  # it sends only the model
+
+
+def disclosures(swarm: SwarmFile) -> list[str]:
+    """Return what a job with these settings can send from a site."""
+    policy = Disclosure.for_swarm(swarm)
+    found = [source.value for source in _sources(swarm) if policy.allows(source)]
+    if (algorithm := swarm.method.algorithm.name) != PLAIN_ALGORITHM:
+        found.append(f"the state that the algorithm {algorithm} sends")
+    return found
+
+
+def _sources(swarm: SwarmFile) -> Iterator[Source]:
+    task, method = swarm.task, swarm.method
+    yield from OF_ALL_TASKS
+    if features_of(swarm).squares_every:
+        yield Source.SQUARES
+    if task.name != SCRIPT_TASK:
+        yield from (Source.HELD_OUT, Source.HELD_OUT_HISTOGRAMS)
+        yield from OF_TABLES if task.name == "table" else [Source.SOLO_MODEL]
+    elif not has_flower_app(swarm):
+        yield from (Source.POOLED, Source.BUFFER_CHECKSUMS, Source.SOLO_MODEL)
+    if shares_app_metrics(swarm):
+        yield Source.APP_METRICS
+    if task.params.get("correlated"):
+        yield Source.RIDGES
+    if task.params.get("test") or method.contribution is not None:
+        yield Source.LOCAL_MODEL
+    if swarm.sampler.name == "affinity" or method.mixer.name == "g-rank":
+        yield Source.MAIN_CLASSES
+
+
+def columns_of(swarm: SwarmFile) -> list[str]:
+    """Return the columns that a built-in task reads."""
+    values = [swarm.task.params.get(name) for name in COLUMN_PARAMETERS]
+    groups = [value if isinstance(value, list | tuple | dict) else [value] for value in values if value]
+    return list(dict.fromkeys(str(name) for group in groups for name in group))
+
+
+def is_covered(job: Job, approved: Job) -> bool:
+    """Return whether a job runs the files and the program of an approved one, and discloses no more than that."""
+    new, old = job.swarm, approved.swarm
+    return (
+        (job.code.sha256, job.program_words) == (approved.code.sha256, approved.program_words)
+        and job.audience <= approved.audience
+        and set(disclosures(new)) <= set(disclosures(old))
+        and set(columns_of(new)) <= set(columns_of(old))
+        and _has_as_much_noise(new, old)
+        and (not is_secret(old.protocol) or (is_secret(new.protocol) and job.min_sites >= approved.min_sites))
+    )
+
+
+def _has_as_much_noise(new: SwarmFile, old: SwarmFile) -> bool:
+    if not old.privacy.is_on:
+        return True
+    if old.privacy.noise:
+        return new.privacy == old.privacy and new.rounds.total == old.rounds.total
+    is_as_strict = (new.privacy.epsilon or math.inf) <= old.privacy.epsilon and new.privacy.delta <= old.privacy.delta
+    has_same_persons = new.task.params.get("person") == old.task.params.get("person")
+    return is_as_strict and new.privacy.unit == old.privacy.unit and has_same_persons
+
+
+def is_approved_by(rule: Approval, job: Job, approved: Iterable[Job]) -> bool:
+    """Return whether a site's rule approves a job. `approved` are those that its operator has approved."""
+    return rule == "founders" or (rule == "code" and any(is_covered(job, one) for one in approved))

@@ -1,0 +1,124 @@
+"""Finds what an approved job lacks at this site: a program, packages, or data that fit. None of its code runs here."""
+
+from __future__ import annotations
+
+import codecs
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import trio
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
+
+from peer.config.components import has_flower_app
+from peer.config.peer_file import PeerFile
+from peer.errors import pip_install
+from peer.jobs.code import Code
+from peer.jobs.job import Job
+from peer.train.client.worker_process import search_path
+from peer.train.team.task_files import OURS, dependencies_of, path_exists
+
+REQUIREMENTS = "requirements.txt"
+CHECK_S = 600.0  # reading a large table takes long
+CHECK = (sys.executable, "-P", "-m", "peer.cli.main", "job", "check")
+LIST_PACKAGES = """
+import importlib.metadata, importlib.util, json, sys
+found = {one.metadata["Name"] or "": one.version for one in reversed(list(importlib.metadata.distributions()))}
+print(json.dumps([found, importlib.util.find_spec(sys.argv[1]) is not None]))
+"""
+
+
+class Obstacle(NamedTuple):
+    """What a job lacks. All members get `reason`. `advice` stays at the site, because it can quote records."""
+
+    reason: str
+    advice: str = ""
+
+
+def python_of(job: Job, site: PeerFile) -> Path:
+    """Return the interpreter of a job's script or Flower app at a site."""
+    of_apps = site.flower.python if has_flower_app(job.swarm) else None
+    return of_apps or site.jobs.python or Path(sys.executable)
+
+
+async def obstacle_of(job: Job, code: Code, site: PeerFile, folder: Path) -> Obstacle | None:
+    """Return what the job in `folder` lacks. For a table, this also saves how the site's columns are spelled."""
+    if not site.train.enabled:
+        return Obstacle("a trainer", "This device has train.enabled = false.")
+    if job.needs_data and not (site.data.path and path_exists(site.data.path)):
+        return Obstacle("its data", f"Correct data.path in the site's peer.toml: {site.data.path or 'it is not set'}")
+    if not job.is_script:
+        return await _obstacle_of_task(folder)
+    python = python_of(job, site)
+    program = job.command_at(str(python), "")[0] if job.command else str(python)
+    if program.removeprefix("./") not in code and not shutil.which(program, path=search_path(python)):
+        return Obstacle(f"the program {Path(program).name}", f"{program} was not found; check jobs.python.")
+    if missing := await _missing_packages(job, code, python, folder):
+        install = pip_install(missing).replace(sys.executable, str(python), 1)
+        return Obstacle(f"the packages {', '.join(missing)}", f"Install them: {install}")
+    return None
+
+
+async def _obstacle_of_task(folder: Path) -> Obstacle | None:
+    """A child process reads the data, so that the daemon stays small."""
+    with trio.move_on_after(CHECK_S):
+        ended = await trio.run_process(
+            [*CHECK, str(folder)], stdin=b"", capture_stdout=True, capture_stderr=True, check=False
+        )
+        if not ended.returncode:
+            return None
+        message = ended.stderr.decode(errors="replace").strip().rpartition("murmuration: ")[2]
+        reason = ended.stdout.decode(errors="replace").strip().rpartition("\n")[2]
+        return Obstacle(reason or "a correction at the site", message)
+    return Obstacle("a check of its data", f"The check took more than {CHECK_S:.0f} s.")
+
+
+async def _missing_packages(job: Job, code: Code, python: Path, folder: Path) -> list[str]:
+    needed = [one for one in requirements_of(job, code) if one.marker is None or one.marker.evaluate()]
+    needed = [one for one in needed if one.name not in OURS]
+    module = "flwr" if has_flower_app(job.swarm) else "murmuration"
+    if not needed and module in OURS and python == Path(sys.executable):
+        return []
+    empty = folder / "state" / "empty"  # Python imports from its working folder
+    empty.mkdir(exist_ok=True)
+    command = [str(python), "-c", LIST_PACKAGES, module]
+    listed = await trio.run_process(command, cwd=empty, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
+    try:
+        found, has_module = msgspec.json.decode(listed.stdout, type=tuple[dict[str, str], bool])
+    except msgspec.DecodeError:
+        return [module]
+    versions = {canonicalize_name(name): version for name, version in found.items()}
+    missing = [str(one) for one in needed if not _is_met(one, versions.get(canonicalize_name(one.name)))]
+    return missing if has_module else [module, *missing]
+
+
+def _is_met(requirement: Requirement, version: str | None) -> bool:
+    return version is not None and requirement.specifier.contains(version, prereleases=True)
+
+
+def requirements_of(job: Job, code: Code) -> Iterator[Requirement]:
+    """Yield the packages in the script's metadata (PEP 723), or else in `requirements.txt`."""
+    script = code.get(job.program.removeprefix("./"))
+    try:
+        lines = dependencies_of(script.content) if script else ()
+    except ValueError:
+        lines = ()
+    if not lines and REQUIREMENTS in code:
+        lines = tuple(_text_of(code[REQUIREMENTS].content).replace("\\\n", " ").splitlines())
+    for line in lines:
+        try:
+            yield Requirement(re.sub(r"(^|\s)(#|--).*", "", line).strip())
+        except InvalidRequirement:  # an option of pip, a path or an empty line
+            continue
+
+
+def _text_of(content: bytes) -> str:
+    """PowerShell writes the output of `pip freeze` in UTF-16."""
+    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return content.decode("utf-16" if is_wide else "utf-8-sig", "replace").replace("\r\n", "\n")

@@ -1,0 +1,169 @@
+"""Describes a job and its sites for users, from the queue. It does no I/O."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Mapping
+
+from msgspec.structs import replace
+
+from peer.core.jobs.posts import JobFailure, mark_of
+from peer.core.jobs.queue import DROPPED, QueuedJob, QueueView
+from peer.core.messages import PeerId
+from peer.jobs.job import Job
+from peer.quoting import listed
+from peer.status.jobs import FailureRow, JobRow, JobSiteRow, JobState, SiteState
+from peer.status.versions import FLAWS, VersionRow
+
+LEFT_QUEUE = "it has left the queue, because its submitter is no longer a founder, or this device was offline for long"
+
+
+def first_row(job: Job, own: PeerId, submitter: str) -> JobRow:
+    """Return the row of a job that has just arrived."""
+    return JobRow(
+        name=job.name,
+        id=job.id.hex(),
+        submitter=submitter,
+        submitted_s=job.submitted_ms / 1000,
+        program=job.program,
+        command=job.command,
+        options=job.options,
+        start_from=job.start_from,
+        min_sites=job.min_sites,
+        is_own=job.author == own,
+        gets_model=own in job.audience,
+    )
+
+
+def with_version(row: JobRow, version: VersionRow | None) -> JobRow:
+    """Return a row with the job's version and its score."""
+    if version is None:
+        return replace(row, version=None, metric="", score=None)
+    return replace(row, version=version, metric=version.headline.metric, score=version.headline.value)
+
+
+def without_entry(row: JobRow) -> JobRow:
+    """Return the row of a job that is not in the queue."""
+    return row if row.has_ended else replace(row, state="cancelled", detail=LEFT_QUEUE, needs_approval=False)
+
+
+class JobDescriber:
+    """Describes the jobs in `view`. `job_names` has their local names by their marks."""
+
+    def __init__(self, view: QueueView, name_of: Callable[[PeerId], str], job_names: Mapping[bytes, str]) -> None:
+        self._view = view
+        self._name_of = name_of
+        self._job_names = job_names
+
+    def row(self, job: QueuedJob, before: JobRow) -> JobRow:
+        """Return the present row. It keeps the details of `before` that a site no longer posts."""
+        known = {site.peer: site for site in before.sites}
+        sites = tuple(self._site(job, site, known.get(site)) for site in job.sites)
+        state = self._state(job)
+        durations = [job.post_of(site).duration_s for site in job.sites]
+        row = replace(
+            before,
+            state=state,
+            submitter=self._name_of(job.author),
+            needs_approval=job.post_of(self._view.own).stage == "unapproved",
+            duration_s=max(durations) or before.duration_s,
+            sites=tuple(sorted(sites, key=lambda site: site.name)),
+        )
+        return replace(row, detail=self._detail(job, row))
+
+    def _state(self, job: QueuedJob) -> JobState:
+        view = self._view
+        is_training = bool(view.runners(job)) and (view.has_enough_runners(job) or view.is_trained(job))
+        return job.post_of(view.own).outcome or ("training" if is_training else "waiting")
+
+    def _site(self, job: QueuedJob, site: PeerId, before: JobSiteRow | None) -> JobSiteRow:
+        view, post = self._view, job.post_of(site)
+        if before is not None and site not in job.posts and before.state != "receiving" and not view.is_open(job):
+            return before  # that site has deleted its post, because the job is leaving the queue
+        state: SiteState = post.stage or "receiving"
+        if site in view.gone and state != "done":
+            state = "gone"
+        elif site in view.runners(job) and state == "ready":
+            state = "training"
+        elif not view.is_open(job) and state not in (*DROPPED, "done"):
+            state = "stopped"
+        failure = _failure_row(post.failure) if post.failure else None
+        if failure == FailureRow() and before is not None:
+            failure = before.failure or failure
+        return JobSiteRow(
+            peer=site,
+            name=self._name_of(site),
+            state=state,
+            is_online=site in view.online or not view.is_open(job),
+            waits_for=self._site_wait(job, site, state) if view.is_open(job) else "",
+            reason=post.reason if state == "declined" else "",
+            failure=failure,
+        )
+
+    def _site_wait(self, job: QueuedJob, site: PeerId, state: SiteState) -> str:
+        view = self._view
+        if state in (*DROPPED, "done", "gone"):
+            return ""
+        if site not in view.online:
+            return "a connection"
+        if state == "receiving":
+            return "the job's files"
+        if state == "unapproved":
+            return "an approval"
+        if state == "approved":
+            return job.post_of(site).reason or "a check of packages and data"
+        present = view.members.get(site)
+        if present is not None and present.is_paused:
+            return "the end of a pause"
+        if present is not None and present.running not in (b"", mark_of(job.id)) and present.is_busy:
+            return f"the end of job {self._job_names.get(present.running, present.running.hex())}"
+        if state == "training":
+            return "" if view.has_enough_runners(job) else "other sites"
+        return "its turn" if view.can_run(job) else "other sites"
+
+    def _detail(self, job: QueuedJob, row: JobRow) -> str:
+        view = self._view
+        if row.state == "cancelled":
+            return f"by {listed([self._name_of(one) for one in view.founders if job.post_of(one).cancels])}"
+        if not row.has_ended and view.lacks_result(job, view.own):
+            return f"for its model from {listed([self._name_of(one) for one in view.holders(job)])}"
+        if row.state == "waiting":
+            return _waits_of(row)
+        remarks = [remark for site in row.sites if (remark := _remark_on(site))]
+        if (version := row.version) is not None:
+            remarks += [f"its version {FLAWS[version.flaw]}"] if version.flaw else []
+            remarks += [f"its version has {version.members} of {len(row.sites)} sites"] * (
+                version.members < len(row.sites)
+            )
+        return "; ".join(remarks)
+
+
+def _waits_of(row: JobRow) -> str:
+    """Name the sites that keep a job waiting, by their reason."""
+    by_wait: dict[str, list[str]] = {}
+    for site in row.sites:
+        if site.waits_for not in ("", "other sites", "its turn"):
+            by_wait.setdefault(site.waits_for, []).append(site.name)
+    waits = [
+        f"for {wait}" if len(names) == len(row.sites) > 1 else f"for {wait} at {listed(names)}"
+        for wait, names in by_wait.items()
+    ]
+    return "; ".join(waits) or "for its turn"
+
+
+def _remark_on(site: JobSiteRow) -> str:
+    if site.state == "failed":
+        return f"{site.name}: {(site.failure or FailureRow()).summary}"
+    if site.state == "declined":
+        return f"{site.name} has declined it" + f", because {site.reason}" * bool(site.reason)
+    return f"{site.name} has left, or was banned" if site.state == "gone" else ""
+
+
+def _failure_row(failure: JobFailure) -> FailureRow:
+    is_known = failure.signal in list(signal.Signals)
+    return FailureRow(
+        type=failure.kind,
+        lines=tuple(f"{place.file}:{place.line}" for place in failure.places),
+        signal=signal.Signals(failure.signal).name if is_known else "",
+        message=failure.message,
+    )

@@ -1,0 +1,132 @@
+"""One start of a job at a site: an ordinary `Daemon` in the job's folder, on the site's connections."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import structlog
+import trio
+
+from peer.config.components import check_site_privacy, has_flower_app
+from peer.config.peer_file import PeerFile
+from peer.config.reading import read_peer_file
+from peer.core.jobs.posts import mark_of
+from peer.core.messages import PeerId
+from peer.daemon import Daemon, Host, claimed, new_executor
+from peer.errors import MurmurationError, first_error
+from peer.flower.project import trainer_command
+from peer.jobs.ending import JobEnding, until_trained
+from peer.jobs.folder import CODE, LOG, PEER_FILE, STATE
+from peer.jobs.job import Job
+from peer.jobs.policy import JobPolicy
+from peer.jobs.readiness import python_of
+from peer.jobs.transport import SharedTransport
+from peer.monitoring.logs import logging_also_to
+from peer.planning.checks import check_components
+from peer.store.content_folder import memory_folder
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.script_executor import ScriptExecutor
+from peer.train.client.worker_process import search_path
+from peer.versions.completion import RunEnd
+
+log = structlog.get_logger()
+
+
+class RunReport(NamedTuple):
+    """The end of a job at this site."""
+
+    error: str = ""  # empty after a success
+    output: tuple[str, ...] = ()  # the trainer's last lines
+    has_result: bool = False
+
+
+class JobRun:
+    """Runs `job` in `folder`, for the daemon `site` whose present settings are `settings`."""
+
+    def __init__(self, job: Job, folder: Path, site: Daemon, settings: PeerFile) -> None:
+        self.job = job
+        self.scope = trio.CancelScope()
+        self._folder = folder
+        self._site = site
+        self._settings = settings
+        self._policy = JobPolicy(job, site.admission.policy)
+        self._ending = JobEnding(job, site.parts.identity.peer_id)
+        self._addresses: list[str] = []
+        self._daemon: Daemon | None = None
+        self._executor: ProcessExecutor | None = None
+
+    @property
+    def is_finishing(self) -> bool:
+        """Whether this site does not need the others to get its final model."""
+        return self._ending.has_version or not self.job.swarm.rounds.versions
+
+    def follow(self, runners: Collection[PeerId], expelled: frozenset[PeerId], *, is_trained: bool) -> None:
+        """Pass on the site's news: the sites that run this job, the bans, and whether a site has the result."""
+        self._ending.is_trained = is_trained
+        self._addresses = [f"/p2p/{peer}" for peer in runners]
+        has_new_bans = expelled != self._policy.expelled
+        self._policy.expelled = expelled
+        if self._daemon is not None:
+            self._daemon.node.links.add_addresses("bootstrap", self._addresses)
+            if has_new_bans:
+                self._daemon.state.outdate_admission()
+
+    async def run(self) -> RunReport:
+        """Return at the job's end. Each failure becomes a report, so that it does not end the site's daemon."""
+        parts = self._site.parts
+        transport = SharedTransport(
+            parts.transport, parts.node, f"job/{mark_of(self.job.id).hex()}", self._policy.admits
+        )
+        parts.node.expect([peer for peer in self.job.sites if peer != parts.identity.peer_id])
+        try:
+            with logging_also_to(self._folder / STATE / LOG, job=self._folder.name):
+                end = await self._run_daemon(transport)
+        except Exception as group:  # boundary: a bug must end only this job
+            error = first_error(group)
+            if not isinstance(error, MurmurationError):
+                log.exception("job_failed", job=self._folder.name)
+            end = RunEnd("failure", str(error) if isinstance(error, MurmurationError) else repr(error))
+        finally:
+            transport.close()
+            parts.node.expect(())
+        if end.result == "success":
+            return RunReport(has_result=self._ending.is_agreed)
+        output = tuple(self._executor.output.kept) if self._executor else ()
+        return RunReport(end.says or "the job has failed", output, self._ending.is_agreed)
+
+    async def _run_daemon(self, transport: SharedTransport) -> RunEnd:
+        site, swarm = self._site, self.job.swarm
+        peer, identity = read_peer_file(self._folder / PEER_FILE), site.parts.identity
+        check_components(swarm, peer.swarm.file)
+        check_site_privacy(peer, swarm)
+        with claimed(peer, swarm, identity), memory_folder(peer.store.folder) as memory:
+            self._executor = self._new_executor(peer, memory)
+            host = Host(self._policy, site.node.server.uplink, site.pauses)
+            daemon = Daemon(peer, swarm, identity, transport, self._executor, None, memory, host=host)
+            async with trio.open_nursery() as nursery:
+                await nursery.start(daemon.run)
+                self._daemon = daemon
+                daemon.node.links.add_addresses("bootstrap", self._addresses)
+                if swarm.rounds.versions:
+                    end = await daemon.versions.until_done(daemon.reporting.status, self._ending)
+                else:
+                    end = await until_trained(daemon)
+                nursery.cancel_scope.cancel()
+        return end
+
+    def _new_executor(self, peer: PeerFile, memory: Path | None) -> ProcessExecutor:
+        job, identity = self.job, self._site.parts.identity
+        if not job.is_script:
+            return new_executor(ProcessExecutor, peer, job.swarm, identity, memory)
+        python = python_of(job, self._settings)
+        if has_flower_app(job.swarm):
+            command = list(trainer_command(peer.flower, self._folder / PEER_FILE))
+        else:
+            command = job.command_at(str(python), str(self._settings.data.path or ""))
+        kind = partial(ScriptExecutor, script=command, may_end=True, folder=self._folder / CODE)
+        executor = new_executor(kind, peer, job.swarm, identity, memory)
+        executor.environment["PATH"] = search_path(python)
+        return executor

@@ -1,0 +1,366 @@
+"""`JobService`: follows the queue in the shared state, and runs one job at a time.
+
+    shared state ─▶ JobBoard ─▶ QueueView ─┬─▶ Scheduler ─▶ JobRun
+         ▲                          ▲      ├─▶ JobSteps, in the background: files, check, result
+         └────── posts ◀──────── JobBook ◀─┴── outcomes and rows
+
+Each step of the service reads the whole queue again, so a restart needs no other code than a start.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+import structlog
+import trio
+from msgspec.structs import replace
+from starlette.routing import Route
+
+from peer.config.peer_file import PeerFile
+from peer.config.reading import read_peer_file
+from peer.core.jobs.posts import JobPost, SitePost, mark_of
+from peer.core.jobs.queue import UNFINISHED, QueuedJob, QueueView, Scheduler
+from peer.core.messages import PeerId
+from peer.core.timers import Backoff
+from peer.daemon import Daemon
+from peer.errors import ConfigError, MurmurationError, NetError, first_error
+from peer.jobs import folder as job_folder
+from peer.jobs.board import JobBoard
+from peer.jobs.book import JobBook
+from peer.jobs.commands import JobCommands
+from peer.jobs.files import JobFiles
+from peer.jobs.folder import PEER_FILE, STATE
+from peer.jobs.job import MAX_JOB_BYTES, Job, read_job
+from peer.jobs.records import JobFolders, JobRecord
+from peer.jobs.results import version_row
+from peer.jobs.rows import JobDescriber, first_row, with_version, without_entry
+from peer.jobs.run import JobRun
+from peer.jobs.steps import JobSteps
+from peer.status.failures import QUEUEING
+from peer.status.jobs import JobRow
+from peer.store.content_folder import as_store_errors
+from peer.system.file_changes import stamps_of
+
+LOOK_S = 1.0  # pauses, bans and settings change without an event
+PAUSE_S = 0.05  # between two steps, so that a burst of changes stays cheap
+RETRY = Backoff(base_s=1.0, cap_s=60.0)
+MAX_ROWS = 30  # in the status
+UNREADABLE = JobPost(stage="declined", outcome="failed", reason="it cannot read the job; it may need an update")
+SETTINGS_TOPIC, APPROVAL_TOPIC = "settings of jobs", "approval"
+
+Work = Callable[[], Awaitable[object]]
+"""A step for one job. It is repeated later if it raises an error or returns False."""
+
+log = structlog.get_logger()
+
+
+class JobService:
+    """The `Workload` of the daemon `site`. Tests pass another kind of run. Raises `StoreError` if the disk fails."""
+
+    def __init__(self, site: Daemon, new_run: Callable[..., JobRun] = JobRun) -> None:
+        parts = site.parts
+        self._site = site
+        self._new_run = new_run
+        self._settings = parts.peer
+        self._settings_stamp: object = None
+        self._notices = parts.notices
+        self._offload = site.node.offload
+        self._swarm_id = site.node.membership.config.swarm
+        folders = JobFolders(parts.peer)
+        self._board = JobBoard(site.node, site.state, site.admission.policy)
+        self._book = JobBook(folders, self._offload)
+        self._files = JobFiles(parts, folders.files)
+        self._steps = JobSteps(self._board.own, self._book, self._files, lambda: self._settings, self._offload)
+        self._scheduler = Scheduler()
+        self._run: JobRun | None = None
+        self._unreadable: set[bytes] = set()
+        self._decided: dict[bytes, object] = {}  # what each job's last automatic decision depended on
+        self._working: set[bytes] = set()
+        self._retries: dict[bytes, tuple[int, float]] = {}  # the failures of a job's work, and its next try
+        self._checking = trio.Lock()  # a check may read a whole table
+        self._stepping = trio.Lock()
+        self._nursery: trio.Nursery | None = None
+
+    def routes(self) -> Sequence[Route]:
+        parts = (self._board, self._book, self._files, self._steps, self._offload)
+        return JobCommands(self._swarm_id, *parts, self._exclusive).routes()
+
+    def rows(self) -> tuple[JobRow, ...]:
+        rows = (known.record.row for known in self._book.jobs.values() if not known.record.is_removed)
+        newest = sorted(rows, key=lambda row: (not row.has_ended, row.submitted_s))[-MAX_ROWS:]
+        return tuple(replace(row, sites=(), version=None) for row in sorted(newest, key=lambda row: row.submitted_s))
+
+    async def run(self) -> None:
+        """Follow the queue until cancelled. A running job then saves."""
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self._files.transport.run)
+                if self._site.pauses is not None:
+                    await nursery.start(self._site.pauses.follow_conditions)
+                await self._board.confirmed()
+                self._nursery = nursery
+                await self._follow()
+        finally:
+            self._nursery = None
+            self._files.close()
+
+    async def _follow(self) -> None:
+        while True:
+            self._book.changed = trio.Event()
+            news = (self._book.changed, self._site.state.changed, self._site.node.view_changed)
+            try:
+                async with self._stepping:
+                    await self._step()
+            except MurmurationError as error:
+                self._notices.fail(QUEUEING, error)
+                await trio.sleep(LOOK_S)
+            else:
+                self._notices.recover(QUEUEING)
+            await trio.sleep(PAUSE_S)
+            with trio.move_on_after(LOOK_S):
+                await _any_of(news)
+
+    async def _exclusive(self, work: Callable[[QueueView], Awaitable[Job]]) -> JobRow:
+        """Run a command, and return the row of its job after the next step."""
+        while self._nursery is None:  # noqa: ASYNC110  only in the first seconds of a daemon
+            await trio.sleep(PAUSE_S)
+        async with self._stepping:
+            self._board.refresh()
+            job = await work(self._view())
+            self._retries.pop(job.id, None)
+            await self._step()
+        return self._book.jobs[job.id].record.row
+
+    async def _step(self) -> None:
+        await self._read_settings()
+        self._board.refresh()
+        self._find_new_jobs()
+        for job in self._view().jobs:
+            await self._decide(job)
+        self._schedule()
+        await self._record()
+        view = self._view()
+        queued = [self._book.jobs[job.id].job for job in view.jobs]
+        awaited = [result.file for job in view.jobs for result in view.holders(job).values()]
+        await self._files.serve(queued, [*self._board.entries(), *awaited])
+        for job in view.jobs:
+            if (work := self._work_for(job, view)) is not None:
+                self._start_work(job.id, work)
+        unreadable = dict.fromkeys(self._unreadable & self._board.entries().keys(), UNREADABLE)
+        await self._board.publish(
+            view.members[view.own], {job.id: job.posts[view.own] for job in view.jobs} | unreadable
+        )
+        await self._board.remove_entries(
+            [job.id for job in view.jobs if job.author == view.own and view.is_settled(job)]
+        )
+        self._note_approvals(view)
+
+    def _view(self) -> QueueView:
+        settings, pauses = self._settings, self._site.pauses
+        running = self._run.job.id if self._run else None
+        own = SitePost(
+            trains=settings.train.enabled,
+            has_data=settings.data.path is not None,
+            is_paused=pauses is not None and bool(pauses.wait),
+            running=mark_of(running or b""),
+            is_busy=self._scheduler.is_busy and running == self._scheduler.running,
+        )
+        known = [self._book.jobs[job_id] for job_id in self._board.entries() if job_id in self._book.jobs]
+        return self._board.view(
+            {one.job.id: one.job for one in known}, {one.job.id: one.record.post for one in known}, own
+        )
+
+    async def _read_settings(self) -> None:
+        """Follow the operator's changes of the settings that concern jobs. The others need a restart."""
+        path = self._book.folders.site / PEER_FILE
+        stamp = await self._offload(stamps_of, [path])
+        if stamp == self._settings_stamp or not path.exists():
+            return
+        self._settings_stamp = stamp
+        try:
+            read: PeerFile = await self._offload(read_peer_file, path)
+        except ConfigError as error:
+            self._notices.say(SETTINGS_TOPIC, f"Jobs keep the earlier settings: {error}", "Correct the file.")
+            return
+        self._notices.end(SETTINGS_TOPIC)
+        train = replace(read.train, enabled=self._settings.train.enabled)
+        self._settings = replace(self._settings, jobs=read.jobs, data=read.data, flower=read.flower, train=train)
+        self._retries.clear()
+        for job in self._view().jobs:
+            if self._run is None or job.id != self._run.job.id:
+                await self._steps.check_again(self._book.jobs[job.id].job)
+
+    # New jobs ---------------------------------------------------------------------------------------------------------
+
+    def _find_new_jobs(self) -> None:
+        for job_id, (author, _) in self._board.entries().items():
+            if job_id not in self._book.jobs and job_id not in self._unreadable:
+                self._start_work(job_id, partial(self._fetch_job, job_id, author))
+
+    async def _fetch_job(self, job_id: bytes, author: PeerId) -> None:
+        path = await self._files.fetch(job_id, MAX_JOB_BYTES, self._board.holders_of(job_id, author))
+        with as_store_errors(path):
+            content = await self._offload(path.read_bytes)
+        try:
+            job = read_job(content)
+            if (job.id, job.author, job.swarm_id) != (job_id, author, self._swarm_id):
+                raise ConfigError("the job is from another founder or another swarm")
+        except ConfigError as error:
+            log.warning("job_unreadable", submitter=author, reason=str(error))
+            self._unreadable.add(job_id)
+            return
+        await self._book.add(job, first_row(job, self._board.own, self._board.name_of(author)))
+        log.info("job_received", job=self._book.jobs[job_id].name, submitter=author)
+
+    async def _decide(self, queued: QueuedJob) -> None:
+        """Apply the site's rule again whenever it, or any approval or start, may have changed."""
+        known = self._book.jobs[queued.id]
+        inputs = (self._settings_stamp, self._book.num_events)
+        if known.record.post.stage in UNFINISHED and known.record.row.started_s is None:
+            if self._decided.get(queued.id) != inputs:
+                await self._steps.decide(known.job)
+                self._decided[queued.id] = inputs
+        else:
+            self._decided.pop(queued.id, None)
+
+    # Work in the background -------------------------------------------------------------------------------------------
+
+    def _work_for(self, queued: QueuedJob, view: QueueView) -> Work | None:
+        job, record = self._book.jobs[queued.id]
+        if view.own not in job.audience or record.is_removed or view.own in view.runners(queued):
+            return None
+        holders = [peer for peer in self._board.holders_of(job.id, job.author) if peer in job.audience]
+        if view.lacks_result(queued, view.own):
+            return partial(self._steps.fetch_result, job, view.holders(queued))
+        if record.post.result is not None and not self._files.offers_result(job):
+            return partial(self._steps.offer_result, job)
+        if view.is_open(queued) and view.own in job.sites and not record.post.stage:
+            return partial(self._steps.receive, job, holders)
+        if view.is_open(queued) and record.post.stage == "approved":
+            return partial(self._prepare, job, holders)
+        return None
+
+    async def _prepare(self, job: Job, holders: Sequence[PeerId]) -> bool:
+        async with self._checking:
+            return await self._steps.prepare(job, holders)
+
+    def _start_work(self, job_id: bytes, work: Work) -> None:
+        assert self._nursery is not None
+        _, due_at = self._retries.get(job_id, (0, -math.inf))
+        if job_id not in self._working and trio.current_time() >= due_at:
+            self._working.add(job_id)
+            self._nursery.start_soon(self._do, job_id, work)
+
+    async def _do(self, job_id: bytes, work: Work) -> None:
+        try:
+            is_done = await work() is not False
+        except Exception as group:  # boundary: no job may end the site's daemon
+            error, is_done = first_error(group), False
+            report = log.debug if isinstance(error, NetError) else log.warning
+            report("job_step_failed", job=job_id.hex(), error=str(error))
+            if isinstance(error, Exception) and not isinstance(error, NetError):
+                self._notices.fail(QUEUEING, error, job_id)
+        finally:
+            self._working.remove(job_id)
+        failures, _ = self._retries.pop(job_id, (0, 0.0))
+        if is_done:
+            self._notices.recover(QUEUEING, job_id)
+        else:
+            self._retries[job_id] = (failures + 1, trio.current_time() + RETRY.delay(failures, self._site.parts.rng))
+        self._book.changed.set()
+
+    # The running job --------------------------------------------------------------------------------------------------
+
+    def _schedule(self) -> None:
+        view, run = self._view(), self._run
+        self._scheduler.step(view, trio.current_time(), is_finishing=run is not None and run.is_finishing)
+        wanted = self._scheduler.running
+        if run is None and wanted is not None and wanted not in self._working:
+            job = self._book.jobs[wanted].job
+            run = self._new_run(job, self._book.folder_of(job), self._site, self._settings)
+            self._start_work(wanted, partial(self._run_job, run))
+            self._run = run = run if wanted in self._working else None
+        if run is None:
+            return
+        if run.job.id != wanted:
+            run.scope.cancel()
+        for queued in view.jobs:
+            if queued.id == run.job.id:
+                run.follow(view.runners(queued), self._board.expelled(), is_trained=view.is_trained(queued))
+
+    async def _run_job(self, run: JobRun) -> None:
+        job, name = run.job, self._book.jobs[run.job.id].name
+        try:
+            report = None
+            with run.scope:
+                if await self._steps.begin(job):
+                    log.info("job_started", job=name)
+                    report = await run.run()
+            if report is not None:
+                await self._steps.finish(job, report)
+            log.info("job_stopped", job=name)
+        finally:
+            self._run = None
+
+    # Records ----------------------------------------------------------------------------------------------------------
+
+    async def _record(self) -> None:
+        """Save each job's outcome and row."""
+        view = self._view()
+        for queued in view.jobs:
+            if queued.id not in self._working:
+                await self._record_outcome(queued, view)
+        view = self._view()
+        names = {mark_of(job.id): self._book.jobs[job.id].name for job in view.jobs}
+        describer = JobDescriber(view, self._board.name_of, names)
+        queue = {job.id: job for job in view.jobs}
+        for job, record in list(self._book.jobs.values()):
+            describe = partial(describer.row, queue[job.id]) if job.id in queue else without_entry
+            if not record.is_removed and describe(record.row) != record.row:
+                await self._book.change(job, partial(_with_row, describe))
+
+    async def _record_outcome(self, queued: QueuedJob, view: QueueView) -> None:
+        job, record = self._book.jobs[queued.id]
+        before, post = queued.post_of(view.own), view.own_post(queued)
+        if post == before or record.is_removed:
+            return
+        has_ended = bool(post.outcome) and post.outcome != before.outcome
+        version = record.row.version
+        if has_ended:
+            folder = self._book.folder_of(job)
+            with contextlib.suppress(MurmurationError):  # a folder that is too large must not keep a job from ending
+                await self._offload(job_folder.trim, folder, job)
+            version = await self._offload(version_row, folder / STATE) if post.result else None
+            log.info("job_ended", job=record.row.name, outcome=post.outcome)
+
+        def ended(newest: JobRecord) -> JobRecord:
+            return (
+                replace(newest, post=post, row=with_version(newest.row, version)) if newest.post == before else newest
+            )
+
+        await self._book.change(job, ended, "ended" * has_ended, outcome=post.outcome)
+
+    def _note_approvals(self, view: QueueView) -> None:
+        names = [self._book.jobs[job.id].name for job in view.jobs if job.post_of(view.own).stage == "unapproved"]
+        if names:
+            says = f"{len(names)} job{'s wait' if names[1:] else ' waits'} for this site's approval."
+            self._notices.say(APPROVAL_TOPIC, says, f"Read the first one: `murmuration job approve {names[0]}`")
+        else:
+            self._notices.end(APPROVAL_TOPIC)
+
+
+def _with_row(describe: Callable[[JobRow], JobRow], record: JobRecord) -> JobRecord:
+    return replace(record, row=describe(record.row))
+
+
+async def _any_of(events: Sequence[trio.Event]) -> None:
+    async def end_with(event: trio.Event) -> None:
+        await event.wait()
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for event in events:
+            nursery.start_soon(end_with, event)

@@ -1,0 +1,231 @@
+"""Takes one job through its stages at this site: its files, the approval, the check, the run and the result.
+
+Each step may be repeated after a crash. It changes a record only if the job is still in the stage at which it began.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+
+import structlog
+from msgspec.structs import replace
+
+from peer.config.peer_file import PeerFile
+from peer.core.jobs.posts import MAX_NAME, JobFailure, JobResult, Stage
+from peer.core.jobs.queue import UNFINISHED
+from peer.core.messages import PeerId
+from peer.errors import ConfigError, IntegrityError, NetError, StoreError
+from peer.jobs import folder as job_folder
+from peer.jobs import results
+from peer.jobs.book import JobBook, with_post
+from peer.jobs.budget import JobBudget
+from peer.jobs.code import Code
+from peer.jobs.consent import is_approved_by
+from peer.jobs.failures import failure_of
+from peer.jobs.files import JobFiles, read_attachment, read_code
+from peer.jobs.folder import CODE, STATE
+from peer.jobs.job import Job
+from peer.jobs.readiness import Obstacle, obstacle_of
+from peer.jobs.records import PERSONS, Approver, JobRecord
+from peer.jobs.run import RunReport
+from peer.net.transport import Offload
+from peer.store.content_folder import as_store_errors
+from peer.system.atomic import atomic_write
+
+log = structlog.get_logger()
+
+
+class JobSteps:
+    """The steps of the member `own`, whose present settings are `settings()`. They raise `MurmurationError`."""
+
+    def __init__(
+        self, own: PeerId, book: JobBook, files: JobFiles, settings: Callable[[], PeerFile], offload: Offload
+    ) -> None:
+        self._own = own
+        self._book = book
+        self._files = files
+        self._settings = settings
+        self._offload = offload
+        self._budget = JobBudget(settings().store.folder)
+
+    async def receive(self, job: Job, holders: Collection[PeerId]) -> None:
+        """Fetch a job's files, and write its folder, so that the operator can read them."""
+        try:
+            await self._write_folder(job, holders)
+        except ConfigError as error:
+            await self.decline(job, "its files are invalid", str(error), stages=("",))
+            return
+        stage = "unapproved" if self._own in job.sites else ""
+        await self._book.change(job, _in_stages(("",), lambda record: with_post(record, stage=stage)))
+
+    async def _write_folder(self, job: Job, holders: Collection[PeerId]) -> None:
+        for attachment in job.attachments:
+            await self._files.fetch(attachment.digest, attachment.size_bytes, holders)
+        folder, record = self._book.folder_of(job), self._book.jobs[job.id].record
+        is_approved = bool(record.approved_by) or job.author == self._own
+        await self._offload(partial(job_folder.write_settings, folder, job, self._settings(), is_approved=is_approved))
+        await self._offload(job_folder.write_files, folder, job, self._book.folders.files)
+
+    async def decide(self, job: Job) -> None:
+        """Apply the site's limits and its rule to a job that has not begun. A stricter rule withdraws an approval."""
+        record = self._book.jobs[job.id].record
+        if objection := await self.objection(job):
+            await self.decline(job, objection)
+        elif record.approved_by in PERSONS:
+            return
+        elif job.author == self._own:
+            await self.approve(job, "submitter")
+        elif is_approved_by(rule := self._settings().jobs.approval, job, self._approved_by_persons()):
+            assert rule != "each"
+            await self.approve(job, rule, stages=("unapproved",))
+        elif record.approved_by:
+            await self._book.change(job, _in_stages(UNFINISHED, _withdrawn), "approval withdrawn")
+
+    async def objection(self, job: Job) -> str:
+        """Return why the site's ε rules out a job, or ""."""
+        objection: str = await self._offload(self._budget.objection, job, self._settings().train.max_epsilon)
+        return objection
+
+    def _approved_by_persons(self) -> list[Job]:
+        return [known.job for known in self._book.jobs.values() if known.record.approved_by in PERSONS]
+
+    async def approve(self, job: Job, by: Approver, *, stages: tuple[Stage, ...] = UNFINISHED) -> None:
+        def approved(record: JobRecord) -> JobRecord:
+            stage = "ready" if record.post.stage == "ready" else "approved"
+            return replace(with_post(record, stage=stage, reason=""), approved_by=by, error="")
+
+        before = self._book.jobs[job.id].record
+        await self._book.change(job, _in_stages(stages, approved), "approved", by=by)
+        if self._book.jobs[job.id].record.approved_by != before.approved_by:
+            log.info("job_approved", job=before.row.name, by=by)
+        if by in PERSONS and (job.is_script or job.swarm.task.name == "file"):
+            await self._offload(self._keep_approved_code, job)
+
+    def _keep_approved_code(self, job: Job) -> None:
+        folders = self._book.folders
+        atomic_write(folders.approved_code, read_attachment(folders.files, job.code))
+
+    async def decline(
+        self, job: Job, reason: str = "", error: str = "", *, stages: tuple[Stage, ...] = ("", *UNFINISHED)
+    ) -> None:
+        def declined(record: JobRecord) -> JobRecord:
+            return replace(with_post(record, stage="declined", reason=reason[:MAX_NAME]), approved_by="", error=error)
+
+        await self._book.change(job, _in_stages(stages, declined), "declined", reason=reason or "by the operator")
+        log.info("job_declined", job=self._book.jobs[job.id].name, reason=reason)
+
+    async def prepare(self, job: Job, holders: Collection[PeerId]) -> bool:
+        """Check an approved job, and return whether it is ready."""
+        try:
+            await self._write_folder(job, holders)
+            code = await self._offload(read_code, self._book.folders.files, job)
+            obstacle = await obstacle_of(job, code, self._settings(), self._book.folder_of(job))
+        except (ConfigError, StoreError, OSError) as error:
+            obstacle = Obstacle("a correction at the site", str(error))
+
+        def checked(record: JobRecord) -> JobRecord:
+            if obstacle is None:
+                return replace(with_post(record, stage="ready", reason=""), error="")
+            return replace(with_post(record, reason=obstacle.reason[:MAX_NAME]), error=obstacle.advice)
+
+        await self._book.change(job, _in_stages(("approved",), checked))
+        return obstacle is None
+
+    async def check_again(self, job: Job) -> None:
+        """Make a ready job pass through `prepare` again."""
+        await self._book.change(job, _in_stages(("ready",), partial(with_post, stage="approved")))
+
+    async def begin(self, job: Job) -> bool:
+        """Do all that must precede a start, and return whether the job may start."""
+        if objection := await self.objection(job):
+            await self.decline(job, objection)
+            return False
+        folder = self._book.folder_of(job)
+        try:
+            await self._offload(job_folder.write_files, folder, job, self._book.folders.files)
+        except (ConfigError, StoreError):  # the check fetches a damaged file again, or names the cause
+            await self.check_again(job)
+            return False
+        await self._offload(self._budget.pay, job, folder / STATE)
+        await self._book.change(job, _in_stages(("ready",), _started), "started")
+        return self._book.post_of(job).stage == "ready"
+
+    async def finish(self, job: Job, report: RunReport) -> None:
+        """Record the end of the local run."""
+        state = self._book.folder_of(job) / STATE
+        found = await self._offload(results.local_result, job, state) if report.has_result else None
+        result = found and await self._offload(results.keep, found, job, state)
+        failure = await self._offload(self._failure_of, job, report) if report.error else None
+
+        def finished(record: JobRecord) -> JobRecord:
+            duration_s = max(0, round(time.time() - (record.row.started_s or time.time())))
+            stage = "failed" if report.error else "done"
+            record = with_post(record, stage=stage, result=result, failure=failure, duration_s=duration_s)
+            return replace(record, error=report.error)
+
+        if result is not None:
+            await self._files.offer_result(job, state)
+        await self._book.change(job, _in_stages(UNFINISHED, finished), "failed" if report.error else "done")
+        if report.error:
+            log.warning("job_failed", job=self._book.jobs[job.id].name, error=report.error)
+
+    def _failure_of(self, job: Job, report: RunReport) -> JobFailure:
+        """No noise covers the place of a failure, so a job with noise has no details unless the site shares them."""
+        shares = self._settings().jobs.shares_errors
+        if job.swarm.privacy.is_on and not shares:
+            return JobFailure()
+        try:
+            code: Code = read_code(self._book.folders.files, job)
+        except StoreError:
+            code = {}
+        folder = self._book.folder_of(job)
+        return failure_of(report.error, report.output, code, folder / CODE if job.is_script else folder, shares=shares)
+
+    async def fetch_result(self, job: Job, holders: Mapping[PeerId, JobResult]) -> None:
+        """Get the result from one of its holders, in place of any other one."""
+        await self._write_folder_once(job, holders)
+        state = self._book.folder_of(job) / STATE
+        error = NetError("no member has the result")
+        for holder, posted in holders.items():
+            try:
+                path = await self._files.fetch(posted.file, results.MAX_RESULT_BYTES, [holder])
+                with as_store_errors(path):
+                    content = await self._offload(path.read_bytes)
+                found = await self._offload(results.read_result, content, job, posted)
+                await self._files.fetch_model(found.version, state, holders)
+            except NetError as cause:
+                error = cause
+                continue
+            await self._offload(results.adopt, found, state)
+            result = replace(await self._offload(results.keep, found, job, state), members=posted.members)
+            await self._files.offer_result(job, state)
+            await self._book.change(job, partial(with_post, result=result, outcome=""))
+            return
+        raise error
+
+    async def _write_folder_once(self, job: Job, holders: Collection[PeerId]) -> None:
+        """A script may have changed its files, and those stay."""
+        if not (self._book.folder_of(job) / job_folder.SWARM_FILE).exists():
+            await self._write_folder(job, holders)
+
+    async def offer_result(self, job: Job) -> None:
+        """Serve the local result again after a restart. A lost one is fetched from the others."""
+        try:
+            await self._files.offer_result(job, self._book.folder_of(job) / STATE)
+        except (IntegrityError, StoreError):
+            await self._book.change(job, partial(with_post, result=None, outcome=""))
+            raise
+
+
+def _in_stages(stages: tuple[Stage, ...], change: Callable[[JobRecord], JobRecord]) -> Callable[[JobRecord], JobRecord]:
+    return lambda record: change(record) if record.post.stage in stages else record
+
+
+def _withdrawn(record: JobRecord) -> JobRecord:
+    return replace(with_post(record, stage="unapproved", reason=""), approved_by="")
+
+
+def _started(record: JobRecord) -> JobRecord:
+    return replace(record, row=replace(record.row, started_s=record.row.started_s or time.time()))

@@ -1,0 +1,140 @@
+"""The jobs of a swarm as users see them. `job list --json` and `job show --json` print these structs."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+from peer.evaluation.metrics import format_metric
+from peer.status.versions import VersionRow
+
+JobState = Literal["waiting", "training", "done", "poor", "failed", "cancelled"]
+"""The state "poor" is that of a job whose version is no success. Its model can still be exported."""
+
+SiteState = Literal[
+    "receiving", "unapproved", "declined", "approved", "ready", "training", "done", "failed", "stopped", "gone"
+]
+"""The state "stopped": the job has ended without this site. The state "gone": it has left, or was banned."""
+
+
+class FailureRow(msgspec.Struct, frozen=True, kw_only=True):
+    """Why a job has failed at a site."""
+
+    type: str = ""  # of the exception
+    lines: tuple[str, ...] = ()  # such as "train.py:17"; the innermost is the last
+    signal: str = ""  # such as "SIGKILL"
+    message: str = ""  # only if the site shares it, or at the site itself
+
+    @property
+    def summary(self) -> str:
+        """The failure in a few words, without its message."""
+        cause = self.type
+        if self.signal:
+            cause = f"killed by {self.signal}" + ", probably for lack of memory" * (self.signal == "SIGKILL")
+        return " at ".join(filter(None, [cause or "an error", *self.lines[-1:]]))
+
+
+class JobSiteRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One site's part in a job."""
+
+    peer: str
+    name: str
+    state: SiteState
+    is_online: bool = True
+    waits_for: str = ""  # in words
+    reason: str = ""  # why its limits have declined the job
+    advice: str = ""  # the details of either; only at the site itself, because they can quote records
+    failure: FailureRow | None = None
+
+
+class JobRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One job, as this device knows it."""
+
+    name: str  # of its folder in DIR/jobs; a job whose name was taken has "@" and the start of its id
+    id: str  # hex
+    state: JobState = "waiting"
+    detail: str = ""  # what it waits for, or why it is no success
+    submitter: str = ""  # its name
+    submitted_s: float = 0.0  # Unix time
+    program: str = ""  # such as "train.py" or "table"
+    command: tuple[str, ...] = ()  # of a script
+    options: tuple[str, ...] = ()  # of `job submit`, for task and method
+    start_from: str = ""  # the name of an earlier job
+    min_sites: int = 0
+    is_own: bool = False  # this device has submitted it
+    gets_model: bool = False  # this device is a site or the submitter
+    needs_approval: bool = False  # at this device
+    started_s: float | None = None  # Unix time of its first start at this device
+    duration_s: float | None = None  # once it has ended
+    metric: str = ""
+    score: float | None = None
+    version: VersionRow | None = None
+    sites: tuple[JobSiteRow, ...] = ()
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state not in ("waiting", "training")
+
+    @property
+    def figure(self) -> str:
+        """The score in words, or ""."""
+        return "" if self.score is None else f"{self.metric} {format_metric(self.metric, self.score)}"
+
+    @property
+    def arguments(self) -> list[str]:
+        """Each option with its value, and each further word of the command."""
+        start = self.command.index(self.program) + 1 if self.program in self.command else 1
+        groups: list[list[str]] = []
+        for word in (*self.command[start:], *self.options):
+            last = groups[-1] if groups else [""]
+            if len(last) == 1 and _is_option(last[0]) and "=" not in last[0] and not _is_option(word):
+                last.append(word)
+            else:
+                groups.append([word])
+        return [shlex.join(group) for group in groups]
+
+
+class JobList(msgspec.Struct, frozen=True, kw_only=True):
+    """A device's jobs, oldest first."""
+
+    jobs: tuple[JobRow, ...] = ()
+
+
+class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A member that a new job could name."""
+
+    peer: str
+    name: str
+    is_online: bool
+    is_known: bool  # its daemon has reported the following
+    trains: bool = False
+    has_data: bool = False
+
+
+class SiteList(msgspec.Struct, frozen=True, kw_only=True):
+    """The members, as the device `own` knows them."""
+
+    own: str
+    is_founder: bool
+    sites: tuple[SiteRow, ...]
+
+
+def differing_arguments(jobs: Sequence[JobRow]) -> list[str]:
+    """Return each job's arguments, without those that all jobs with its program have at the same place."""
+    texts = []
+    for job in jobs:
+        alike = [other.arguments for other in jobs if other.program == job.program]
+        kept = [one for place, one in enumerate(job.arguments) if not all(_has(other, one, place) for other in alike)]
+        texts.append(" ".join(kept))
+    return texts
+
+
+def _has(arguments: Sequence[str], argument: str, place: int) -> bool:
+    return argument in (arguments if _is_option(argument) else arguments[place : place + 1])
+
+
+def _is_option(word: str) -> bool:
+    return word.startswith("-") and word.lstrip("-")[:1].isalpha()
