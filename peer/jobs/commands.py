@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 import structlog
 from msgspec.structs import replace
 
 from peer.admission.register import JOINED
 from peer.control import calls
-from peer.control.calls import Empty, JobRequest, SubmitRequest
+from peer.control.calls import Call, Empty, JobRequest, SubmitRequest
 from peer.control.routing import Routes
 from peer.core.jobs.posts import MAX_JOBS, SitePost
 from peer.core.jobs.queue import UNFINISHED, QueueView
@@ -50,23 +51,19 @@ class JobCommands:
         self._steps = steps
         self._offload = offload
         self._exclusive = exclusive
+        self.handlers: dict[Call[Any, Any], Callable[[Any], Awaitable[Any]]] = {
+            calls.JOB_SITES: self._sites,
+            calls.SUBMIT: lambda request: exclusive(partial(self._submit, request)),
+            calls.APPROVE: partial(self._on_job, self._approve),
+            calls.DECLINE: partial(self._on_job, self._decline),
+            calls.CANCEL: partial(self._on_job, self._cancel),
+            calls.REMOVE: partial(self._on_job, self._remove),
+        }
 
     def routes(self) -> Routes:
         routes = Routes()
-        routes.handle(calls.JOB_SITES)(self._sites)
-
-        @routes.handle(calls.SUBMIT)
-        async def submit(request: SubmitRequest) -> JobRow:
-            return await self._exclusive(partial(self._submit, request))
-
-        handlers = {
-            calls.APPROVE: self._approve,
-            calls.DECLINE: self._decline,
-            calls.CANCEL: self._cancel,
-            calls.REMOVE: self._remove,
-        }
-        for call, handler in handlers.items():
-            routes.handle(call)(partial(self._on_job, handler))
+        for call, handler in self.handlers.items():
+            routes.handle(call)(handler)
         return routes
 
     async def _on_job(self, handler: Callable[[KnownJob, QueueView], Awaitable[None]], request: JobRequest) -> JobRow:

@@ -37,7 +37,7 @@ PEER_FILE, SWARM_FILE = "peer.toml", "swarm.toml"
 CODE, STATE, LOG = "code", "state", "log"
 OF_LINKS = ("profile", "max_links", *NetTimeouts.__struct_fields__)  # the settings in `[net]` that a job uses
 MAX_LOG_BYTES = 1_000_000  # of a finished job
-ONLY_FOR_TRAINING = ("state.sqlite*", "script-sockets", "flower-state*", f"{LOG}.*")  # in the state folder
+ONLY_FOR_TRAINING = ("state.*", "script-sockets", "flower-state*", f"{LOG}.*")  # in the state folder
 
 
 def write_settings(folder: Path, job: Job, site: PeerFile, *, is_approved: bool) -> None:

@@ -11,9 +11,11 @@ state/jobs/approved-code    the last archive that the operator has approved
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import os
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -103,6 +105,18 @@ class JobFolders:
 
     def write_record(self, record: JobRecord) -> None:
         write_record(self.known / f"{record.row.id}.record", record)
+
+    @contextlib.contextmanager
+    def in_outbox(self, job: Job, contents: Sequence[bytes]) -> Iterator[str]:
+        """Yield the name of a temporary folder with a new job and the content of its attachments."""
+        with as_store_errors(self.outbox):
+            make_private(self.outbox)
+            temporary = tempfile.TemporaryDirectory(dir=self.outbox)
+        with temporary as folder:
+            atomic_write(Path(folder, DESCRIPTION), job.content, durable=False)
+            for attachment, content in zip(job.attachments, contents, strict=True):
+                atomic_write(Path(folder, attachment.digest.hex()), content, durable=False)
+            yield Path(folder).name
 
     def note(self, event: str, known: KnownJob, **fields: object) -> None:
         """Append a line to the site's record, durably."""

@@ -78,14 +78,15 @@ class JobDescriber:
 
     def _site(self, job: QueuedJob, site: PeerId, before: JobSiteRow | None) -> JobSiteRow:
         view, post = self._view, job.post_of(site)
-        if before is not None and site not in job.posts and before.state != "receiving" and not view.is_open(job):
+        is_open = view.is_open(job) and not job.post_of(view.own).outcome
+        if before is not None and site not in job.posts and before.state != "receiving" and not is_open:
             return before  # that site has deleted its post, because the job is leaving the queue
         state: SiteState = post.stage or "receiving"
         if site in view.gone and state != "done":
             state = "gone"
         elif site in view.runners(job) and state == "ready":
             state = "training"
-        elif not view.is_open(job) and state not in (*DROPPED, "done"):
+        elif not is_open and state not in (*DROPPED, "done"):
             state = "stopped"
         failure = _failure_row(post.failure) if post.failure else None
         if failure == FailureRow() and before is not None:
@@ -94,8 +95,8 @@ class JobDescriber:
             peer=site,
             name=self._name_of(site),
             state=state,
-            is_online=site in view.online or not view.is_open(job),
-            waits_for=self._site_wait(job, site, state) if view.is_open(job) else "",
+            is_online=site in view.online or not is_open,
+            waits_for=self._site_wait(job, site, state) if is_open else "",
             reason=post.reason if state == "declined" else "",
             failure=failure,
         )
@@ -124,7 +125,8 @@ class JobDescriber:
     def _detail(self, job: QueuedJob, row: JobRow) -> str:
         view = self._view
         if row.state == "cancelled":
-            return f"by {listed([self._name_of(one) for one in view.founders if job.post_of(one).cancels])}"
+            founders = [self._name_of(one) for one in view.founders if job.post_of(one).cancels]
+            return f"by {listed(founders)}" if founders else row.detail
         if not row.has_ended and view.lacks_result(job, view.own):
             return f"for its model from {listed([self._name_of(one) for one in view.holders(job)])}"
         if row.state == "waiting":

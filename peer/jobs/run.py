@@ -103,9 +103,11 @@ class JobRun:
         check_components(swarm, peer.swarm.file)
         check_site_privacy(peer, swarm)
         with claimed(peer, swarm, identity), memory_folder(peer.store.folder) as memory:
-            self._executor = self._new_executor(peer, memory)
+            self._executor = self.new_executor(peer, memory)
             host = Host(self._policy, site.node.server.uplink, site.pauses)
-            daemon = Daemon(peer, swarm, identity, transport, self._executor, None, memory, host=host)
+            daemon = Daemon(
+                peer, swarm, identity, transport, self._executor, None, memory, offload=site.node.offload, host=host
+            )
             async with trio.open_nursery() as nursery:
                 await nursery.start(daemon.run)
                 self._daemon = daemon
@@ -117,7 +119,8 @@ class JobRun:
                 nursery.cancel_scope.cancel()
         return end
 
-    def _new_executor(self, peer: PeerFile, memory: Path | None) -> ProcessExecutor:
+    def new_executor(self, peer: PeerFile, memory: Path | None) -> ProcessExecutor:
+        """Return the trainer or the script, for the job's settings `peer`."""
         job, identity = self.job, self._site.parts.identity
         if not job.is_script:
             return new_executor(ProcessExecutor, peer, job.swarm, identity, memory)

@@ -80,13 +80,14 @@ class JobService:
         self._decided: dict[bytes, object] = {}  # what each job's last automatic decision depended on
         self._working: set[bytes] = set()
         self._retries: dict[bytes, tuple[int, float]] = {}  # the failures of a job's work, and its next try
-        self._checking = trio.Lock()  # a check may read a whole table
         self._stepping = trio.Lock()
         self._nursery: trio.Nursery | None = None
+        self.commands = JobCommands(
+            self._swarm_id, self._board, self._book, self._files, self._steps, self._offload, self._exclusive
+        )
 
     def routes(self) -> Sequence[Route]:
-        parts = (self._board, self._book, self._files, self._steps, self._offload)
-        return JobCommands(self._swarm_id, *parts, self._exclusive).routes()
+        return self.commands.routes()
 
     def rows(self) -> tuple[JobRow, ...]:
         rows = (known.record.row for known in self._book.jobs.values() if not known.record.is_removed)
@@ -146,9 +147,7 @@ class JobService:
         queued = [self._book.jobs[job.id].job for job in view.jobs]
         awaited = [result.file for job in view.jobs for result in view.holders(job).values()]
         await self._files.serve(queued, [*self._board.entries(), *awaited])
-        for job in view.jobs:
-            if (work := self._work_for(job, view)) is not None:
-                self._start_work(job.id, work)
+        self._start_steps(view)
         unreadable = dict.fromkeys(self._unreadable & self._board.entries().keys(), UNREADABLE)
         await self._board.publish(
             view.members[view.own], {job.id: job.posts[view.own] for job in view.jobs} | unreadable
@@ -228,7 +227,15 @@ class JobService:
 
     # Work in the background -------------------------------------------------------------------------------------------
 
-    def _work_for(self, queued: QueuedJob, view: QueueView) -> Work | None:
+    def _start_steps(self, view: QueueView) -> None:
+        """Jobs become ready one by one, oldest first, so that they also run in that order."""
+        has_turn = self._working.issubset(self._book.jobs)
+        for job in view.jobs:
+            if (work := self._work_for(job, view, may_check=has_turn)) is not None:
+                self._start_work(job.id, work)
+            has_turn &= job.id not in self._working or job.post_of(view.own).stage not in ("", "approved")
+
+    def _work_for(self, queued: QueuedJob, view: QueueView, *, may_check: bool) -> Work | None:
         job, record = self._book.jobs[queued.id]
         if view.own not in job.audience or record.is_removed or view.own in view.runners(queued):
             return None
@@ -239,13 +246,9 @@ class JobService:
             return partial(self._steps.offer_result, job)
         if view.is_open(queued) and view.own in job.sites and not record.post.stage:
             return partial(self._steps.receive, job, holders)
-        if view.is_open(queued) and record.post.stage == "approved":
-            return partial(self._prepare, job, holders)
+        if view.is_open(queued) and record.post.stage == "approved" and may_check:
+            return partial(self._steps.prepare, job, holders)
         return None
-
-    async def _prepare(self, job: Job, holders: Sequence[PeerId]) -> bool:
-        async with self._checking:
-            return await self._steps.prepare(job, holders)
 
     def _start_work(self, job_id: bytes, work: Work) -> None:
         assert self._nursery is not None

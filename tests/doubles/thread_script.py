@@ -6,6 +6,7 @@ The thread runs only while the event loop waits for it, so the order of events f
 import contextlib
 import os
 import threading
+import traceback
 from collections import deque
 from functools import partial
 from types import SimpleNamespace
@@ -27,6 +28,10 @@ _local = threading.local()
 
 class _Ended(BaseException):
     """Ends the thread, as `os._exit` or SIGKILL ends a process."""
+
+
+class PlannedError(Exception):
+    """A script fails with this as a real one would. Any other error fails the test."""
 
 
 class _Channel(DaemonChannel):
@@ -117,15 +122,20 @@ class ThreadProcess:
     def _run(self, main):
         self._script_turn.acquire()
         _local.handlers = []
+        failure = None
         try:
             with contextlib.suppress(_Ended):
-                with contextlib.suppress(SystemExit):
-                    main(self)
+                try:
+                    with contextlib.suppress(SystemExit):
+                        main(self)
+                except PlannedError as error:
+                    failure = error
+                    self._output.kept.extend(traceback.format_exc().splitlines())
                 for handler in _local.handlers:
-                    handler(0, None)
+                    handler(int(failure is not None), failure)
         except Exception as error:
             self._error = error
-        self.returncode = -9 if self._is_killed else 0
+        self.returncode = -9 if self._is_killed else int(failure is not None)
         self._loop_turn.release()
 
     def _resume(self):
@@ -210,7 +220,7 @@ class ThreadScript(ScriptExecutor):
         await super().over()
 
     async def _start(self):
-        async def start_script(output, script, folders, on_report, environment):
+        async def start_script(output, script, folders, on_report, environment, working_folder):
             return self._new_process(output, on_report)
 
         async def start(output, worker):

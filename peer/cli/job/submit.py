@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -43,14 +42,12 @@ from peer.errors import ConfigError
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code, CodeFile, pack
 from peer.jobs.job import DATA, Attachment, Job, check_job_name, needs_data, read_job
-from peer.jobs.records import DESCRIPTION, JobRecord
+from peer.jobs.records import JobRecord
 from peer.planning.chosen_task import is_file
 from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.planning.trial import wants_trial
 from peer.quoting import escape_unprintable, listed, short_id
 from peer.status.jobs import JobRow, SiteList, SiteRow
-from peer.store.content_folder import as_store_errors, make_private
-from peer.system.atomic import atomic_write
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
 
@@ -109,7 +106,8 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
         plan = _plan(site, call, dataclasses.replace(request, start_members=min_sites or len(sites)), sites)
         job, files = _described(site, call, plan, code or _task_code(plan), sites, origin)
         _confirm(site, job, code or _task_code(plan), sites, asks=not call.yes)
-        row = _send(site, job, files)
+        with site.folders.in_outbox(job, files) as outbox:
+            row = SUBMIT.send(site.peer, SubmitRequest(folder=outbox))
         click.echo(f"submitted  {row.name}")
         row = row if site.own in job.sites else _handed_over(site, row)
         _show_next_steps(site, row)
@@ -345,17 +343,6 @@ def _confirm(site: Site, job: Job, code: Code, sites: Sequence[SiteRow], *, asks
     show_lines(file_lines(code))
     if asks and not click.confirm("Submit this job?", default=True):
         raise ConfigError("nothing was sent")
-
-
-def _send(site: Site, job: Job, contents: Sequence[bytes]) -> JobRow:
-    outbox = site.folders.outbox
-    with as_store_errors(outbox):
-        make_private(outbox)
-        with tempfile.TemporaryDirectory(dir=outbox) as folder:
-            atomic_write(Path(folder, DESCRIPTION), job.content, durable=False)
-            for attachment, content in zip(job.attachments, contents, strict=True):
-                atomic_write(Path(folder, attachment.digest.hex()), content, durable=False)
-            return SUBMIT.send(site.peer, SubmitRequest(folder=Path(folder).name))
 
 
 def _handed_over(site: Site, row: JobRow) -> JobRow:

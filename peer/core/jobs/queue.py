@@ -123,12 +123,13 @@ class QueueView:
         return all(job.post_of(peer).outcome and not self.lacks_result(job, peer) for peer in concerned)
 
     def own_post(self, job: QueuedJob) -> JobPost:
-        """Return the local post with the job's end, as far as it is known."""
+        """Return the local post with the job's end. That stays, because others delete their posts at any time."""
         post = job.post_of(self.own)
         if self.is_open(job) or self.own in self.runners(job):
             return post
         stage = "stopped" if post.stage in UNFINISHED else post.stage
-        return replace(post, stage=stage, outcome="" if self.lacks_result(job, self.own) else self.outcome(job))
+        outcome = "" if self.lacks_result(job, self.own) else post.outcome or self.outcome(job)
+        return replace(post, stage=stage, outcome=outcome)
 
     def is_available(self, job: QueuedJob, site: PeerId) -> bool:
         state, stage = self._state(site), job.post_of(site).stage
