@@ -196,9 +196,8 @@ def screen(view: View, folder: Path = Path()) -> RenderableType:
         if view.accuracy is not None
         else ""
     )
-    head = Text.assemble(
-        (escape_unprintable(view.swarm), "dim"), "  ", (view.headline + at, "bold"), f"  round {view.round:,}{total}"
-    )
+    place = f"round {view.round:,}{total}" if view.jobs is None else f"all jobs: {command_for('job list', folder)}"
+    head = Text.assemble((escape_unprintable(view.swarm), "dim"), "  ", (view.headline + at, "bold"), f"  {place}")
     texts = (f"{finding.topic}: {finding.says} {for_device(finding.do, folder)}".strip() for finding in view.cares)
     problems = [Text.assemble(("! ", "bold yellow"), escape_unprintable(text)) for text in texts]
     members = _members(view)
@@ -210,6 +209,7 @@ def screen(view: View, folder: Path = Path()) -> RenderableType:
 
 
 def _members(view: View) -> Table:
+    headings = ("device", "state", "path", *(("round", view.metric, *WEIGHTS) if view.jobs is None else ()))
     rows = (
         (
             row.name or short_id(row.peer),
@@ -218,12 +218,10 @@ def _members(view: View) -> Table:
             UNKNOWN if row.round is None else f"{row.round:,}",
             format_metric(view.metric, row.accuracy),
             *_weight_cells(row),
-        )
+        )[: len(headings)]
         for row in view.members[:MAX_TOP_ROWS]
     )
-    return plain_table(
-        ("device", "state", "path", "round", view.metric, *WEIGHTS), rows, right=("round", view.metric, *WEIGHTS)
-    )
+    return plain_table(headings, rows, right=headings[3:])
 
 
 def _day(view: View) -> str:

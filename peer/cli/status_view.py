@@ -41,6 +41,7 @@ from peer.status.device import (
     round_time_line,
     version_line,
 )
+from peer.status.jobs import queue_line
 from peer.status.members import PeerRow
 from peer.status.waiting import Wait
 
@@ -54,6 +55,8 @@ if TYPE_CHECKING:
 LABEL_WIDTH = 12
 NEARLY_ALL = 0.9  # of its due weight
 MAX_NAMES = 8  # of neighbours in the short view
+OF_TRAINING = ("round", "loss", "disagreement", "mixed age", "neighbours", "sites count", "trainer", "saved", "labels")
+"""The rows that a site of jobs lacks, because each job has its own."""
 
 
 class SwarmView(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,6 +153,8 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         ("device", status.name or _names(swarm).get(status.peer) or short_id(status.peer)),
         ("swarm", status.swarm),
         ("state", "training" if is_training else status.state + ("" if is_explained else waiting)),
+        ("jobs", _jobs(status)),
+        ("members", "" if status.jobs is None else _members_online(status)),
         ("not checked", _not_judged(status)),
         ("round", _round(status) if status.state != "relay" else ""),
         ("version", version_line(status)),
@@ -167,7 +172,21 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
     ]
     for problem in problems:
         rows += [("attention", f"{problem.topic}: {problem.says}"), ("", problem.do)]
-    return [(label, for_device(value, folder)) for label, value in rows]
+    return [(label, for_device(value, folder)) for label, value in _applicable(rows, status)]
+
+
+def _applicable(rows: list[tuple[str, str]], status: Status) -> list[tuple[str, str]]:
+    return [(label, value) for label, value in rows if status.jobs is None or label not in OF_TRAINING]
+
+
+def _jobs(status: Status) -> str:
+    return "" if status.jobs is None else f"{queue_line(status.jobs)}; see `murmuration job list`"
+
+
+def _members_online(status: Status) -> str:
+    if status.num_members > 1:
+        return f"{status.num_members} online, with this device"
+    return f"no other member is connected: {why_alone(status.reach)}"
 
 
 def _short_common(status: Status) -> str:
@@ -311,11 +330,12 @@ def _with_value(feature: Feature) -> str:
 
 
 def _rows(status: Status) -> list[tuple[str, str]]:
-    return [
+    rows = [
         ("device", status.name),
         ("peer", status.peer),
         ("swarm", f"{status.swarm} ({status.swarm_id[:16]})"),
         ("state", status.state + _waiting(status)),
+        ("jobs", _jobs(status)),
         ("not checked", _not_judged(status)),
         ("round", _round(status)),
         ("version", version_line(status)),
@@ -351,6 +371,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("http", f"http://{status.http}/metrics" if status.http else ""),
         ("daemon", f"pid {status.pid}, up {seconds(status.uptime_s)}, {status.agent}"),
     ]
+    return _applicable(rows, status)
 
 
 def _quality(status: Status) -> str:

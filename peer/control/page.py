@@ -34,7 +34,7 @@ from peer.control.calls import (
 from peer.control.routing import LoopbackOnly, Routes, read_request
 from peer.control.server import http_server
 from peer.control.sockets import listening_loopback_socket
-from peer.errors import MurmurationError
+from peer.errors import ConfigError, MurmurationError
 from peer.status.history import Point, Points, Since
 from peer.status.view import View
 
@@ -224,7 +224,7 @@ def page_app(
         return Route(action.path, post, methods=["POST"])
 
     routes = [
-        *map(guarded, () if actions is None else _action_routes(actions)),
+        *map(guarded, () if actions is None else _action_routes(actions, view)),
         Route("/", get_page),
         Route("/enter", post_enter, methods=["POST"]),
         Route("/view", figures(view)),
@@ -233,11 +233,13 @@ def page_app(
     return LoopbackOnly(OwnOriginOnly(Starlette(routes=routes)))
 
 
-def _action_routes(actions: PageActions) -> Routes:
+def _action_routes(actions: PageActions, view: Callable[[], View]) -> Routes:
     routes, one_export = Routes(), trio.Lock()
 
     @routes.handle(Call("POST", "/invite", Empty, JoinCommand))
     async def invite(_: Empty) -> JoinCommand:
+        if view().is_job:
+            raise ConfigError("a job has the members of its site; invite a device on the site's page")
         return actions.invite()
 
     @routes.handle(PAUSE)

@@ -313,7 +313,13 @@ class StatusReporter:
 
     @property
     def _progress(self) -> LearningProgress:
-        return self._learning.progress if self._learning is not None else self._relay
+        if self._learning is not None:
+            return self._learning.progress
+        if not (self._swarm.jobs and self._peer.train.enabled):
+            return self._relay
+        if any(job.trains_here for job in self._jobs() or ()):
+            return LearningProgress(state="training")
+        return LearningProgress(state="waiting", wait=Waiting(Wait.JOB))
 
     @property
     def _held_back(self) -> Waiting:
@@ -422,6 +428,7 @@ class StatusReporter:
             notices=(*self._notices.all(), *notices_of_data(progress)),
             version=self._version(),
             jobs=self._jobs(),
+            is_job=self._peer.jobs.site is not None,
             http=self.http,
         )
 

@@ -27,6 +27,8 @@ from peer.errors import PACKAGES, pip_install
 from peer.release import VERSION, numbers, version_in
 from peer.status.device import Finding, Level, Status
 from peer.status.failures import COMMON_START, GAIN, OLDER_VERSIONS, OTHERS_GAIN
+from peer.status.jobs import queue_line
+from peer.status.lead import capitalised
 from peer.status.waiting import Wait
 from peer.train.out_of_memory import SMALLER, reports_shortage
 
@@ -54,6 +56,7 @@ ADVICE = (
     "histograms",
     "failed scripts",
     "until done",
+    "approval",
     *(activity.topic for activity in (OLDER_VERSIONS, COMMON_START, GAIN, OTHERS_GAIN)),
 )  # topics of notices that leave a device working
 ANYWHERE = 'net.listen = ["/ip4/0.0.0.0/tcp/4001", "/ip4/0.0.0.0/udp/4001/quic-v1"]'
@@ -126,7 +129,8 @@ Rule = Callable[[Evidence], Finding | None]
 
 def findings(case: Evidence) -> list[Finding]:
     """Return the findings of all rules in their order, then the daemon's notices."""
-    found = [finding for rule in RULES if (finding := rule(case)) is not None]
+    rules = RULES if case.peer.jobs.site is None else RULES_OF_JOBS
+    found = [finding for rule in rules if (finding := rule(case)) is not None]
     notices = case.status.notices if case.status is not None else ()
     doubts = doubts_about(case.peer.data)
     if doubts is not None and all(notice.topic != doubts.topic for notice in notices):
@@ -500,6 +504,14 @@ def _help_for_trainer(error: str) -> str:
     return f"Install the package that provides the module {missing[1]}, in the Python environment of Murmuration."
 
 
+def jobs(case: Evidence) -> Finding | None:
+    """Report what a site of jobs runs."""
+    if case.status is None or case.status.jobs is None:
+        return None
+    says = f"{capitalised(queue_line(case.status.jobs))}."
+    return Finding("jobs", "fine", says, "`murmuration job list` shows each job.")
+
+
 def held_back(case: Evidence) -> Finding | None:
     """Report whether the user or a condition in `[when]` has paused training."""
     status = case.status
@@ -598,6 +610,9 @@ def _count(number: int, noun: str) -> str:
     return f"{number} {noun}" + ("" if number == 1 else "s")
 
 
+RULES_OF_JOBS: tuple[Rule, ...] = (trainer, held_back, saving, room)
+"""For the folder of a job, which has its network and its members from its site."""
+
 RULES: tuple[Rule, ...] = (
     daemon,
     ports_free,
@@ -617,6 +632,7 @@ RULES: tuple[Rule, ...] = (
     discovery,
     paths,
     trainer,
+    jobs,
     held_back,
     saving,
     room,

@@ -37,6 +37,8 @@ State = Literal["starting", "training", "gathering", "mixing", "waiting", "done"
     done       has finished all rounds, and still serves its model
     relay      has no trainer (`train.enabled = false`)
     stopping   saves and closes
+
+A site of jobs is training while it runs a job, and else it is waiting.
 """
 
 
@@ -242,6 +244,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     notices: tuple[Notice, ...] = ()  # the oldest first
     version: VersionStatus | None = None  # of the model; None: the swarm has no versions
     jobs: tuple[JobRow, ...] | None = None  # the newest ones, without their details; None: the swarm runs no jobs
+    is_job: bool = False  # this is the folder of a job, whose members are those of its site
     http: str = ""  # where the loopback HTTP listens, "" when it is off
 
 

@@ -9,7 +9,10 @@ from typing import Literal
 import msgspec
 
 from peer.evaluation.metrics import format_metric
+from peer.quoting import listed
 from peer.status.versions import VersionRow
+
+MAX_ROWS = 30  # in the status
 
 JobState = Literal["waiting", "training", "done", "poor", "failed", "cancelled"]
 """The state "poor" is that of a job whose version is no success. Its model can still be exported."""
@@ -79,6 +82,22 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
         return self.state not in ("waiting", "training")
 
     @property
+    def trains_here(self) -> bool:
+        return self.state == "training" and self.started_s is not None
+
+    @property
+    def state_line(self) -> str:
+        """The state with its cause."""
+        is_clause = self.detail.startswith(("for ", "by "))
+        return self.state + (f"{' ' if is_clause else ': '}{self.detail}" if self.detail else "")
+
+    def time_s(self, now_s: float) -> float | None:
+        """Return how long the job took, or how long it has trained here at the Unix time `now_s`."""
+        if self.state == "training" and self.started_s is not None:
+            return max(0.0, now_s - self.started_s)
+        return self.duration_s
+
+    @property
     def figure(self) -> str:
         """The score in words, or ""."""
         return "" if self.score is None else f"{self.metric} {format_metric(self.metric, self.score)}"
@@ -120,6 +139,22 @@ class SiteList(msgspec.Struct, frozen=True, kw_only=True):
     own: str
     is_founder: bool
     sites: tuple[SiteRow, ...]
+
+
+def queue_line(jobs: Sequence[JobRow]) -> str:
+    """Describe the jobs in a status: those that train, and the number of those that wait."""
+    if not jobs:
+        return "there are no jobs"
+    here = [job.name for job in jobs if job.trains_here]
+    elsewhere = [job.name for job in jobs if job.state == "training" and not job.trains_here]
+    num_waiting = sum(job.state == "waiting" for job in jobs)
+    is_cut = len(jobs) >= MAX_ROWS and not any(job.has_ended for job in jobs)
+    parts = [
+        f"this site runs job {listed(here)}" if here else "",
+        f"other sites run job {listed(elsewhere)}" if elsewhere else "",
+        f"{'at least ' * is_cut}{num_waiting} job{' waits' if num_waiting == 1 else 's wait'}" if num_waiting else "",
+    ]
+    return ", and ".join(filter(None, parts)) or "all jobs have ended"
 
 
 def differing_arguments(jobs: Sequence[JobRow]) -> list[str]:

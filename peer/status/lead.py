@@ -23,6 +23,8 @@ class PageLead(msgspec.Struct, frozen=True, kw_only=True):
 
 def lead_of(status: Status, title: str, activity: str) -> PageLead:
     """Return the page's first lines. `title` and `activity` describe this device."""
+    if status.jobs is not None:
+        return PageLead(title=title, activity=activity)
     if (current := resting_version(status)) is None:
         figure, basis = _swarm_figure(status)
         line = version_line(status).replace("`", "")

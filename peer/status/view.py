@@ -19,6 +19,7 @@ from peer.status.device import (
     round_time_line,
 )
 from peer.status.history import OutageSpan, Point, finite, outage_spans
+from peer.status.jobs import JobRow, JobState, differing_arguments, queue_line
 from peer.status.lead import PageLead, capitalised, lead_of
 from peer.status.members import PeerRow
 from peer.status.picture import NO_GRAPH, LinkRow, SwarmGraph, links_between, shares_of
@@ -42,6 +43,18 @@ HEADLINES: dict[State, str] = {
     "relay": "Relaying",
     "stopping": "Stopping",
 }
+
+
+class JobLine(msgspec.Struct, frozen=True, kw_only=True):
+    """One job in the table of a site's page."""
+
+    name: str
+    state: JobState
+    detail: str  # the state with its cause; "": there is no cause
+    score: str
+    time_s: float | None
+    program: str
+    arguments: str  # that differ from those of the other jobs
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +87,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     shares_basis: str = ""
     round_time: str = ""  # where the time of the last round went
     outages: tuple[OutageSpan, ...] = ()  # in the rounds of the curve
+    jobs: tuple[JobLine, ...] | None = None  # as in `Status`
+    is_job: bool = False
 
 
 def view_of(
@@ -92,7 +107,7 @@ def view_of(
     trend = _trend(status.metric, accuracy, history, now_s)
     has_all = status.common is not None and status.common.members > 1
     ranked = status.common.ranked if status.common is not None and has_all else status.ranked
-    if shown and status.state != "relay":
+    if shown and status.state != "relay" and status.jobs is None:
         shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy)
     shown = _as_in_version(shown, status)
     is_paused = status.wait_reason == Wait.PAUSE
@@ -127,6 +142,23 @@ def view_of(
         shares_basis=shares_basis,
         round_time=round_time_line(status, {row.peer: row.name for row in members}),
         outages=tuple(outage_spans(history, sum(row.state != "left" for row in members))),
+        jobs=None if status.jobs is None else _job_lines(status.jobs, now_s),
+        is_job=status.is_job,
+    )
+
+
+def _job_lines(jobs: Sequence[JobRow], now_s: float) -> tuple[JobLine, ...]:
+    return tuple(
+        JobLine(
+            name=job.name,
+            state=job.state,
+            detail=job.detail and job.state_line,
+            score=job.figure,
+            time_s=job.time_s(now_s),
+            program=job.program,
+            arguments=arguments,
+        )
+        for job, arguments in zip(jobs, differing_arguments(jobs), strict=True)
     )
 
 
@@ -156,6 +188,10 @@ def _as_in_version(rows: list[PeerRow], status: Status) -> list[PeerRow]:
 
 
 def _doing(status: Status) -> str:
+    if status.jobs is not None:
+        own = "This device does not train. " * (status.state == "relay")
+        wait = f"This device waits for {status.waiting_for}. " * (status.wait_reason not in (Wait.NOTHING, Wait.JOB))
+        return f"{own}{wait}{capitalised(queue_line(status.jobs))}."
     match status.state:
         case "starting":
             return "The network and the trainer are starting."

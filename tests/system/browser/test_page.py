@@ -16,8 +16,9 @@ from peer.learning.pauses import TrainingPauses
 from peer.status.versions import SiteRow, VersionRow, VersionStatus
 from peer.store.pause import Pause, PauseFile
 from tests.control.a_status import PEER
+from tests.control.some_jobs import JOBS
 from tests.page.a_view import GAIN, MARKUP, a_swarm, a_view, history
-from tests.page.browser import PROGRAM, Browser
+from tests.page.browser import BROKEN_TEXT, PROGRAM, Browser
 from tests.waiting import until
 from topology.registry import ComponentSpec
 
@@ -188,6 +189,48 @@ async def test_it_invites_pauses_and_downloads(tmp_path: Path, nursery: trio.Nur
     await until((tmp_path / "digits-model.zip").exists)
     assert (tmp_path / "digits-model.zip").read_bytes() == b"weights"
     await until(lambda: not any(folder.exists() for folder in folders))  # removed after the last byte is sent
+
+
+async def test_a_site_lists_its_jobs_as_text(tmp_path: Path, nursery: trio.Nursery, browser: Browser) -> None:
+    page = Page(lambda: a_swarm(3, jobs=JOBS, gain=None, neighbours=()), list)
+    await nursery.start(page.run)
+
+    def look(url: str, width: int) -> None:
+        browser.open(url, width=width)
+        browser.wait_for("!document.getElementById('figures').hidden")
+        text = browser.evaluate(TEXT)
+        for words in (
+            "This site runs job wide",
+            "91.2",
+            "5 min",
+            "--width 13",
+            "for an approval at south",
+            "<img",
+            "Invite",
+        ):
+            assert words in text
+        for words in ("Download", "rounds", "Share", "does not train"):
+            assert words not in text
+        assert browser.evaluate("document.querySelectorAll('img, #jobs b').length") == 0
+        assert browser.evaluate(BROKEN_TEXT) == []
+        browser.screenshot(tmp_path / f"{width}.png")
+
+    for width in (390, 700, 1000, 1280):
+        await trio.to_thread.run_sync(look, (await page.open()).url, width)
+
+
+async def test_a_job_invites_no_device(tmp_path: Path, nursery: trio.Nursery, browser: Browser) -> None:
+    actions = page_actions(tmp_path, SwarmFile(name="wide", task=ComponentSpec("table")), lambda _: "ticket", None)
+    page = Page(lambda: a_swarm(3, is_job=True), history, actions)
+    await nursery.start(page.run)
+
+    def look(url: str) -> None:
+        browser.open(url, width=1280)
+        browser.wait_for(f"{TEXT}.includes('Download model')")
+        assert "Invite" not in browser.evaluate(TEXT)
+        assert "site's page" in browser.evaluate("post('/invite').catch((error) => error.message)")
+
+    await trio.to_thread.run_sync(look, (await page.open()).url)
 
 
 async def test_a_used_address_says_so_and_a_new_one_helps(nursery: trio.Nursery, browser: Browser) -> None:
