@@ -87,7 +87,7 @@ services:
           touch $$device/is-ready
         fi
         echo $$share > share
-        for file in $$device/* state control.sock; do # so that `murmuration status` finds the device here
+        for file in $$device/* state control.sock jobs; do # so that `murmuration status` finds the device here
           ln -sfn $$device/$${file##*/} .
         done
         exec murmuration run $$device

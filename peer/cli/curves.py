@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from peer.cli.status_view import status_of
+from peer.cli.job_folders import check_is_no_site, record_of_resting_job, resting_status
+from peer.cli.status_view import history_of, status_of
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.config.peer_file import PeerFile
 from peer.control.calls import HISTORY
@@ -55,7 +56,11 @@ def curves(folder: Path, tensorboard: str | None, mlflow: str | None, wandb: str
         raise click.UsageError("name a tracker: --tensorboard, --mlflow or --wandb")
     need(*(package for package, _, _ in wanted))
     peer = peer_file_in(folder)
-    run = run_name(status_of(peer))
+    check_is_no_site(folder, peer)
+    job = record_of_resting_job(folder, peer)
+    has_ended = job is not None and job.row.has_ended
+    status = resting_status(job, peer) if job and has_ended else status_of(peer)
+    run = run_name(status)
     with contextlib.ExitStack() as stack:
         stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
         feeds = []
@@ -65,8 +70,8 @@ def curves(folder: Path, tensorboard: str | None, mlflow: str | None, wandb: str
             stack.callback(_close, tracker)
             feeds.append(TrackerFeed(tracker))
             click.echo(f"{kind.title}: {escape_unprintable(tracker.where)}")
-        if once:
-            rows = _new_rows(peer, feeds)
+        if once or has_ended:
+            rows = _rows_of(history_of(peer), status.metric) if has_ended else _new_rows(peer, feeds)
             for feed in feeds:
                 feed.send(rows)
         else:
@@ -140,8 +145,11 @@ def _new_rows(peer: PeerFile, feeds: Sequence[TrackerFeed]) -> list[CurveRow]:
     status = status_of(peer)
     if status.data is None:  # until the trainer has started, the name of its metric is unknown
         return []
-    points = HISTORY.send(peer, Since(min(feed.round for feed in feeds))).points
-    return [row_of(point, status.metric) for point in points if point.round > 0]
+    return _rows_of(HISTORY.send(peer, Since(min(feed.round for feed in feeds))).points, status.metric)
+
+
+def _rows_of(points: Sequence[Point], metric: str) -> list[CurveRow]:
+    return [row_of(point, metric) for point in points if point.round > 0]
 
 
 def row_of(point: Point, metric: str) -> CurveRow:

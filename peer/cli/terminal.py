@@ -37,10 +37,10 @@ EXIT_INTERRUPTED = 130
 SAVING = "Saving. Press Ctrl-C again to quit without saving."
 
 _OF_SITES = re.compile(
-    r"run|stop|join|invite|backup|leave|move|service .*"
+    r"run|stop|pause|resume|join|invite|backup|leave|move|service .*"
     r"|swarm (?:ticket|withdraw|allow|(?:un)?ban|(?:pro|de)mote|set|undo|move)"
 )
-"""The commands that would change a job's key, members or settings, or run it apart from its site."""
+"""The commands that would change a job's key, members or settings, or run or pause it apart from its site."""
 
 folder_argument = click.argument("folder", metavar="[DIR]", default=Path(), type=click.Path(path_type=Path))
 json_option = click.option("--json", "as_json", is_flag=True, help="One JSON object, for programs.")

@@ -217,6 +217,10 @@ def admission_routes(admission: AdmissionService, hand_over: Callable[[], Awaita
     return routes
 
 
+OF_SITES = ("membership.", "limits.max_members")
+"""The settings that have an effect in a swarm of jobs."""
+
+
 def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], members: Callable[[], PeerList]) -> Routes:
     """Return the routes that show and change the settings of a running swarm."""
     routes = Routes()
@@ -246,6 +250,12 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
 
     @routes.handle(calls.CHANGE_SETTINGS)
     async def change(request: ChangeRequest) -> Changed:
+        for path in request.set if settings.genesis.jobs else ():
+            if not path.startswith(OF_SITES):
+                raise ConfigError(
+                    f"{path}: this swarm runs jobs, and each has its own settings; "
+                    f"use `murmuration job submit --set {path}=VALUE`"
+                )
         written = await settings.set(request.set, pace())
         return outcome(written, written.revision.set)
 

@@ -146,6 +146,8 @@ def _remarks_on_backup(content: Mapping[str, bytes], peer: PeerFile, swarm: Swar
         yield "The backup has this site's personal layers, which can reveal records: protect it like the data."
     if (peer.store.folder / DATABASE).exists() and f"{STATE}{RESTORED_FILE}" not in content:
         yield f"warning The backup lacks the bans, because {DATABASE} is damaged. Run the device, then try again."
+    if swarm.jobs:
+        yield "The backup has no job. To keep their models and their record, copy jobs/ and job-record.jsonl."
     if peer.net.has_proxy_password:
         yield "The backup omits the proxy's password. After `restore`, add it to net.proxy in peer.toml."
 
@@ -181,6 +183,8 @@ def _remarks_on_restore(found: Mapping[str, bytes], peer: PeerFile, swarm: Swarm
         yield "This device was paused, and stays so; `murmuration resume` ends the pause."
     if swarm.privacy.epsilon:
         yield "This device only mixes from now on, because a backup cannot know how much privacy budget is left."
+    if swarm.jobs and peer.train.max_epsilon:
+        yield "This site declines all jobs from now on, because a backup cannot know how much privacy budget is left."
 
 
 def _version_files(peer: PeerFile) -> dict[str, Path]:

@@ -15,9 +15,10 @@ import click
 import msgspec
 
 from peer.cli.device.doctor_gpu import compared_with_cpu, gpu_findings
+from peer.cli.job_folders import finding_of_job
 from peer.cli.status_view import status_of, wrapped
 from peer.cli.terminal import PEER_FILE, echo_json, folder_argument, json_option, peer_file_in, with_commands
-from peer.config.components import check_site_privacy, needs_script
+from peer.config.components import check_site_privacy, has_trainer, needs_script
 from peer.config.peer_file import LogSettings, PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import swarm_id
@@ -155,7 +156,7 @@ def _check(peer: PeerFile, folder: Path) -> None:
     from peer.store.snapshots import committed
 
     swarm = read_swarm_file(peer.swarm.file)
-    if peer.train.enabled and not needs_script(peer, swarm):
+    if has_trainer(peer, swarm) and not needs_script(peer, swarm):
         need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
     check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
     check_site_privacy(peer, swarm)
@@ -230,7 +231,7 @@ def _findings_in(folder: Path) -> list[Finding]:
         pass
     except NoAnswerError as error:
         does_not_answer = str(error)
-    is_stopped = status is None and not does_not_answer
+    is_stopped = status is None and not does_not_answer and peer.jobs.site is None
     answering, silent = probe_addresses(peer.swarm.bootstrap) if status is None or not status.num_links else ((), ())
     found = findings(
         Evidence(
@@ -250,5 +251,5 @@ def _findings_in(folder: Path) -> list[Finding]:
             is_wsl=is_wsl(),
         )
     )
-    found += gpu_findings(peer.train, status)
+    found += gpu_findings(peer.train, status) if peer.jobs.site is None else [finding_of_job(folder, peer)]
     return [msgspec.structs.replace(one, do=with_commands(one.do, folder, peer)) for one in found]

@@ -44,6 +44,8 @@ STATE_FILES = frozenset(
         "history.jsonl",
         "incarnation",
         "incarnation.copy",
+        "job-budget",
+        "jobs",
         "last-exchange",
         "layouts",
         "log",
@@ -110,7 +112,7 @@ def leave(folder: Path, delete: bool, yes: bool) -> None:
 def _delete(peer: PeerFile, folder: Path) -> None:
     """Delete the files that Murmuration created. The device's data and the task's files are kept."""
     state, settings = peer.store.folder, [peer.identity.key, peer.swarm.file, folder / PEER_FILE]
-    socket = peer.control.socket
+    socket, has_jobs = peer.control.socket, (state / "jobs").is_dir() and (folder / "jobs").is_dir()
     for path in [*settings, socket.with_name(f"{socket.name}.lock"), *_state_files(peer)]:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path, ignore_errors=True)
@@ -120,6 +122,8 @@ def _delete(peer: PeerFile, folder: Path) -> None:
         state.rmdir()
     what = f"this device's files in {relative_path(state)}" if state.exists() else str(relative_path(state))
     click.echo(f"deleted {', '.join([what, *(str(relative_path(path)) for path in settings)])}")
+    if has_jobs:
+        click.echo(f"kept    {relative_path(folder / 'jobs')}, with the jobs' models and the files that they wrote")
 
 
 def _state_files(peer: PeerFile) -> Iterator[Path]:
@@ -156,7 +160,8 @@ def move(ctx: click.Context, folder: Path, new: Path | None, trust: str, no_run:
     from peer.store.pause import PauseFile
 
     peer = peer_file_in(folder)
-    if peer.swarm.file.exists() and read_swarm_file(peer.swarm.file).privacy.epsilon:
+    old = read_swarm_file(peer.swarm.file) if peer.swarm.file.exists() else None
+    if old is not None and (peer.train.max_epsilon if old.jobs else old.privacy.epsilon):
         raise ConfigError("a new swarm would add to the ε of your records; if you accept that, join it with a ticket")
     pid = 0 if no_run else process_at(peer.control.socket, status_of(peer).pid)
     word = SUCCESSOR.send(peer).ticket
@@ -193,7 +198,7 @@ def _carry_settings(old: Path, new: Path, ticket: Ticket) -> None:
         kept["data"] = msgspec.structs.replace(before.data, path=(old.absolute() / before.data.path.expanduser()))
     absolute = peer_file_in(old)
     net = absolute.net
-    kept |= {"net": net, "flower": absolute.flower, "train": absolute.train}
+    kept |= {"net": net, "flower": absolute.flower, "train": absolute.train, "jobs": absolute.jobs}
     places = tuple(f"{way}/p2p/{peer_id_of(place.member)}" for place in ticket.places for way in place.addresses)
     settings = PeerFile(
         identity=IdentitySettings(name=before.identity.name),

@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from peer.cli.formatting import UNKNOWN, bytes_, plain_table, print_wide, seconds
+from peer.cli.job_folders import is_site
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.terminal import command_for, echo_json, folder_argument, json_option, peer_file_in
 from peer.errors import IntegrityError
@@ -42,6 +43,8 @@ def models(folder: Path, as_json: bool) -> None:
         click.echo()
     headings = ("cid", "kind", "name", "round", "author", "size", "tensors", "providers", "pinned")
     _print_files(found, headings, map(_model_cells, found.models))
+    if is_site(peer):
+        click.echo(f"note    Each job has its own models: {command_for('models', folder / 'jobs' / 'NAME')}", err=True)
 
 
 def _version_cells(row: VersionRow) -> tuple[str, ...]:

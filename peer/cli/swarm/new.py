@@ -216,7 +216,7 @@ def _show_next_steps(call: Invocation, swarm: SwarmFile) -> None:
         click.echo(f"  murmuration {invite} {folder}    in another terminal, to invite a device")
     if swarm.jobs:
         click.echo(f"  murmuration job submit {folder} -- python train.py {{data}}    when the sites have joined")
-    if call.origins:
+    if call.origins and peer_file_in(call.origins[0]).jobs.site is None:
         click.echo(f"  murmuration swarm move {quoted(call.origins[0])} {folder}    for the members of the old swarm")
     click.echo(f"  murmuration backup {folder} FILE     only this device can manage the swarm")
 
