@@ -14,6 +14,7 @@ from netsim.experiments.report.page import read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.style import COLUMN, parse_style
 from netsim.experiments.running import print_line
+from peer.cli.job_report import is_comparison, write_jobs_report
 from peer.cli.swarm.versions import write_version_report
 from peer.cli.terminal import PEER_FILE
 from peer.errors import need
@@ -96,14 +97,16 @@ def report(
     For the folder of a device, the page describes a version of its swarm's model. The daemon need not be running.
     Within that folder, RUN may be left out.
 
+    For a site of jobs, or for several folders in DIR/jobs, the page compares the jobs in one figure.
+
     Other folders are those that `sim`, `sweep` or `emulate` wrote, or folders of such folders. One run is shown in
     detail. Several are compared: the seeds of a scenario are one curve with a confidence band.
     """
     if not runs and not Path(PEER_FILE).is_file():
         raise click.UsageError(f"this folder has no {PEER_FILE}; name the folder of a device or of a simulation")
     runs = runs or (Path(),)
-    if any((run / PEER_FILE).is_file() for run in runs):
-        _report_version(runs, version, out, opens=opens)
+    if any((run / PEER_FILE).is_file() for run in runs) or is_comparison(runs):
+        _report_devices(runs, version, out, opens=opens)
         return
     if version is not None:
         raise click.UsageError(f"{runs[0]}: has no {PEER_FILE}; --version needs the folder of a device")
@@ -135,15 +138,19 @@ def report(
         click.launch(str(out))
 
 
-def _report_version(folders: tuple[Path, ...], number: int | None, out: Path, *, opens: bool) -> None:
+def _report_devices(folders: tuple[Path, ...], number: int | None, out: Path, *, opens: bool) -> None:
     context = click.get_current_context()
     for parameter in context.command.params:
         is_given = context.get_parameter_source(parameter.name or "") is ParameterSource.COMMANDLINE
         if is_given and parameter.name not in ("runs", "out", "version", "opens"):
             raise click.UsageError(f"{parameter.opts[0]} is only for folders of simulations")
-    if len(folders) > 1:
-        raise click.UsageError("the report of a version takes the folder of one device")
-    number = write_version_report(folders[0], number, out)
-    click.echo(f"Report of version {number}: {out}" if number else f"Report of the provisional version: {out}")
+    if is_comparison(folders):
+        num_jobs = write_jobs_report(folders, number, out)
+        click.echo(f"Report of {num_jobs} job{'s' * (num_jobs > 1)}: {out}")
+    elif len(folders) > 1:
+        raise click.UsageError("the report of a version takes the folder of one device; only jobs can be compared")
+    else:
+        number = write_version_report(folders[0], number, out)
+        click.echo(f"Report of version {number}: {out}" if number else f"Report of the provisional version: {out}")
     if opens:
         click.launch(str(out))

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from peer.cli.advice import for_device
-from peer.cli.job_folders import check_has_model
+from peer.cli.job_folders import check_has_model, check_is_no_site
 from peer.cli.status_view import history_of, status_of
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.config.peer_file import PeerFile
@@ -40,6 +40,7 @@ def finish(folder: Path, without_offline: bool) -> None:
     Without a majority of the members, the version is provisional.
     """
     peer = peer_file_in(folder)
+    check_is_no_site(folder, peer)
     before = FINISH.send(peer, FinishRequest(without_offline=without_offline))
     if before.state == "ready" and before.default is None:
         click.echo("Nothing was trained since the current version, so there is no new one.")
@@ -67,6 +68,7 @@ def rollback(number: int, folder: Path) -> None:
     a new member or a changed setting, and then trains on from version N.
     """
     peer = peer_file_in(folder)
+    check_is_no_site(folder, peer)
     ROLLBACK.send(peer, RollbackRequest(number=number))
     status = _status_when(peer, lambda version: version.state == "ready", ROLLBACK_S)
     click.echo(for_device(escape_unprintable(version_line(status)), folder))
@@ -94,12 +96,16 @@ def write_version_report(folder: Path, number: int | None, out: Path) -> int:
     check_has_model(folder, peer, swarm)
     saved = SavedVersions.of(peer)
     version = saved.current if number is None else saved.numbered(number)
+    if version is None and peer.jobs.site is not None:
+        raise ConfigError(f"{folder}: this job has no version on this device, so it has no report")
     if version is None:
         raise ConfigError(
             f"{folder}: this device has no version yet; a founder makes one with `murmuration swarm finish FOUNDER_DIR`"
         )
     own_id = peer_id_of(public_key_in(peer.identity.key))
     page = VersionPage(saved, version, swarm, own_id)
+    points, events = history_of(peer), read_ledger(peer.store.folder).events
+    has_curve = peer.jobs.site is None or any(site.peer == own_id for site in saved.row(version).sites)
     with atomic_path(out, replaces=True) as path:
-        path.write_text(page.html(history_of(peer), read_ledger(peer.store.folder).events), encoding="utf-8")
+        path.write_text(page.html(points, events, has_curve=has_curve), encoding="utf-8")
     return version.number

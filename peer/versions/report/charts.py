@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from html import escape
+from typing import NamedTuple
 
 WIDTH, HEIGHT = 460, 290
 LEFT, RIGHT, TOP, BOTTOM = 58, 14, 26, 42  # margins
 LANE, BAR = 28, 8  # the heights of a member's row below the learning curve, and of its bars
 MAX_NAME = 56  # characters that fit above the bars
+MAX_SHORT_NAME, NAMES, VALUES = 20, 140, 56  # beside scores: characters, and the widths of both columns
 NUM_TICKS = 5
 ALL, LOCAL, FAINT = "var(--all)", "var(--soft)", "var(--line)"
 
@@ -80,12 +82,13 @@ class SvgChart:
             width = max(2.0, self._x(high) - self._x(low))
             place = f'x="{self._x(low):.1f}" y="{top + 15}" width="{width:.1f}" height="{BAR}"'
             self._parts.append(f'<rect {place} rx="3" fill="{ALL}" opacity="0.55"/>')
-        shown = name if len(name) <= MAX_NAME else f"{name[: MAX_NAME - 1]}…"
-        self._text(LEFT, top + 11, shown, "start", colour="var(--ink)")
+        self._text(LEFT, top + 11, _shortened(name, MAX_NAME), "start", colour="var(--ink)")
+
+    def svg(self) -> str:
+        return _svg(self._parts, self._height, self._label)
 
     def figure(self, caption: str) -> str:
-        box = f'viewBox="0 0 {WIDTH} {self._height}" role="img" aria-label="{escape(self._label)}" font-size="12"'
-        return f"<figure><svg {box}>{''.join(self._parts)}</svg><figcaption>{escape(caption)}</figcaption></figure>"
+        return f"<figure>{self.svg()}<figcaption>{escape(caption)}</figcaption></figure>"
 
     def _x(self, value: float) -> float:
         low, high = self._x_range
@@ -96,6 +99,51 @@ class SvgChart:
         return HEIGHT - BOTTOM - (value - low) / (high - low) * (HEIGHT - BOTTOM - TOP)
 
     def _text(self, x: float, y: float, text: str, anchor: str, colour: str = LOCAL) -> None:
-        self._parts.append(
-            f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" fill="{colour}">{escape(text)}</text>'
-        )
+        self._parts.append(_text(x, y, text, anchor, colour))
+
+
+class Score(NamedTuple):
+    """A named value. `text` is the value in words."""
+
+    name: str
+    value: float
+    text: str
+    interval: XY | None
+    colour: str
+
+
+def score_rows(scores: Sequence[Score], label: str) -> str:
+    """Return a picture with a row for each score, on one horizontal axis."""
+    low, high = span([end for score in scores for end in (score.value, *(score.interval or ()))])
+    bottom = TOP + LANE * len(scores)
+
+    def x_of(value: float) -> float:
+        return NAMES + (value - low) / (high - low) * (WIDTH - NAMES - VALUES)
+
+    parts = [_text(0, 12, label, "start")]
+    for value in ticks(low, high):
+        parts.append(f'<path d="M{x_of(value):.1f} {TOP}V{bottom}" stroke="{FAINT}"/>')
+        parts.append(_text(x_of(value), bottom + 16, f"{value:.6g}", "middle"))
+    for number, score in enumerate(scores):
+        y = TOP + LANE * (number + 0.5)
+        left, right = map(x_of, score.interval or (score.value, score.value))
+        parts += [
+            _text(NAMES - 8, y + 4, _shortened(score.name, MAX_SHORT_NAME), "end", "var(--ink)"),
+            f'<path d="M{left:.1f} {y}H{right:.1f}" stroke="{score.colour}" stroke-width="2"/>',
+            f'<circle cx="{x_of(score.value):.1f}" cy="{y}" r="5" fill="{score.colour}"/>',
+            _text(WIDTH, y + 4, score.text, "end", "var(--ink)"),
+        ]
+    return _svg(parts, bottom + BOTTOM, f"{label} of each job")
+
+
+def _shortened(name: str, length: int) -> str:
+    return name if len(name) <= length else f"{name[: length - 1]}…"
+
+
+def _text(x: float, y: float, text: str, anchor: str, colour: str = LOCAL) -> str:
+    return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" fill="{colour}">{escape(text)}</text>'
+
+
+def _svg(parts: Sequence[str], height: int, label: str) -> str:
+    box = f'viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{escape(label)}" font-size="12"'
+    return f"<svg {box}>{''.join(parts)}</svg>"

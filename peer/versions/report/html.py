@@ -32,6 +32,7 @@ pre { white-space: pre-wrap; overflow-wrap: anywhere; }
 .tile span { display: block; }
 .tile span, figcaption, footer { color: var(--soft); font-size: 13px; line-height: 1.4; }
 .plots { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 460px), 1fr)); gap: 16px; }
+figure .plots { column-gap: 48px; }
 .plots.lead { display: flex; flex-wrap: wrap; }
 .lead figure { flex: 2 1 400px; }
 .lead figure:first-child { flex: 3 1 420px; }

@@ -64,15 +64,15 @@ class VersionPage:
         self._names = {site.peer: site.name for site in self._row.sites}
         self._own_name = self._names.get(own_id, short_id(own_id))
 
-    def html(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
-        """Return the page. `points` and `events` are this device's history."""
+    def html(self, points: Sequence[Point], events: Sequence[MemberEvent], *, has_curve: bool = True) -> str:
+        """Return the page. `points` and `events` are this device's history. A job's fetched result has no curve."""
         title = f"{self._swarm.name}, {self._version.title}"
         sections = [
             f"<h1>{escape(title)}</h1>",
             self._summary(),
             self._sites(),
             self._gains(),
-            self._curves(points, [event for event in events if event.at_s <= self._version.made_s]),
+            self._curves(points, [event for event in events if event.at_s <= self._version.made_s], has_curve),
             self._method(),
         ]
         return document(title, "\n".join(filter(None, sections)))
@@ -220,7 +220,7 @@ class VersionPage:
             note += " Few rows show only a large gain. “murmuration evaluate DIR FILE” compares on a larger test file."
         return f"<h2>Gain of each site</h2>{table(head, rows, range(2, 6))}{_paragraph(note)}"
 
-    def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
+    def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent], has_curve: bool) -> str:
         version = self._version
         earlier = [
             one for one in self._saved.log.versions.values() if one.number <= version.number or not version.number
@@ -231,13 +231,14 @@ class VersionPage:
         lanes = [(name, spans.get(peer, [])) for peer, name in self._names.items()]
         joined = (event.round for event in events if (event.peer, event.kind) == (self._own_id, "joined"))
         first_round = next(joined, 0) - CATCH_UP_ROUNDS  # a new device has skipped the rounds before
-        shown_points = [
-            point for point in points if first_round <= point.round <= version.round and self._may_show_curve()
-        ]
+        is_shown = may_show_curve(self._saved, version, self._own_id)
+        shown_points = [point for point in points if first_round <= point.round <= version.round and is_shown]
         plots, note = self._answer_plots()
-        plots.append(
-            learning_curve(shown_points, self._row.metric if shown_points else "", marks, lanes, self._own_name)
-        )
+        if has_curve:
+            metric = self._row.metric if shown_points else ""
+            plots.append(learning_curve(shown_points, metric, marks, lanes, self._own_name))
+        else:
+            note += _paragraph("This device had no part in the training, so it has no learning curve.")
         return f'<h2>Curves</h2>{note}<div class="plots">{"".join(plots)}</div>{self._events(events)}'
 
     def _answer_plots(self) -> tuple[list[str], str]:
@@ -249,11 +250,6 @@ class VersionPage:
         if any(site.main and site.main.groups for site in self._figures.values()):
             return [], _paragraph("Plots of the model's answers need more tested rows at each site, and of each class.")
         return [], ""
-
-    def _may_show_curve(self) -> bool:
-        """Return whether this device's metric in each round may be published."""
-        own = self._figures.get(self._own_id, SiteFigures())
-        return own.main is not None and Disclosure.for_swarm(self._swarm).allows(Source.LOCAL_MODEL)
 
     def _events(self, events: Sequence[MemberEvent]) -> str:
         rows = [
@@ -304,6 +300,12 @@ class VersionPage:
             return "noise was added, but no site has reported its ε"
         secret = "; the merge was secret" if is_secret(self._swarm.protocol) else ""
         return f"no noise, so there is no ε{secret}"
+
+
+def may_show_curve(saved: SavedVersions, version: Version, own_id: PeerId) -> bool:
+    """Return whether the metric of the device `own_id` in each round may be published."""
+    own = saved.figures(version).get(own_id, SiteFigures())
+    return own.main is not None and Disclosure.for_swarm(read_canonical(version.settings)).allows(Source.LOCAL_MODEL)
 
 
 def _software(figures: Mapping[PeerId, SiteFigures], names: Mapping[str, str]) -> list[tuple[str, str]]:

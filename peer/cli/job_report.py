@@ -1,0 +1,68 @@
+"""`report` for a site of jobs, and for the folders of several jobs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from peer.cli.formatting import seconds
+from peer.cli.job.site import Site
+from peer.cli.job_folders import is_site
+from peer.cli.status_view import history_of
+from peer.cli.terminal import PEER_FILE, command_for, peer_file_in, site_of
+from peer.errors import ConfigError
+from peer.jobs.records import JOBS, JobRecord
+from peer.system.atomic import atomic_path
+from peer.versions.ledger import SavedVersions
+from peer.versions.report.jobs_page import ComparedJob, jobs_html
+from peer.versions.report.version_page import may_show_curve
+
+
+def is_comparison(folders: Sequence[Path]) -> bool:
+    """Return whether `folders` name jobs to compare. The folder of one job has the report of its version instead."""
+    are_jobs = all(_is_site(folder) or _is_job(folder) for folder in folders)
+    return are_jobs and (len(folders) > 1 or _is_site(folders[0]) or not folders[0].exists())
+
+
+def _is_site(folder: Path) -> bool:
+    return (folder / PEER_FILE).is_file() and is_site(peer_file_in(folder))
+
+
+def _is_job(folder: Path) -> bool:
+    """A job may have no folder yet."""
+    return folder.resolve().parent.name == JOBS and _is_site(site_of(folder))
+
+
+def write_jobs_report(folders: Sequence[Path], number: int | None, out: Path) -> int:
+    """Write the comparison of these jobs, and of all jobs whose models these sites get. Return their number."""
+    if number is not None:
+        raise ConfigError(f"a version belongs to one job; name only its folder, DIR/{JOBS}/NAME")
+    jobs: dict[str, ComparedJob] = {}
+    for folder in folders:
+        if _is_site(folder):
+            site = Site(folder)
+            records = [record for record in site.records() if record.row.gets_model]
+        else:
+            site = Site(site_of(folder))
+            records = [site.named(folder.resolve().name)]
+        jobs |= {record.row.id: _compared(site, record) for record in records}
+    if not jobs:
+        raise ConfigError(
+            f"{folders[0]}: this device has no part in a job yet; see `{command_for('job list', folder)}`"
+        )
+    with atomic_path(out, replaces=True) as path:
+        path.write_text(jobs_html(f"Jobs of {site.swarm.name}", list(jobs.values())), encoding="utf-8")
+    return len(jobs)
+
+
+def _compared(site: Site, record: JobRecord) -> ComparedJob:
+    row, folder = record.row, site.folder_of(record)
+    job = ComparedJob(row, seconds(row.time_s(time.time())))
+    if row.version is None or not (folder / PEER_FILE).is_file():
+        return job
+    peer = peer_file_in(folder)
+    saved = SavedVersions.of(peer)
+    if saved.current is None or not may_show_curve(saved, saved.current, site.own):
+        return job
+    return job._replace(points=[point for point in history_of(peer) if point.round <= row.version.round])

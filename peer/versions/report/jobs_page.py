@@ -1,0 +1,89 @@
+"""Builds the report that compares jobs: one figure with their scores and curves, and a table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from html import escape
+from itertools import cycle
+from typing import NamedTuple
+
+from peer.evaluation.metrics import format_metric
+from peer.status.history import Point, finite
+from peer.status.jobs import JobRow, differing_arguments
+from peer.versions.report.charts import XY, Score, SvgChart, score_rows, span
+from peer.versions.report.html import document, table
+from peer.versions.report.plots import MIN_ROUNDS
+
+UNKNOWN = "-"
+COLOURS = ("#0f8f88", "#d9730d", "#3d7fe0", "#c0459a", "#6b9a1f", "#8a63d2", "#d1453b", "#9c7a4a", "#1ba3c6", "#7c8792")
+"""They can be seen on a light and on a dark page."""
+
+
+class ComparedJob(NamedTuple):
+    """A job with its time in words, and this device's history up to its version."""
+
+    row: JobRow
+    time: str
+    points: Sequence[Point] = ()
+
+    @property
+    def curve(self) -> list[XY]:
+        """The metric at this site. That of all sites lags, so it would misrepresent a short job."""
+        values = ((point.round, finite(point.accuracy)) for point in self.points)
+        return [(round, value) for round, value in values if value is not None]
+
+
+def jobs_html(title: str, jobs: Sequence[ComparedJob]) -> str:
+    """Return the page."""
+    scored = [job for job in jobs if finite(job.row.score) is not None]
+    colours = {job.row.id: colour for job, colour in zip(scored, cycle(COLOURS))}
+    figure = _figure(scored, colours) if scored else "<p>No job has a score on this device, so there is no figure.</p>"
+    return document(title, f"<h1>{escape(title)}</h1><h2>Scores</h2>{figure}<h2>Jobs</h2>{_table(jobs, colours)}")
+
+
+def _figure(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
+    """Jobs share their axes only if they have the same metric on the same kind of rows."""
+    groups: dict[str, list[ComparedJob]] = {}
+    for job in jobs:
+        is_common = job.row.version is not None and not job.row.version.headline.is_held_out
+        groups.setdefault(job.row.metric + " on the common test set" * is_common, []).append(job)
+    panels = "".join(f'<div class="plots">{_panels(label, group, colours)}</div>' for label, group in groups.items())
+    drawn = [job for job in jobs if len(job.curve) > 1]
+    notes = {
+        "Dots: the score of each job's version, with its 95 % interval if it has one.": True,
+        "Each metric has its own axes.": len(groups) > 1,
+        "Curves: the metric at this site during training, so they can end at another value.": bool(drawn),
+        "A job has no curve if this device has not trained it, or must not publish its figures.": drawn != jobs,
+    }
+    caption = " ".join(note for note, applies in notes.items() if applies)
+    return f"<figure>{panels}<figcaption>{escape(caption)}</figcaption></figure>"
+
+
+def _panels(label: str, jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
+    scores = score_rows([_score(job.row, colours[job.row.id]) for job in jobs], label)
+    drawn = [job for job in jobs if len(job.curve) > 1]
+    if not drawn:
+        return scores
+    rounds, values = zip(*(point for job in drawn for point in job.curve), strict=True)
+    chart = SvgChart((0, max(MIN_ROUNDS, *rounds)), span(values), "round", label)
+    for job in drawn:
+        chart.line(job.curve, colours[job.row.id])
+    return scores + chart.svg()
+
+
+def _score(row: JobRow, colour: str) -> Score:
+    assert row.score is not None
+    stated = row.version and row.version.headline
+    low, high = (finite(stated.low), finite(stated.high)) if stated else (None, None)
+    interval = None if low is None or high is None else (low, high)
+    return Score(row.name, row.score, format_metric(row.metric, row.score), interval, colour)
+
+
+def _table(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
+    rows = []
+    for job, arguments in zip(jobs, differing_arguments([job.row for job in jobs]), strict=True):
+        row = job.row
+        key = f'<span class="key" style="background: {colours[row.id]}"></span>' if row.id in colours else ""
+        texts = map(escape, (row.state_line, row.figure or UNKNOWN, job.time, row.program))
+        rows.append([key + escape(row.name), *texts, arguments and f"<code>{escape(arguments)}</code>"])
+    return table(("job", "state", "score", "time", "program", "arguments that differ"), rows, (2, 3))
