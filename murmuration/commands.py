@@ -10,11 +10,14 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import IO, Any, TypeVar
 
 import click
+import msgspec
 
+from murmuration.options import Folder
 from peer.cli.daemon_process import PROGRAM
 from peer.cli.main import EXIT_CONFIG
 from peer.config.toml_text import toml_value
@@ -23,20 +26,30 @@ from peer.flower.project import config_text
 
 ERROR = "murmuration: "  # begins the last lines of a command that fails
 ENCODING = {"PYTHONIOENCODING": "utf-8"}
-NEXT_STEPS = ("Next:", "  murmuration run ", "  murmuration swarm ticket ")  # lines that only a terminal needs
+NEXT_STEPS = ("Next:", "  murmuration run ", "  murmuration swarm ticket ", "  murmuration job ")  # only for terminals
+
+T = TypeVar("T")
 
 
-def run_command(*words: str, given: str = "", is_shown: bool = True) -> str:
-    """Run a command with the input `given`, print its lines as they come, and return them. Raises its error."""
+def run_command(
+    *words: str, given: str = "", is_shown: bool = True, result: IO[bytes] | None = None, cwd: Folder | None = None
+) -> str:
+    """Run a command with the input `given`, print its lines as they come, and return them. Raises its error.
+
+    With a file for the `result`, standard output goes there, and the lines are those of standard error.
+    """
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    if result is not None:
+        pipes |= {"stdout": result, "stderr": subprocess.PIPE}
     lines = []
-    with subprocess.Popen([*PROGRAM, *words], env=os.environ | ENCODING, encoding="utf-8", **pipes) as process:  # noqa: S603  # our program
+    with subprocess.Popen([*PROGRAM, *words], cwd=cwd, env=os.environ | ENCODING, encoding="utf-8", **pipes) as process:  # noqa: S603  # our program
+        output = process.stdout or process.stderr
         assert process.stdin is not None
-        assert process.stdout is not None
+        assert output is not None
         try:
             with process.stdin:
                 process.stdin.write(given)
-            for line in process.stdout:
+            for line in output:
                 lines.append(line)
                 is_shown = is_shown and not line.startswith(ERROR)
                 if is_shown and line.strip() and not line.startswith(NEXT_STEPS):
@@ -47,6 +60,14 @@ def run_command(*words: str, given: str = "", is_shown: bool = True) -> str:
     if process.returncode:
         raise error_of(process.returncode, "".join(lines))
     return "".join(lines)
+
+
+def json_of(kind: type[T], *words: str, cwd: Folder | None = None) -> T:
+    """Run a command whose `words` have `--json`, and return its result."""
+    with tempfile.TemporaryFile() as result:
+        run_command(*words, result=result, cwd=cwd)
+        result.seek(0)
+        return msgspec.json.decode(result.read(), type=kind)
 
 
 def error_of(exit_code: int, output: str) -> MurmurationError:

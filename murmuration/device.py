@@ -17,9 +17,11 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 from murmuration.calls import SetupCall
 from murmuration.commands import ENCODING, error_of, options_for, run_command
 from murmuration.frames import TYPED_TASKS, Data, as_file, frame_of, is_path, predictions_of, saved_in, with_targets
+from murmuration.jobs import Jobs
 from murmuration.options import CreateOptions, ExportOptions, Folder, InviteOptions, JoinOptions
 from murmuration.progress import progress_bar, progress_of
 from peer.cli.daemon_process import POLL_S, PROGRAM, running_process, script_of, status_of_process, stop_process
+from peer.cli.job_folders import no_model_error, record_of_resting_job, resting_status
 from peer.cli.model.commands import evaluated
 from peer.cli.model.export import export as export_command
 from peer.cli.model.source import ModelSource, device_in, running_user_code, show_origin
@@ -159,6 +161,8 @@ class Device:
     def stop(self) -> None:
         """Stop the daemon, and return when it has saved. Nothing happens if none runs."""
         with self._messages() as peer:
+            if peer.jobs.site is not None:  # its process is that of the site
+                raise ConfigError(f"{self.folder} is a job; end it with jobs.cancel({self.folder.name!r}) of its site")
             self._end_own_daemon()
             if (pid := running_process(peer)) is not None:
                 stop_process(peer, pid)
@@ -214,6 +218,8 @@ class Device:
 
     def _ready_version(self, status: Status) -> VersionRow | None:
         """Return the version at which the swarm rests, if it does. Raises an error if waiting is useless."""
+        if status.jobs is not None:
+            raise no_model_error(self.folder)
         if status.version is None:
             turn_on = "murmuration swarm set rounds.versions true"
             raise ConfigError(f"this swarm makes no versions; a founder turns them on: `{turn_on}`")
@@ -236,14 +242,32 @@ class Device:
         run_command("swarm", "set", key, toml_value(value), str(self.folder))
 
     def status(self) -> Status:
-        """Return the status of the running daemon. It has the fields of `murmuration status --json`."""
+        """Return the status of the running daemon, or of a job. It has the fields of `murmuration status --json`."""
         with self._messages() as peer:
-            return status_of(peer)
+            record = record_of_resting_job(self.folder, peer)
+            return status_of(peer) if record is None else resting_status(record, peer)
 
     def peers(self) -> DataFrame:
         """Return the members that the running daemon knows, with the fields of `murmuration peers --json`."""
         with self._messages() as peer:
             return frame_of(PEERS.send(peer).peers, PeerRow)
+
+    # Jobs ----------------------------------------------------------------------------------------------------------
+
+    @property
+    def jobs(self) -> Jobs:
+        """The commands of `murmuration job`, for a site of a swarm from `create(jobs=True)`."""
+        return Jobs(self.folder)
+
+    def job(self, name: str) -> Self:
+        """Return the folder of a job as a device, for its status and its results."""
+        from peer.cli.job.site import Site
+
+        site = Site(self.folder)
+        record = site.named(name)
+        if not (site.folder_of(record) / PEER_FILE).exists():
+            raise ConfigError(f"job {name} has no folder on this device; its state is {record.row.state}")
+        return type(self)(site.folder_of(record))
 
     # Results, which need no daemon ---------------------------------------------------------------------------------
 
@@ -313,11 +337,15 @@ class Device:
         run_command("export", str(self.folder), *options_for(export_command, keywords))
 
     def report(self, output: Folder, version: int | None = None) -> None:
-        """Write the HTML report of a version, as `murmuration report` does."""
+        """Write the HTML report of a version, or of a site's jobs, as `murmuration report` does."""
+        from peer.cli.job_report import is_comparison, write_jobs_report
         from peer.cli.swarm.versions import write_version_report
 
         with self._messages():
-            write_version_report(self.folder, version, Path(output))
+            if is_comparison([self.folder]):
+                write_jobs_report([self.folder], version, Path(output))
+            else:
+                write_version_report(self.folder, version, Path(output))
 
     def _target_column(self, y: object) -> str:
         """Return the name that the predicted column has in this device's tables."""
@@ -358,6 +386,8 @@ def _task_of(folder: Folder) -> str:
 
 def _task_in(options: Mapping[str, Any]) -> str:
     """Return the task that `swarm new` chooses for a data frame with these options."""
+    if options.get("jobs"):
+        return "jobs"  # so a frame becomes CSV, which every job can read
     old = options.get("from_")
     if options.get("task") or not old:
         return str(options.get("task") or "table")

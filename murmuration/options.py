@@ -22,10 +22,13 @@ class DeviceOptions(TypedDict, total=False):
     flower: Folder
     flower_python: Folder
     node_config: Mapping[str, bool | float | str]
+    approval: Literal["each", "code", "founders"]
+    python: Folder
+    share_errors: bool
 
 
-class CreateOptions(DeviceOptions, total=False):
-    """The options of `murmuration swarm new`. `target`, `classes`, `model` and all in `param` go to the task."""
+class TaskOptions(TypedDict, total=False):
+    """The keywords that choose a task and a method. `target`, `classes`, `model` and all in `param` go to the task."""
 
     name: str
     task: Folder
@@ -34,21 +37,39 @@ class CreateOptions(DeviceOptions, total=False):
     model: Folder
     param: Mapping[str, Any]
     add_class: str | Sequence[str]
-    from_: Folder | Sequence[Folder]
-    keep_optimizer: bool
-    newest_edition: bool
     start: Folder
     method: str
     attackers: int
     set: Mapping[str, Any]
     site_weights: Literal["rows", "equal"]
     max_share: float
-    start_members: int
     person: str
     public_schema: bool
+    run_config: Mapping[str, bool | float | str]
+
+
+class CreateOptions(DeviceOptions, TaskOptions, total=False):
+    """The options of `murmuration swarm new`."""
+
+    jobs: bool
+    from_: Folder | Sequence[Folder]
+    keep_optimizer: bool
+    newest_edition: bool
+    start_members: int
     admission: Literal["invite", "allow-list", "open"]
     members_invite: bool
-    run_config: Mapping[str, bool | float | str]
+
+
+class SubmitOptions(TaskOptions, total=False):
+    """The options of `murmuration job submit`."""
+
+    test: Folder
+    flower: Folder
+    epsilon: float
+    from_: str
+    sites: str | Sequence[str]
+    min_sites: int
+    include: Folder | Sequence[Folder]
 
 
 class JoinOptions(DeviceOptions, total=False):

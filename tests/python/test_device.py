@@ -14,7 +14,8 @@ import pytest
 import murmuration
 from murmuration.commands import error_of, options_for
 from murmuration.frames import predictions_of, saved_in
-from murmuration.options import CreateOptions, ExportOptions, InviteOptions, JoinOptions
+from murmuration.options import CreateOptions, ExportOptions, InviteOptions, JoinOptions, SubmitOptions
+from peer.cli.job.submit import submit
 from peer.cli.model.export import export
 from peer.cli.swarm.commands import ticket
 from peer.cli.swarm.join import join
@@ -87,13 +88,21 @@ def test_predictions_keep_the_index_and_the_type_of_classes(classes: list[str], 
 
 
 @pytest.mark.parametrize(
-    ("command", "typed"), [(new, CreateOptions), (join, JoinOptions), (ticket, InviteOptions), (export, ExportOptions)]
+    ("command", "typed"),
+    [
+        (new, CreateOptions),
+        (join, JoinOptions),
+        (ticket, InviteOptions),
+        (export, ExportOptions),
+        (submit, SubmitOptions),
+    ],
 )
 def test_each_option_is_a_typed_keyword(command: click.Command, typed: type) -> None:
     options = {name[2:].replace("-", "_") for one in command.params for name in one.opts if name.startswith("--")}
     options -= {"data", "test", "uses", "output", "version", "yes", "run", "no_run", "until_done", "template", "qr"}
-    of_task = {"target", "classes", "model"} if command is new else set()
-    assert {name.rstrip("_") for name in typed.__annotations__} - of_task == options
+    options -= {"json"}
+    of_task = {"target", "classes", "model"} if command in (new, submit) else set()
+    assert {name.rstrip("_") for name in typed.__annotations__} - of_task - {"test"} == options
 
 
 def ready(members: int, number: int = 1) -> VersionStatus:
