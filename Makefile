@@ -150,6 +150,8 @@ soak: dev        ## Thousands of random worlds against the invariants (hours)
 	$(BIN)/python -m tests.node.script_worlds 200
 	$(BIN)/python -m tests.node.quality_worlds 20
 	$(BIN)/python -m tests.node.team_worlds 100
+	$(BIN)/python -m tests.core.jobs.worlds 5000
+	$(BIN)/python -m tests.jobs.worlds 200
 
 experiments: dev ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes runs/experiments/ and the manual's plots
 	$(BIN)/python -m netsim.experiments.findings $(if $(MNIST),--mnist $(MNIST)) $(if $(CIFAR),--cifar $(CIFAR))

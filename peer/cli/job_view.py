@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from peer.cli.formatting import UNKNOWN, seconds
 from peer.quoting import escape_unprintable
 from peer.status.jobs import FailureRow, JobRow, JobSiteRow, differing_arguments
+from peer.status.outages import NEW_RUN
 
 if TYPE_CHECKING:
     from peer.jobs.records import JobRecord
@@ -27,12 +28,6 @@ def show_lines(lines: Iterator[tuple[str, str]]) -> None:
             click.echo(escape_unprintable(f"{label:<{LABEL_WIDTH}}{value}"))
 
 
-def state_line(row: JobRow) -> str:
-    """Describe a job's state with its cause."""
-    is_clause = row.detail.startswith(("for ", "by "))
-    return row.state + (f"{' ' if is_clause else ': '}{row.detail}" if row.detail else "")
-
-
 def show_list(rows: Sequence[JobRow]) -> None:
     """Print a table of jobs, and below it what needs words."""
     cells = [("job", "state", "score", "time", "program", "arguments that differ")]
@@ -43,14 +38,12 @@ def show_list(rows: Sequence[JobRow]) -> None:
     for number, line in enumerate(table):
         text = "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
         click.secho(text, bold=not number)
-    if remarks := [f"{row.name}: {state_line(row)}" for row in rows if row.detail]:
+    if remarks := [f"{row.name}: {row.state_line}" for row in rows if row.detail]:
         click.echo("\n".join(["", *map(escape_unprintable, remarks)]))
 
 
 def _time_of(row: JobRow) -> str:
-    if row.state == "training" and row.started_s is not None:
-        return seconds(max(0.0, time.time() - row.started_s))
-    return UNKNOWN if row.duration_s is None else seconds(row.duration_s)
+    return seconds(row.time_s(time.time()))
 
 
 def with_local_error(record: JobRecord, own: str) -> JobRow:
@@ -78,10 +71,11 @@ def heading_lines(row: JobRow) -> Iterator[tuple[str, str]]:
 def detail_lines(row: JobRow) -> Iterator[tuple[str, str]]:
     """Yield a job's state, and that of each site."""
     yield from heading_lines(row)
-    yield "state", state_line(row)
+    yield "state", row.state_line
     yield "time", "" if _time_of(row) == UNKNOWN else _time_of(row)
     if row.version is not None:
-        yield "version", f"{row.version.outcome}: {row.version.facts}.{row.version.unlearned_note}{row.version.advice}"
+        notes = row.version.unlearned_note + row.version.advice.replace(NEW_RUN, "Submit it again to train with all.")
+        yield "version", f"{row.version.outcome}: {row.version.facts}.{notes}"
     yield "sites", f"{len(row.sites)}; it needs {'all' if row.min_sites == len(row.sites) else row.min_sites}"
     width = max((len(site.name) for site in row.sites), default=0)
     for site in row.sites:

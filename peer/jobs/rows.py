@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -64,7 +64,7 @@ class JobDescriber:
         row = replace(
             before,
             state=state,
-            submitter=self._name_of(job.author),
+            submitter=before.submitter if job.author in self._view.gone else self._name_of(job.author),
             needs_approval=job.post_of(self._view.own).stage == "unapproved",
             duration_s=max(durations) or before.duration_s,
             sites=tuple(sorted(sites, key=lambda site: site.name)),
@@ -93,7 +93,7 @@ class JobDescriber:
             failure = before.failure or failure
         return JobSiteRow(
             peer=site,
-            name=self._name_of(site),
+            name=before.name if before and site in view.gone else self._name_of(site),
             state=state,
             is_online=site in view.online or not is_open,
             waits_for=self._site_wait(job, site, state) if is_open else "",
@@ -132,12 +132,16 @@ class JobDescriber:
         if row.state == "waiting":
             return _waits_of(row)
         remarks = [remark for site in row.sites if (remark := _remark_on(site))]
-        if (version := row.version) is not None:
-            remarks += [f"its version {FLAWS[version.flaw]}"] if version.flaw else []
-            remarks += [f"its version has {version.members} of {len(row.sites)} sites"] * (
-                version.members < len(row.sites)
-            )
-        return "; ".join(remarks)
+        return "; ".join([*remarks, *(_remarks_on_version(row.version, len(row.sites)) if row.version else ())])
+
+
+def _remarks_on_version(version: VersionRow, num_sites: int) -> Iterator[str]:
+    if version.flaw:
+        yield f"its version {FLAWS[version.flaw]}"
+    if (taught := sum(site.is_present and site.share > 0 for site in version.sites)) < num_sites:
+        yield f"its version has {taught} of {num_sites} sites"
+    if version.script_notes:
+        yield "`job show` has a remark on its training"
 
 
 def _waits_of(row: JobRow) -> str:

@@ -40,14 +40,13 @@ from peer.jobs.rows import JobDescriber, first_row, with_version, without_entry
 from peer.jobs.run import JobRun
 from peer.jobs.steps import JobSteps
 from peer.status.failures import QUEUEING
-from peer.status.jobs import JobRow
+from peer.status.jobs import MAX_ROWS, JobRow
 from peer.store.content_folder import as_store_errors
 from peer.system.file_changes import stamps_of
 
 LOOK_S = 1.0  # pauses, bans and settings change without an event
 PAUSE_S = 0.05  # between two steps, so that a burst of changes stays cheap
 RETRY = Backoff(base_s=1.0, cap_s=60.0)
-MAX_ROWS = 30  # in the status
 UNREADABLE = JobPost(stage="declined", outcome="failed", reason="it cannot read the job; it may need an update")
 SETTINGS_TOPIC, APPROVAL_TOPIC = "settings of jobs", "approval"
 
@@ -91,7 +90,7 @@ class JobService:
 
     def rows(self) -> tuple[JobRow, ...]:
         rows = (known.record.row for known in self._book.jobs.values() if not known.record.is_removed)
-        newest = sorted(rows, key=lambda row: (not row.has_ended, row.submitted_s))[-MAX_ROWS:]
+        newest = sorted(rows, key=lambda row: (row.state == "training", not row.has_ended, row.submitted_s))[-MAX_ROWS:]
         return tuple(replace(row, sites=(), version=None) for row in sorted(newest, key=lambda row: row.submitted_s))
 
     async def run(self) -> None:
@@ -262,9 +261,8 @@ class JobService:
             is_done = await work() is not False
         except Exception as group:  # boundary: no job may end the site's daemon
             error, is_done = first_error(group), False
-            report = log.debug if isinstance(error, NetError) else log.warning
-            report("job_step_failed", job=job_id.hex(), error=str(error))
-            if isinstance(error, Exception) and not isinstance(error, NetError):
+            if isinstance(error, Exception) and not isinstance(error, NetError):  # members are often offline
+                log.warning("job_step_failed", job=job_id.hex(), error=str(error))
                 self._notices.fail(QUEUEING, error, job_id)
         finally:
             self._working.remove(job_id)

@@ -38,6 +38,7 @@ from peer.net.admission.joining import ask_to_join
 from peer.net.transport import inline
 from peer.planning.plan import SwarmRequest, plan_for_jobs
 from peer.state.shared_state import WallClock
+from peer.status.device import version_line
 from peer.versions.ledger import SavedVersions
 from tests.admission.house import person
 from tests.doubles.memory_transport import MemoryNetwork
@@ -202,6 +203,13 @@ class Site:
         row = self.row(job)
         return row and row.state
 
+    def described(self, job):
+        """Return what a failed test needs to show."""
+        run = self.daemon and self.daemon.workload._run
+        status = run and run._daemon and run._daemon.reporting.status()
+        training = status and (run.job.name, status.state, status.waiting_for, status.round, version_line(status))
+        return f"{self.name}: {self.row(job) and (self.row(job).state_line, self.record(job).post)}; {training}"
+
     def has_run(self, job):
         return any(one.id == job.id for one, _ in self.runs)
 
@@ -260,7 +268,7 @@ class World:
 async def until(condition, world=None, job=None):
     deadline = trio.current_time() + PATIENCE_S
     while not condition():
-        assert trio.current_time() < deadline, world and {site.name: site.record(job) for site in world.sites}
+        assert trio.current_time() < deadline, world and "\n".join(site.described(job) for site in world.sites)
         await trio.sleep(0.5)
 
 

@@ -63,6 +63,24 @@ async def test_a_pause_costs_the_others_nothing(tmp_path: Path, autojump_clock: 
             nursery.cancel_scope.cancel()
 
 
+async def test_a_device_has_its_neighbours_again_after_a_pause_in_which_the_members_have_changed(
+    tmp_path: Path, autojump_clock: trio.abc.Clock
+) -> None:
+    async with memory_swarm(tmp_path) as swarm:
+        resting, _ = await swarm.start_all("ab", interval_s=10)
+        pauses = pauses_of(resting, tmp_path, WhenSettings(), [])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pauses.run, resting.node, lambda: resting.learning.supervisor)
+            await swarm.until_round(2)
+            pauses.set_pause(Pause())
+            await swarm.start(swarm.make("c", interval_s=10))
+            await trio.sleep(60)
+            pauses.set_pause(None)
+            await trio.sleep(30)
+            assert len(resting.exchange.neighbours) == 2
+            nursery.cancel_scope.cancel()
+
+
 async def test_conditions_hold_at_once_and_end_when_they_are_steady(
     tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:

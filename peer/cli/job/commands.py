@@ -12,7 +12,7 @@ import click
 
 from peer.cli.job.output import only_json
 from peer.cli.job.site import ARRIVAL_S, LOOK_S, Site
-from peer.cli.job_view import detail_lines, show_lines, show_list, state_line, with_local_error
+from peer.cli.job_view import detail_lines, show_lines, show_list, with_local_error
 from peer.cli.terminal import PEER_FILE, command_for, echo_json, folder_argument, is_terminal, json_option
 from peer.control import calls
 from peer.control.calls import Call, JobRequest
@@ -111,7 +111,7 @@ def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
         record = site.newest(record) if record else site.find(name)
         if record is not None and (record.row.has_ended or not record.row.gets_model):
             break
-        if (line := state_line(record.row) if record else "it has not arrived yet") != shown:
+        if (line := record.row.state_line if record else "it has not arrived yet") != shown:
             click.echo(escape_unprintable(f"{name}: {line}"), err=True)
             shown = line
         if time.monotonic() > deadline:
@@ -125,7 +125,7 @@ def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
     if not as_json:
         export = f"{command_for('export', site.folder_of(record))} -o model"
         click.echo(
-            escape_unprintable(f"{name}: {'; '.join(filter(None, [state_line(row), row.figure]))}. Next: {export}")
+            escape_unprintable(f"{name}: {'; '.join(filter(None, [row.state_line, row.figure]))}. Next: {export}")
         )
 
 
@@ -134,7 +134,7 @@ def _why_no_model(site: Site, record: JobRecord) -> str:
     if not row.gets_model:
         return "has other sites, so this device does not get its model"
     if row.state != "done":
-        return f"is no success ({state_line(row)})"
+        return f"is no success ({row.state_line})"
     has_model = row.version is not None or record.post.stage == "done"
     return "" if has_model and site.folder_of(record).exists() else "is done, but this device does not have its model"
 

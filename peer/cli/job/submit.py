@@ -16,7 +16,7 @@ from peer.cli.job.output import only_json
 from peer.cli.job.review import file_lines
 from peer.cli.job.sending import check_command, code_in
 from peer.cli.job.site import LOOK_S, Site
-from peer.cli.job_view import show_lines, state_line
+from peer.cli.job_view import show_lines
 from peer.cli.scripts import WithScript
 from peer.cli.swarm.chosen_task import parameters
 from peer.cli.swarm.drafting import (
@@ -362,7 +362,7 @@ def _handed_over(site: Site, row: JobRow) -> JobRow:
 
 def _show_next_steps(site: Site, row: JobRow) -> None:
     if row.has_ended:
-        show_lines(iter([("state", state_line(row))]))
+        show_lines(iter([("state", row.state_line)]))
     click.echo("\nNext:")
     click.echo(f"  {command_for(f'job show {row.name}', site.folder)}    what each site waits for")
     click.echo(f"  {command_for(f'job wait {row.name}', site.folder)}")

@@ -8,7 +8,7 @@ from peer.config.components import PRETRAINED_TASKS, has_flower_app, shares_app_
 from peer.config.features import features_of
 from peer.config.swarm_file import SwarmFile
 
-WITHOUT_SQUARES = "        `swarm new --set method.squares_every=0` makes a swarm without them."
+WITHOUT_SQUARES = "        A founder's `--set method.squares_every=0` makes a new swarm or a job without them."
 
 
 def show_disclosures(swarm: SwarmFile) -> None:

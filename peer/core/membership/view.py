@@ -194,6 +194,8 @@ class MembershipCore(QueuedCore[MembershipEvent]):
         """
         if changes and all(getattr(self.own_record, name) == value for name, value in changes.items()):
             return
+        if changes.get("trains") and not self.own_record.trains:  # a graph from during the pause lacks this device
+            self._events.append(ViewChanged())
         self._set_own(msgspec.structs.replace(self.own_record, **changes, revision=self.own_record.revision + 1))
         self._rumors.add((self.own_id, None), self.own_record)
 

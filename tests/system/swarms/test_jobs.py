@@ -15,14 +15,13 @@ from peer.jobs.records import JobFolders
 from peer.store.content_folder import object_file
 from peer.store.pause import Pause
 from peer.versions.ledger import SavedVersions
+from tests.jobs import worlds
 from tests.jobs.sites import CODE, SECRET, sites_in, until
-
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 LONG_S = 200.0
 
 
-async def test_a_job_that_waits_for_an_approval_blocks_no_later_one(tmp_path):
+async def test_a_job_that_waits_for_an_approval_blocks_no_later_one(tmp_path, autojump_clock):
     async with sites_in(tmp_path, "each", "each") as world:
         north, south = world.sites
         first, second = await north.submit("first"), await north.submit("second", "3")
@@ -43,7 +42,9 @@ async def test_a_job_that_waits_for_an_approval_blocks_no_later_one(tmp_path):
         await until(lambda: not any(key.startswith("job-post/") for _, key in south.daemon.state.own_entries))
 
 
-async def test_the_rule_code_asks_again_for_other_files_and_a_stricter_rule_withdraws_its_approvals(tmp_path):
+async def test_the_rule_code_asks_again_for_other_files_and_a_stricter_rule_withdraws_its_approvals(
+    tmp_path, autojump_clock
+):
     async with sites_in(tmp_path, "each", "code", "each") as world:
         north, south, _ = world.sites
         first = await north.submit("first", "2")
@@ -62,7 +63,7 @@ async def test_the_rule_code_asks_again_for_other_files_and_a_stricter_rule_with
         assert south.record(first).approved_by == "operator"
 
 
-async def test_a_submitter_without_data_goes_offline_and_gets_the_result_later(tmp_path):
+async def test_a_submitter_without_data_goes_offline_and_gets_the_result_later(tmp_path, autojump_clock):
     async with sites_in(tmp_path, None, "founders", "founders") as world:
         north, south, west = world.sites
         await west.stop()
@@ -82,7 +83,7 @@ async def test_a_submitter_without_data_goes_offline_and_gets_the_result_later(t
         assert not north.runs
 
 
-async def test_a_failing_script_ends_its_job_and_its_message_stays_at_the_site(tmp_path):
+async def test_a_failing_script_ends_its_job_and_its_message_stays_at_the_site(tmp_path, autojump_clock):
     async with sites_in(tmp_path, "founders", "founders") as world:
         north, south = world.sites
         broken = await north.submit("broken", "2", "fails", "south")
@@ -101,8 +102,9 @@ async def test_a_failing_script_ends_its_job_and_its_message_stays_at_the_site(t
         assert SECRET in failure.message
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("fault", ["kill", "cut", "pause"])
-async def test_a_job_that_has_lost_a_site_makes_way_and_resumes(tmp_path, fault):
+async def test_a_job_that_has_lost_a_site_makes_way_and_resumes(tmp_path, autojump_clock, fault):
     async with sites_in(tmp_path, "founders", "founders", "founders") as world:
         north, south, west = world.sites
         long = await north.submit("long", "12")
@@ -125,7 +127,7 @@ async def test_a_job_that_has_lost_a_site_makes_way_and_resumes(tmp_path, fault)
         assert north.row(long).version.members == 3
 
 
-async def test_two_founders_submit_one_name_during_a_cut_and_each_side_finishes_a_job(tmp_path):
+async def test_two_founders_submit_one_name_during_a_cut_and_each_side_finishes_a_job(tmp_path, autojump_clock):
     async with sites_in(tmp_path, *["founders"] * 4) as world:
         north, south, west, east = world.sites
         await world.promote(west)
@@ -144,7 +146,7 @@ async def test_two_founders_submit_one_name_during_a_cut_and_each_side_finishes_
         assert len({site.counts(both)[1] for site in world.sites}) == 1
 
 
-async def test_any_founder_cancels_a_job_at_all_sites(tmp_path):
+async def test_any_founder_cancels_a_job_at_all_sites(tmp_path, autojump_clock):
     async with sites_in(tmp_path, "founders", "founders", "founders") as world:
         north, south, west = world.sites
         endless, after = await north.submit("endless", "10000"), await north.submit("after")
@@ -166,7 +168,7 @@ async def test_any_founder_cancels_a_job_at_all_sites(tmp_path):
 
 
 @pytest.mark.parametrize("min_sites", [2, 3])
-async def test_a_ban_applies_to_a_running_job(tmp_path, min_sites):
+async def test_a_ban_applies_to_a_running_job(tmp_path, autojump_clock, min_sites):
     async with sites_in(tmp_path, "founders", "founders", "founders") as world:
         north, south, west = world.sites
         job = await north.submit("wide", "12", min_sites=min_sites)
@@ -194,7 +196,7 @@ async def _posted_without_checks(site, job, contents):
         await site.call(SUBMIT, SubmitRequest(folder=folder))
 
 
-async def test_a_member_that_is_no_founder_makes_no_site_run_code(tmp_path):
+async def test_a_member_that_is_no_founder_makes_no_site_run_code(tmp_path, autojump_clock):
     async with sites_in(tmp_path, "founders", "founders") as world:
         north, south = world.sites
         with pytest.raises(ConfigError, match="only founders submit"):
@@ -210,7 +212,7 @@ async def test_a_member_that_is_no_founder_makes_no_site_run_code(tmp_path):
         assert await world.ends(job, north) == "done"
 
 
-async def test_a_banned_founder_makes_no_site_run_code(tmp_path):
+async def test_a_banned_founder_makes_no_site_run_code(tmp_path, autojump_clock):
     async with sites_in(tmp_path, "founders", "founders", "founders") as world:
         north, south, west = world.sites
         await world.promote(south)
@@ -227,7 +229,7 @@ async def test_a_banned_founder_makes_no_site_run_code(tmp_path):
         assert west.state(before) == "cancelled"
 
 
-async def test_a_changed_file_never_runs(tmp_path):
+async def test_a_changed_file_never_runs(tmp_path, autojump_clock):
     async with sites_in(tmp_path, "each", "each") as world:
         north, south = world.sites
         north.daemon.pauses.set_pause(Pause())
@@ -249,7 +251,7 @@ async def test_a_changed_file_never_runs(tmp_path):
         assert not south.has_run(again)
 
 
-async def test_a_site_declines_files_that_would_land_outside_the_folder(tmp_path):
+async def test_a_site_declines_files_that_would_land_outside_the_folder(tmp_path, autojump_clock):
     async with sites_in(tmp_path, None, "founders") as world:
         north, south = world.sites
         job = await north.submit("escape", code={**CODE, "../../../peer.toml": CodeFile(b"")})
@@ -258,7 +260,7 @@ async def test_a_site_declines_files_that_would_land_outside_the_folder(tmp_path
         assert not south.runs
 
 
-async def test_only_the_sites_and_the_submitter_get_a_jobs_files_and_model(tmp_path):
+async def test_only_the_sites_and_the_submitter_get_a_jobs_files_and_model(tmp_path, autojump_clock):
     async with sites_in(tmp_path, "founders", "founders", "founders", "founders") as world:
         north, south, west, east = world.sites
         await world.promote(west)
@@ -294,7 +296,7 @@ async def test_only_the_sites_and_the_submitter_get_a_jobs_files_and_model(tmp_p
         assert east.counts(job) == south.counts(job)
 
 
-async def test_a_site_runs_only_jobs_within_its_epsilon(tmp_path):
+async def test_a_site_runs_only_jobs_within_its_epsilon(tmp_path, autojump_clock):
     async with sites_in(tmp_path, None, "founders") as world:
         north, south = world.sites
         south.set("train", "max_epsilon", 3.0)
@@ -303,3 +305,9 @@ async def test_a_site_runs_only_jobs_within_its_epsilon(tmp_path):
         assert await world.ends(job) == "failed"
         assert north.row(job).detail == "south has declined it, because it runs only jobs with --epsilon"
         assert not south.runs
+
+
+@pytest.mark.quick_cases(2)
+@pytest.mark.parametrize("seed", range(20))
+async def test_worlds(tmp_path, autojump_clock, seed):
+    await worlds.play(tmp_path, seed)
