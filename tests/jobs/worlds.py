@@ -78,7 +78,9 @@ class People:
 
     async def _answer(self, site, call, job, after_s):
         await trio.sleep(after_s)
-        await until(lambda: site.row(job) and (site.record(job).post.stage or site.row(job).has_ended or call is CANCEL))
+        await until(
+            lambda: site.row(job) and (site.record(job).post.stage or site.row(job).has_ended or call is CANCEL)
+        )
         async with self.locks[site.name]:
             assert call is CANCEL or not site.has_run(job), f"{site.name} has run {job.name} before its approval"
             if not site.row(job).has_ended:
@@ -104,6 +106,6 @@ class People:
 if __name__ == "__main__":
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger("error"))
     for seed in range(*map(int, sys.argv[1:])):
-        print(f"seed {seed}", flush=True)
+        sys.stderr.write(f"seed {seed}\n")
         with tempfile.TemporaryDirectory() as folder:
             trio.run(play, Path(folder), seed, clock=trio.testing.MockClock(autojump_threshold=0))

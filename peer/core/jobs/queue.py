@@ -133,7 +133,7 @@ class QueueView:
 
     def is_available(self, job: QueuedJob, site: PeerId) -> bool:
         state, stage = self._state(site), job.post_of(site).stage
-        is_free = state.running == mark_of(job.id) or not state.is_busy
+        is_free = site == self.own or state.running == mark_of(job.id) or not state.is_busy
         return stage == "done" or (stage == "ready" and site in self.online and is_free and not state.is_paused)
 
     def can_run(self, job: QueuedJob) -> bool:

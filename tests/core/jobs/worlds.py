@@ -104,9 +104,9 @@ class World:
                     self._receive(member)
                     self._act(member)
                     self._run(member)
-            if self.tick > TROUBLE_TICKS and not any(one.scheduler.running for one in self.members):
-                if not any(self._must_end(plan) and self._is_queued(plan) for plan in self.plans.values()):
-                    break
+            is_idle = self.tick > TROUBLE_TICKS and not any(one.scheduler.running for one in self.members)
+            if is_idle and not any(self._must_end(plan) and self._is_queued(plan) for plan in self.plans.values()):
+                break
         self._check()
 
     def _trouble(self):

@@ -1,0 +1,99 @@
+"""Only code travels."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+
+import pytest
+
+from peer.cli.job.sending import check_command, code_in
+from peer.config.reading import read_peer_file
+from peer.errors import ConfigError
+from peer.jobs.code import MAX_CODE_BYTES
+
+SENT = ["conf/model.yaml", "nets/unet.py", "pyproject.toml", "requirements.txt", "train.py"]
+OTHERS = [
+    "vocab.json",
+    "patients.csv",
+    ".env",
+    ".secrets/token.yaml",
+    "north/identity.key",
+    "north/swarm.toml",
+    "north/jobs/wide/code/train.py",
+    "south/peer.toml",
+    "south/swarm.toml",
+    "data/labels.yaml",
+    "venv/pyvenv.cfg",
+    "venv/bin/tool.py",
+    "conda/conda-meta/history",
+    "conda/lib/os.py",
+]
+
+
+@pytest.fixture
+def root(tmp_path):
+    for name in (*SENT, *OTHERS):
+        (tmp_path / "project" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "project" / name).touch()
+    (tmp_path / "project" / "north" / "peer.toml").write_text('[data]\npath = "../data"\ntest = "../pat*.csv"\n')
+    return tmp_path / "project"
+
+
+def sent(root, *includes, site="north"):
+    return list(code_in(root, read_peer_file(root / site / "peer.toml"), includes))
+
+
+def test_devices_data_environments_and_hidden_files_stay(root):
+    assert sent(root) == SENT
+    assert sent(root, "vocab.json", ".env") == sorted([*SENT, "vocab.json", ".env"])
+    assert sent(root, ".") == sorted([*SENT, "vocab.json"])
+
+
+@pytest.mark.parametrize("included", ["data", "data/*", "patients.csv", "north/identity.key", "south", "**/*.key"])
+def test_not_even_include_sends_data_or_a_device(root, included):
+    with pytest.raises(ConfigError, match="never travel"):
+        sent(root, included)
+
+
+def test_a_device_in_the_current_folder_keeps_its_files(root):
+    (root / "north" / "train.py").touch()
+    assert sent(root / "north", "*", site=".") == ["train.py"]
+
+
+def test_links_send_nothing_private_or_from_outside(root, capsys):
+    (root.parent / "outside.py").touch()
+    (root / "outside.py").symlink_to(root.parent / "outside.py")
+    (root / "labels.yaml").symlink_to(root / "data" / "labels.yaml")
+    (root / "key.py").symlink_to(root / "north" / "identity.key")
+    assert sent(root) == SENT
+    assert "outside.py" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="outside"):
+        sent(root, "../outside.py")
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+@pytest.mark.parametrize("is_repository", [True, False])
+def test_what_git_ignores_stays(root, is_repository):
+    if is_repository:
+        subprocess.run(["git", "init", "--quiet"], cwd=root, check=True)
+    (root / ".gitignore").write_text("conf/\n*.toml\n")
+    assert sent(root) == ["nets/unet.py", "requirements.txt", "train.py"]
+    assert "conf/model.yaml" in sent(root, "conf")
+
+
+def test_the_error_for_too_much_names_the_largest_file(root):
+    (root / "nets" / "weights.py").write_bytes(bytes(MAX_CODE_BYTES + 1))
+    with pytest.raises(ConfigError, match=r"limit is 1,000 files with 10\.0 MB; the largest are nets/weights\.py"):
+        sent(root)
+
+
+def test_a_command_must_find_its_files_at_the_sites(root, capsys):
+    code = code_in(root, read_peer_file(root / "north" / "peer.toml"), ())
+    check_command(["python", "./train.py", "{data}", "--config=conf/model.yaml", "conf", "--out", "."], code, root)
+    assert not capsys.readouterr().err
+    check_command(["python", "train.py", "--vocab=vocab.json", "data"], code, root)
+    assert capsys.readouterr().err.count("does not travel") == 2
+    for script, cause in ("trian.py", "no such file"), (str(root / "train.py"), "path in this folder"):
+        with pytest.raises(ConfigError, match=cause):
+            check_command(["python", "-u", script], code, root)

@@ -1,0 +1,84 @@
+"""What other members learn of a failure, and what a job lacks at a site."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from peer.config.peer_file import DataSettings, JobSettings, PeerFile
+from peer.core.jobs.posts import JobFailure, Place
+from peer.jobs.code import CodeFile
+from peer.jobs.failures import failure_of
+from peer.jobs.readiness import obstacle_of, requirements_of
+from tests.jobs.examples import CODE, job_of
+
+FOLDER = Path("/site/jobs/wide/code")
+HERE = (Place("train.py", 4),)
+
+
+def traceback_ending(last_line, file=f"{FOLDER}/train.py", prefix=""):
+    lines = [
+        "Traceback (most recent call last):",
+        f'  File "{file}", line 4, in <module>',
+        '  File "/home/ann/patients/4711.py", line 9, in read',
+        last_line,
+    ]
+    return [prefix + line for line in lines]
+
+
+@pytest.mark.parametrize(
+    ("error", "output", "expected"),
+    [
+        ("", traceback_ending("ValueError: Smith has no date"), JobFailure("ValueError", HERE)),
+        ("", traceback_ending("KeyError: 'Smith'", prefix="[rank1]: "), JobFailure("KeyError", HERE)),
+        ("", traceback_ending("__main__.NoDate: Smith", file="train.py"), JobFailure("NoDate", HERE)),
+        ("", traceback_ending("Smith: 47 years"), JobFailure("", HERE)),
+        ("", traceback_ending("ValueError", file=f"{FOLDER}/Smith.py"), JobFailure("ValueError")),
+        ("ValueError: Smith (4711.py:3) (train.py:4 in data)", [], JobFailure("ValueError", HERE)),
+        ("TypeError: Smith (train.py:4711)", [], JobFailure("TypeError")),
+        ("train.py exited with code 1: Smith has no date", ["Smith has no date"], JobFailure()),
+        ("train.py killed by signal 9 (SIGKILL; out of memory?)", [], JobFailure(signal=9)),
+        ("run.sh exited with code 139: Smith", [], JobFailure(signal=11)),
+        ("train.py: Signal 9 (SIGKILL) received by PID 77", [], JobFailure(signal=9)),
+    ],
+)
+def test_only_the_type_the_lines_and_the_signal_leave(error, output, expected):
+    assert failure_of(error, output, CODE, FOLDER, shares=False) == expected
+    assert failure_of(error, output, CODE, FOLDER, shares=True) == replace(expected, message=error)
+
+
+LISTED = (
+    "# pins\n-r base.txt\n--index-url x\nNumPy>=1 \\\n  --hash=sha256:00\nno_such-package[x]==1.0  # why\n./local\n"
+)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+def test_requirements_as_people_save_them(encoding, line_end):
+    code = {**CODE, "requirements.txt": CodeFile(LISTED.replace("\n", line_end).encode(encoding))}
+    assert list(map(str, requirements_of(job_of(code=code), code))) == ["NumPy>=1", "no_such-package[x]==1.0"]
+
+
+@pytest.mark.processes
+async def test_what_a_job_lacks(tmp_path):
+    (tmp_path / "state").mkdir()
+    site = PeerFile(data=DataSettings(path=tmp_path))
+    listing = {**CODE, "requirements.txt": CodeFile(LISTED.encode() + b"old; python_version < '3'\nclick<1\n")}
+    metadata = {**listing, "train.py": CodeFile(b'# /// script\n# dependencies = ["numpy", "murmuration"]\n# ///\n')}
+
+    async def lacking(job, code=CODE, site=site):
+        obstacle = await obstacle_of(job, code, site, tmp_path)
+        return obstacle and obstacle.reason
+
+    assert await lacking(job_of()) is None
+    assert await lacking(job_of(), listing) == "the packages no_such-package[x]==1.0, click<1"
+    assert await lacking(job_of(), metadata) is None
+    assert await lacking(job_of(), site=PeerFile()) == "its data"
+    assert await lacking(job_of("no-such-launcher train.py")) == "the program no-such-launcher"
+    bare = tmp_path / "python"
+    bare.write_text(f'#!/bin/sh\nexec {sys.executable} -I -S "$@"\n')
+    bare.chmod(0o700)
+    assert await lacking(job_of(), site=replace(site, jobs=JobSettings(python=bare))) == "the packages murmuration"
