@@ -16,8 +16,16 @@ from peer.train.out_of_memory import reports_shortage
 BY_SHELL = 128  # a shell adds a signal's number to this exit code
 _SIGNAL = re.compile(r"(?:killed by signal|: Signal) (\d{1,2})\b")
 _EXIT_CODE = re.compile(r"exited with code (\d{3})\b")
-_TYPE = re.compile(r"(?:^|: )([A-Z]\w*(?:Error|Exception))(?=: | \(|$)")
 _PLACE = re.compile(r"\((?P<file>[^()\s]+\.py):(?P<line>\d+)(?: in \S+)?\)")
+CAUSES = {
+    r"exited with code (\d{1,3})\b": r"exit code \1",
+    r"(?:^|: )([A-Z]\w*(?:Error|Exception))(?=: | \(|$)": r"\1",
+    r"never called murmuration\.join": "no call of murmuration.join",
+    r"is of another model": "another model than its starting one",
+    r"no sign of life": "a hang",
+    r"a correction of this device's data": "data that do not fit",
+}
+"""Our own messages, and the words that take the place of a type if there is no traceback."""
 
 
 def failure_of(error: str, output: Iterable[str], code: Code, folder: Path, *, shares: bool) -> JobFailure:
@@ -35,13 +43,16 @@ def failure_of(error: str, output: Iterable[str], code: Code, folder: Path, *, s
         places = _places_in(error, code)
     if reports_shortage(error):
         kind = MemoryError.__name__
-    named = _TYPE.search(error)
     return JobFailure(
-        kind=(kind or (named[1] if named else ""))[:MAX_NAME],
+        kind=(kind or _cause_in(error))[:MAX_NAME],
         places=tuple(places[-MAX_PLACES:]),
         signal=_signal_in(error),
         message=error.encode(errors="replace")[:MAX_MESSAGE].decode(errors="ignore") if shares else "",
     )
+
+
+def _cause_in(error: str) -> str:
+    return next((found.expand(words) for form, words in CAUSES.items() if (found := re.search(form, error))), "")
 
 
 def _type_in(last_line: str, code: Code) -> str:

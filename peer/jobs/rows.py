@@ -127,7 +127,7 @@ class JobDescriber:
         if row.state == "cancelled":
             founders = [self._name_of(one) for one in view.founders if job.post_of(one).cancels]
             return f"by {listed(founders)}" if founders else row.detail
-        if not row.has_ended and view.lacks_result(job, view.own):
+        if row.state == "waiting" and view.lacks_result(job, view.own):
             return f"for its model from {listed([self._name_of(one) for one in view.holders(job)])}"
         if row.state == "waiting":
             return _waits_of(row)

@@ -26,7 +26,7 @@ SiteState = Literal[
 class FailureRow(msgspec.Struct, frozen=True, kw_only=True):
     """Why a job has failed at a site."""
 
-    type: str = ""  # of the exception
+    type: str = ""  # of the exception, or a cause such as "exit code 2"
     lines: tuple[str, ...] = ()  # such as "train.py:17"; the innermost is the last
     signal: str = ""  # such as "SIGKILL"
     message: str = ""  # only if the site shares it, or at the site itself

@@ -13,6 +13,7 @@ from peer.core.jobs.posts import JobFailure, Place
 from peer.jobs.code import CodeFile
 from peer.jobs.failures import failure_of
 from peer.jobs.readiness import obstacle_of, requirements_of
+from peer.train.failures import describe_script_end
 from tests.jobs.examples import CODE, job_of
 
 FOLDER = Path("/site/jobs/wide/code")
@@ -39,9 +40,11 @@ def traceback_ending(last_line, file=f"{FOLDER}/train.py", prefix=""):
         ("", traceback_ending("ValueError", file=f"{FOLDER}/Smith.py"), JobFailure("ValueError")),
         ("ValueError: Smith (4711.py:3) (train.py:4 in data)", [], JobFailure("ValueError", HERE)),
         ("TypeError: Smith (train.py:4711)", [], JobFailure("TypeError")),
-        ("train.py exited with code 1: Smith has no date", ["Smith has no date"], JobFailure()),
-        ("train.py killed by signal 9 (SIGKILL; out of memory?)", [], JobFailure(signal=9)),
-        ("run.sh exited with code 139: Smith", [], JobFailure(signal=11)),
+        (describe_script_end(["train.py"], 2, ["SmithError: 1"]), ["SmithError: 1"], JobFailure("exit code 2")),
+        (describe_script_end(["train.py"], 0, []), [], JobFailure("no call of murmuration.join")),
+        ("Smith has no date", [], JobFailure()),
+        (describe_script_end(["train.py"], -9, []), [], JobFailure(signal=9)),
+        ("run.sh exited with code 139: Smith", [], JobFailure("exit code 139", signal=11)),
         ("train.py: Signal 9 (SIGKILL) received by PID 77", [], JobFailure(signal=9)),
     ],
 )

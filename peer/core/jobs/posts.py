@@ -65,7 +65,7 @@ class Place(msgspec.Struct, frozen=True, array_like=True):
 class JobFailure(msgspec.Struct, frozen=True, array_like=True):
     """Why a job has failed at a site. Only `message` can quote a record."""
 
-    kind: Name = ""  # the type of an exception
+    kind: Name = ""  # the type of an exception, or a cause in a few fixed words
     places: Annotated[tuple[Place, ...], msgspec.Meta(max_length=MAX_PLACES)] = ()  # the innermost is the last
     signal: Count = 0
     message: Annotated[str, msgspec.Meta(max_length=MAX_MESSAGE)] = ""
