@@ -57,6 +57,7 @@ nav:
   - Guides:
       - guides/script.md
       - guides/rehearsal.md
+      - guides/jobs.md
       - guides/table.md
       - guides/study.md
   - Concepts:
@@ -76,6 +77,7 @@ nav:
           - training/scripts.md
           - training/pooled-values.md
           - training/runs.md
+          - training/jobs.md
           - training/python-files.md
           - training/tables.md
           - training/pretrained.md

@@ -23,21 +23,25 @@ from peer.errors import ConfigError
 from peer.jobs.code import write_code
 from peer.jobs.files import NO_LIMIT, read_attachment, read_code
 from peer.jobs.job import DATA, Job
-from peer.jobs.results import saved_versions
-from peer.script.files import FOLDER, LAYOUT
+from peer.jobs.results import RESULT_FILE, saved_versions
+from peer.learning.trainer_setup import MEAN_FILE
+from peer.script.files import FOLDER, LAYOUT, LAYOUT_COPIES
+from peer.store import privacy_ledger
 from peer.store.content import ContentStore
 from peer.store.content_folder import as_store_errors, make_private
 from peer.store.personal_layers import newest_checkpoint_files, personal_layers
-from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
+from peer.store.state_files import HISTORY_FILE, POOLED_FILE, SKETCHES_FILE, SPLIT_FILE
 from peer.system.atomic import atomic_write
 from peer.train.team.task_files import code_of_task, reads_local_data, task_files
 from peer.versions.files import pin_of
+from peer.versions.ledger import LEDGER_FILE
 
 PEER_FILE, SWARM_FILE = "peer.toml", "swarm.toml"
 CODE, STATE, LOG = "code", "state", "log"
 OF_LINKS = ("profile", "max_links", *NetTimeouts.__struct_fields__)  # the settings in `[net]` that a job uses
 MAX_LOG_BYTES = 1_000_000  # of a finished job
-ONLY_FOR_TRAINING = ("state.*", "script-sockets", "flower-state*", f"{LOG}.*")  # in the state folder
+OF_MODEL = ("content", "snapshots", LAYOUT_COPIES, LEDGER_FILE, POOLED_FILE, RESULT_FILE, MEAN_FILE)
+KEPT = (*OF_MODEL, LOG, HISTORY_FILE, privacy_ledger.LEDGER_FILE, "daemon.lock")  # in a finished job's state folder
 
 
 def write_settings(folder: Path, job: Job, site: PeerFile, *, is_approved: bool) -> None:
@@ -110,7 +114,7 @@ def trim(folder: Path, job: Job) -> None:
     saved = saved_versions(state)
     with as_store_errors(state):
         _trim_snapshots(state / "snapshots", job, has_version=saved.current is not None)
-        for path in [path for pattern in ONLY_FOR_TRAINING for path in state.glob(pattern)]:
+        for path in [path for path in state.iterdir() if path.name not in KEPT]:
             _delete(path)
         if (state / LOG).is_file() and (state / LOG).stat().st_size > MAX_LOG_BYTES:
             atomic_write(state / LOG, (state / LOG).read_bytes()[-MAX_LOG_BYTES:].partition(b"\n")[2])

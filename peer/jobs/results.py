@@ -29,7 +29,7 @@ from peer.store.state_files import POOLED_FILE
 from peer.system.atomic import atomic_write
 from peer.versions.ledger import LEDGER_FILE, Ledger, Partners, SavedVersions, read_ledger
 
-RESULT_FILE = "result"  # in the job's state folder
+RESULT_FILE = "job-result"  # in the job's state folder
 MAX_RESULT_BYTES = 64 * 1024**2
 
 

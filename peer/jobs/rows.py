@@ -42,11 +42,6 @@ def with_version(row: JobRow, version: VersionRow | None) -> JobRow:
     return replace(row, version=version, metric=version.headline.metric, score=version.headline.value)
 
 
-def without_entry(row: JobRow) -> JobRow:
-    """Return the row of a job that is not in the queue."""
-    return row if row.has_ended else replace(row, state="cancelled", detail=LEFT_QUEUE, needs_approval=False)
-
-
 class JobDescriber:
     """Describes the jobs in `view`. `job_names` has their local names by their marks."""
 

@@ -36,7 +36,7 @@ from peer.jobs.folder import PEER_FILE, STATE
 from peer.jobs.job import MAX_JOB_BYTES, Job, read_job
 from peer.jobs.records import JobFolders, JobRecord
 from peer.jobs.results import version_row
-from peer.jobs.rows import JobDescriber, first_row, with_version, without_entry
+from peer.jobs.rows import LEFT_QUEUE, JobDescriber, first_row, with_version
 from peer.jobs.run import JobRun
 from peer.jobs.steps import JobSteps
 from peer.status.failures import QUEUEING
@@ -319,9 +319,9 @@ class JobService:
         describer = JobDescriber(view, self._board.name_of, names)
         queue = {job.id: job for job in view.jobs}
         for job, record in list(self._book.jobs.values()):
-            describe = partial(describer.row, queue[job.id]) if job.id in queue else without_entry
-            if not record.is_removed and describe(record.row) != record.row:
-                await self._book.change(job, partial(_with_row, describe))
+            change = partial(_described, describer, queue[job.id]) if job.id in queue else _without_entry
+            if not record.is_removed and change(record) != record:
+                await self._book.change(job, change)
 
     async def _record_outcome(self, queued: QueuedJob, view: QueueView) -> None:
         job, record = self._book.jobs[queued.id]
@@ -353,8 +353,16 @@ class JobService:
             self._notices.end(APPROVAL_TOPIC)
 
 
-def _with_row(describe: Callable[[JobRow], JobRow], record: JobRecord) -> JobRecord:
-    return replace(record, row=describe(record.row))
+def _described(describer: JobDescriber, job: QueuedJob, record: JobRecord) -> JobRecord:
+    return replace(record, row=describer.row(job, record.row))
+
+
+def _without_entry(record: JobRecord) -> JobRecord:
+    """The queue does not wait for a member that has no part in a job, so that member may never learn the outcome."""
+    if record.row.has_ended:
+        return record
+    row = replace(record.row, state="cancelled", detail=LEFT_QUEUE, needs_approval=False)
+    return replace(record, row=row, is_removed=not row.gets_model)
 
 
 async def _any_of(events: Sequence[trio.Event]) -> None:
