@@ -9,8 +9,10 @@ import trio
 from peer.core.messages import PeerId
 from peer.core.versions.survey import Survey
 from peer.daemon import Daemon
+from peer.errors import TrainerError
 from peer.jobs.job import Job
 from peer.jobs.results import is_vouched_for
+from peer.quoting import escape_unprintable
 from peer.status.waiting import Wait
 from peer.versions.completion import MAX_FAILURES, ONLINE_WAIT_S, SETTLING_S, LocalRun, Outlook, RunEnd, lacks_version
 
@@ -52,6 +54,18 @@ class JobEnding:
         if self._agreed[0] != version.model or now < self._agreed[1] + wait_s or local.is_script_running:
             return None
         return RunEnd("failure", local.script_failure) if local.script_failure else RunEnd("success", "")
+
+
+async def fail_if_model_differs(daemon: Daemon, job: Job) -> None:
+    """Raise `TrainerError` when too few sites can have this site's model. Nobody can correct the code of a job."""
+    needed = max(job.min_sites, len(job.sites) // 2 + 1)
+    while True:
+        differences = daemon.node.layouts.mismatched if daemon.node.layouts else {}
+        if differences and len(job.sites) - len(differences) < needed:
+            raise TrainerError(
+                f"its model differs from another site's: {escape_unprintable(min(differences.values()))}"
+            )
+        await trio.sleep(LOOK_S)
 
 
 async def until_trained(daemon: Daemon) -> RunEnd:

@@ -22,6 +22,7 @@ CAUSES = {
     r"(?:^|: )([A-Z]\w*(?:Error|Exception))(?=: | \(|$)": r"\1",
     r"never called murmuration\.join": "no call of murmuration.join",
     r"is of another model": "another model than its starting one",
+    r"model differs from another site's": "another model than another site",
     r"no sign of life": "a hang",
     r"a correction of this device's data": "data that do not fit",
 }

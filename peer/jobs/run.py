@@ -18,7 +18,7 @@ from peer.core.messages import PeerId
 from peer.daemon import Daemon, Host, claimed, new_executor
 from peer.errors import MurmurationError, first_error
 from peer.flower.project import trainer_command
-from peer.jobs.ending import JobEnding, until_trained
+from peer.jobs.ending import JobEnding, fail_if_model_differs, until_trained
 from peer.jobs.folder import CODE, LOG, PEER_FILE, STATE
 from peer.jobs.job import Job
 from peer.jobs.policy import JobPolicy
@@ -112,6 +112,7 @@ class JobRun:
                 await nursery.start(daemon.run)
                 self._daemon = daemon
                 daemon.node.links.add_addresses("bootstrap", self._addresses)
+                nursery.start_soon(fail_if_model_differs, daemon, self.job)
                 if swarm.rounds.versions:
                     end = await daemon.versions.until_done(daemon.reporting.status, self._ending)
                 else:

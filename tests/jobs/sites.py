@@ -89,7 +89,7 @@ class Site:
         process.pause(LOADING_S)
         if behaviour == "fails" and is_hit:
             raise PlannedError(f"{SECRET} has no date")
-        model = torch.nn.Linear(len(NAMES), 1, bias=False)
+        model = torch.nn.Linear(len(NAMES) + (behaviour == "differs" and is_hit), 1, bias=False)
         counts = torch.nn.init.zeros_(model.weight).detach()
         with process.join(model, 20, batch_size=10, epoch_steps=2) as swarm:
             for self.epochs[job.name] in swarm.epochs(int(epochs)):

@@ -102,6 +102,18 @@ async def test_a_failing_script_ends_its_job_and_its_message_stays_at_the_site(t
         assert SECRET in failure.message
 
 
+async def test_a_site_that_builds_another_model_fails(tmp_path, autojump_clock):
+    async with sites_in(tmp_path, "founders", "founders", "founders") as world:
+        north, _, west = world.sites
+        needs_all = await north.submit("all", "12", "differs", "west")
+        needs_two = await north.submit("two", "12", "differs", "west", min_sites=2)
+        assert await world.ends(needs_all) == "failed"
+        assert "another model than another site" in north.row(needs_all).detail
+        assert await world.ends(needs_two) == "done"
+        assert north.counts(needs_two)[0] == {"north", "south"}
+        assert "[1, 5] here" in west.record(needs_two).error
+
+
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("fault", ["kill", "cut", "pause"])
 async def test_a_job_that_has_lost_a_site_makes_way_and_resumes(tmp_path, autojump_clock, fault):
