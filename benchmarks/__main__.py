@@ -65,6 +65,7 @@ TOPICS = {
     ),
     "Processor, memory and disk": (
         Benchmark("fedavg", MEDIUM, "a round, beside Flower", "data, Flower"),
+        Benchmark("jobs", MEDIUM, "ten short jobs, beside Flower; a daemon after 50 jobs", "Flower"),
         Benchmark("daemon", SHORT, "a daemon's start and idle time"),
         Benchmark("disk_written", SHORT, "the bytes that a device writes"),
         Benchmark("mixing", SHORT, "the mixing rules, beside ByzFL"),
