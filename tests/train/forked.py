@@ -39,6 +39,8 @@ async def _open_process(start: Any, command: Sequence[str], **options: Any) -> t
         work = partial(
             become, partial(importlib.import_module(command[-2]).main, [str(connection)]), keeps=[connection]
         )
+    elif command[1:3] == ["-P", "-c"]:  # the trainer of a Flower app needs a new Python
+        work = None
     else:
         work = partial(become, partial(_run_script, list(command[1:]), options["env"]))
     process: trio.Process = await start(command, **options, preexec_fn=work)
