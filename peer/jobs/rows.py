@@ -38,8 +38,9 @@ def first_row(job: Job, own: PeerId, submitter: str) -> JobRow:
 def with_version(row: JobRow, version: VersionRow | None) -> JobRow:
     """Return a row with the job's version and its score."""
     if version is None:
-        return replace(row, version=None, metric="", score=None)
-    return replace(row, version=version, metric=version.headline.metric, score=version.headline.value)
+        return replace(row, version=None, metric="", score=None, score_rows=0)
+    shown = version.headline
+    return replace(row, version=version, metric=shown.metric, score=shown.value, score_rows=shown.rows)
 
 
 class JobDescriber:

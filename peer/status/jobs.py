@@ -74,6 +74,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float | None = None  # once it has ended
     metric: str = ""
     score: float | None = None
+    score_rows: int = 0  # on which it was measured, if that is known; methods can hold out unequal numbers
     version: VersionRow | None = None
     sites: tuple[JobSiteRow, ...] = ()
 
@@ -100,7 +101,10 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def figure(self) -> str:
         """The score in words, or ""."""
-        return "" if self.score is None else f"{self.metric} {format_metric(self.metric, self.score)}"
+        if self.score is None:
+            return ""
+        rows = f" on {self.score_rows:,} rows" if self.score_rows else ""
+        return f"{self.metric} {format_metric(self.metric, self.score)}{rows}"
 
     @property
     def arguments(self) -> list[str]:

@@ -30,10 +30,10 @@ def show_job(site: Site, record: JobRecord, job: Job, code: Code) -> None:
     show_lines(heading_lines(record.row))
     show_lines(_terms(site, record, job))
     show_lines(file_lines(code, before))
-    show_lines(("also gets", f"{name}, {bytes_(one.size_bytes)}") for name, one in job.task_files.items())
     if code:
         folder = site.folder_of(record) / (CODE if job.is_script else "")
         show_lines(iter([("", f"Read them in {shlex.quote(str(folder))}")]))
+    show_lines(("also gets", f"{name}, {bytes_(one.size_bytes)}") for name, one in job.task_files.items())
     if code and before is not None:
         _show_changes(before, code)
     show_lines(_leaving(site, record, job))

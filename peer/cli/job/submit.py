@@ -338,7 +338,7 @@ def _confirm(site: Site, job: Job, code: Code, sites: Sequence[SiteRow], *, asks
     budget = JobBudget(site.peer.store.folder)
     if site.own in job.sites and (objection := budget.objection(job, site.peer.train.max_epsilon)):
         raise ConfigError(f"this site's train.max_epsilon rules out the job, because {objection}")
-    names = ", ".join(one.name + " (offline)" * (not one.is_online) for one in sites)
+    names = ", ".join(sorted(one.name + " (offline)" * (not one.is_online) for one in sites))
     show_lines(iter([("sites", names + (f"; it needs {job.min_sites}" if job.min_sites < len(sites) else ""))]))
     show_lines(file_lines(code))
     if asks and not click.confirm("Submit this job?", default=True):
