@@ -72,7 +72,7 @@ def peer_file_in(folder: Path) -> PeerFile:
 
 
 def site_of(job_folder: Path) -> Path:
-    """Return the folder of a job's site, in the form in which the user has named the job's."""
+    """Return the folder of a job's site, as the user would type it."""
     return Path(os.path.normpath(job_folder / ".." / ".."))
 
 

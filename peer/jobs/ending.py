@@ -57,7 +57,7 @@ class JobEnding:
 
 
 async def fail_if_model_differs(daemon: Daemon, job: Job) -> None:
-    """Raise `TrainerError` when too few sites can have this site's model. Nobody can correct the code of a job."""
+    """Raise `TrainerError` when too few sites can have this site's model. The code of a job cannot be corrected."""
     needed = max(job.min_sites, len(job.sites) // 2 + 1)
     while True:
         differences = daemon.node.layouts.mismatched if daemon.node.layouts else {}

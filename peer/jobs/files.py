@@ -1,4 +1,4 @@
-"""Serves and fetches the files of the jobs in the queue, with a content store of their own.
+"""Serves and fetches the files of the jobs in the queue, in a separate content store.
 
 All members may fetch a job's description. Only its sites and its submitter may fetch its other files and its result.
 """
@@ -30,7 +30,7 @@ PIN = "job"
 NO_LIMIT = 2**60  # a finished job's store has only its version
 
 Readers = Mapping[bytes, Collection[PeerId] | None]
-"""The members that may fetch each file. None stands for all."""
+"""The members that may fetch each file. None means all."""
 
 
 def read_attachment(store_folder: Path, attachment: Attachment) -> bytes:

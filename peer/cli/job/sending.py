@@ -50,7 +50,7 @@ class Private:
         self._places.update(path.resolve() for path in paths)
 
     def has(self, path: Path) -> bool:
-        """Return whether a file or folder, or the target of its link, is private or lies in a private folder."""
+        """Return whether a file or folder, or the target of its link, is private or is in a private folder."""
         real = path.resolve()
         folders = [one for one in (real, *real.parents) if not self._root.is_relative_to(one)]
         is_of_device = any(os.path.lexists(folder / PEER_FILE) for folder in folders)

@@ -42,7 +42,7 @@ class Site:
         return [record for record in self.folders.records() if not record.is_removed]
 
     def folder_of(self, record: JobRecord) -> Path:
-        """Return a job's folder in the form in which the user has named the site."""
+        """Return a job's folder as the user would type it."""
         return self.folder / self.folders.folder_of(record.row.name).relative_to(self.folders.site)
 
     def find(self, name: str) -> JobRecord | None:

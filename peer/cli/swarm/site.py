@@ -1,4 +1,4 @@
-"""The options with which a site of jobs decides how it runs them, in `swarm new --jobs` and `join`."""
+"""The options of a site of jobs, in `swarm new --jobs` and `join`."""
 
 from __future__ import annotations
 

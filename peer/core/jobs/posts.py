@@ -17,7 +17,7 @@ import msgspec
 
 from peer.core.messages import Count, Digest
 
-MAX_JOBS = 100  # in the queue, because a member's document has room for the posts of only so many
+MAX_JOBS = 100  # in the queue, because a member's document has limited room for their posts
 MAX_PLACES = 3
 MAX_NAME = 80  # characters of a type, a file or a list of packages
 MAX_MESSAGE = 400  # characters
@@ -34,7 +34,7 @@ Mark = Annotated[bytes, msgspec.Meta(max_length=MARK_BYTES)]
 
 
 def mark_of(digest: bytes) -> bytes:
-    """Return the start of a hash, by which posts name a job or a model."""
+    """Return the start of a hash. Posts use it as the name of a job or a model."""
     return digest[:MARK_BYTES]
 
 

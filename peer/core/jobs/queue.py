@@ -150,7 +150,7 @@ class QueueView:
         return any(site != self.own and self._state(site).is_busy for site in self.runners(job))
 
     def _state(self, site: PeerId) -> SitePost:
-        """An offline site runs nothing, whatever it has last posted."""
+        """An offline site runs nothing, even if its last post names a job."""
         return self.members.get(site, SitePost()) if site in self.online else SitePost()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import shutil
 import subprocess
@@ -76,7 +77,8 @@ def test_a_python_file_runs_at_a_site_only_after_its_approval(devices):
     leaves_a_trace = f"with open({str(traces)!r}, 'a') as trace:\n    print(__file__, file=trace)\n"
     (devices.folder / "wine.py").write_text((wine / "wine.py").read_text() + leaves_a_trace)
     start_sites(devices, north=["--data", str(wine / "north.csv")], south=["--data", str(wine / "south.csv")])
-    output_of(devices, "job", "submit", "north", "--name", "wine", "--task", "wine.py", "--param", "hidden=32")
+    task = ("--task", "wine.py", "--param", "hidden=32", "--set", "rounds.total=30")
+    output_of(devices, "job", "submit", "north", "--name", "wine", *task)
     devices.until(lambda: "an approval at south" in row_of(devices, "wine", "north")["detail"])
     output_of(devices, "job", "show", "wine", "south")
     assert "south" not in traces.read_text().replace(str(devices.folder), "")
@@ -84,8 +86,8 @@ def test_a_python_file_runs_at_a_site_only_after_its_approval(devices):
     assert "hidden" in output_of(devices, "job", "approve", "wine", "south", "-y")
     output_of(devices, "job", "wait", "wine", "south")
     assert "south" in traces.read_text().replace(str(devices.folder), "")
-    output_of(devices, "predict", "south/jobs/wine", str(wine / "test.csv"), "-o", "answers.csv")
-    answers, truth = pd.read_csv(devices.folder / "answers.csv"), pd.read_csv(wine / "test.csv")
+    answers = pd.read_csv(io.StringIO(devices.does("predict", "south/jobs/wine", str(wine / "test.csv")).stdout))
+    truth = pd.read_csv(wine / "test.csv")
     assert (answers["label"] == truth["cultivar"]).mean() > 0.85
 
 
@@ -100,13 +102,14 @@ def test_tables_use_a_site_s_spellings_and_its_privacy_budget(devices):
         south=["--data", "south.csv", *spellings, "--approval", "founders"],
         west=["--data", str(heart / "long-beach.csv"), "--epsilon", "12", "--approval", "founders"],
     )
-    submit, target = ("job", "submit", "north", "--name"), ("--param", "target=disease")
+    submit = ("job", "submit", "north", "--set", "rounds.total=10", "--name")
+    target = ("--param", "target=disease")
     noise, pair = ("--epsilon", "8", "--public-schema"), ("--sites", "north,south")
     output_of(devices, *submit, "plain", *target)
     output_of(devices, *submit, "noisy", *target, *noise)
     output_of(devices, *submit, "too-much", *target, *noise)
     output_of(devices, *submit, "pair", *target, *pair)
-    output_of(devices, *submit, "personal", *target, *pair, "--method", "apfl", "--set", "rounds.total=5")
+    output_of(devices, *submit, "personal", *target, *pair, "--method", "network-lasso")
     for name in ("plain", "too-much"):
         assert "has declined it" in output_of(devices, "job", "wait", name, "north", exit_code=1)
     output_of(devices, "job", "wait", "pair", "north")
