@@ -64,6 +64,11 @@ def listed(names: Sequence[str], most: int = 5) -> str:
     return ", ".join(names[:most]) + (f" and {more} more" if more > 0 else "")
 
 
+def capitalised(text: str) -> str:
+    """Return `text` with a capital first letter, and the rest unchanged."""
+    return text[:1].upper() + text[1:]
+
+
 def escape_unprintable(text: str) -> str:
     r"""Escape the unprintable characters of `text` (`\x1b`), so that a remote's text cannot control a terminal."""
     if text.isprintable():

@@ -14,12 +14,10 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.errors import ConfigError
 from peer.evaluation.metrics import ACCURACY
-from peer.identity import peer_id_of, public_key_in
 from peer.quoting import escape_unprintable
 from peer.release import AGENT
 from peer.status.device import Finding, Level, Status
 from peer.status.versions import VersionStatus
-from peer.store.ownership import lock_holder
 
 if TYPE_CHECKING:
     from peer.jobs.records import JobRecord
@@ -71,8 +69,11 @@ def check_has_model(folder: Path, peer: PeerFile, swarm: SwarmFile) -> None:
 
 def record_of_resting_job(folder: Path, peer: PeerFile) -> JobRecord | None:
     """Return the record of the job in `folder`, unless its daemon runs."""
-    is_running = peer.jobs.site is not None and lock_holder(peer.store.folder / "daemon.lock") is not None
-    return None if is_running else record_of(folder, peer)
+    if peer.jobs.site is None:
+        return None
+    from peer.store.ownership import lock_holder
+
+    return record_of(folder, peer) if lock_holder(peer.store.folder / "daemon.lock") is None else None
 
 
 def show_resting_job(record: JobRecord, folder: Path, peer: PeerFile, *, as_json: bool) -> None:
@@ -87,6 +88,8 @@ def show_resting_job(record: JobRecord, folder: Path, peer: PeerFile, *, as_json
 
 def resting_status(record: JobRecord, peer: PeerFile) -> Status:
     """Return the status of a job that has no daemon now."""
+    from peer.identity import peer_id_of, public_key_in
+
     own = peer_id_of(public_key_in(peer.identity.key))
     row = with_local_error(record, own)
     swarm = read_swarm_file(peer.swarm.file)

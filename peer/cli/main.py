@@ -74,7 +74,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     },
     "Train and watch": {
         "run": ("peer.cli.run:run", "Run the daemon of a device."),
-        "job": ("peer.cli.job.commands:job", "Run experiments at all sites, and approve and compare them."),
+        "job": ("peer.cli.job.group:job", "Run experiments at all sites, and approve and compare them."),
         "stop": ("peer.cli.run:stop_", "Save the model and stop the daemon of a device."),
         "service": ("peer.cli.device.service:service", "Run a device as a service of this machine."),
         "pause": ("peer.cli.run:pause", "Pause training on a device."),

@@ -173,12 +173,15 @@ def _run_device(
             import trio
 
             from peer.daemon import run_daemon
-            from peer.jobs.service import JobService
 
+            workload = None
+            if swarm.jobs:
+                from peer.jobs.service import JobService
+
+                workload = JobService
         if invites:
             _invite_when_started(peer, folder, invites, show)
         on_done = ends.append if until_done else None
-        workload = JobService if swarm.jobs else None
         daemon = partial(run_daemon, peer, swarm, identity, script, prewarmed, on_done, ends_script, workload)
         trio.run(until_interrupted, daemon, on_stop)
 

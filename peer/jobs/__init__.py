@@ -5,6 +5,7 @@ steps.py       takes one job from its arrival to its result
 commands.py    answers `job submit`, `approve`, `decline`, `cancel` and `remove`
 job.py         the description of a job, whose hash is its id
 code.py        the archive of a job's files
+attachments.py reads the files that a job names
 board.py       reads and writes the posts in the shared state
 records.py     what this site knows and has decided about each job, on disk
 book.py        the same records in the daemon's memory

@@ -6,15 +6,14 @@ All members may fetch a job's description. Only its sites and its submitter may 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 
 from peer.core.messages import FileRequest, PeerId
 from peer.core.versions.log import Version
-from peer.errors import ConfigError, FetchError, IntegrityError, NetError
-from peer.jobs.code import MAX_ARCHIVE_BYTES, Code, unpack
+from peer.errors import FetchError, IntegrityError, NetError
+from peer.jobs.folder import NO_LIMIT
 from peer.jobs.job import Attachment, Job, root_of
 from peer.jobs.results import RESULT_FILE, saved_versions
 from peer.jobs.transport import SharedTransport
@@ -22,32 +21,14 @@ from peer.net.content.download import Fetcher, FetchSpec
 from peer.net.content.protocol import ContentServer, TransferDeadlines
 from peer.node.device_parts import DeviceParts
 from peer.store.content import ContentStore
-from peer.store.content_folder import as_store_errors, object_file, root_file
+from peer.store.content_folder import as_store_errors, root_file
 from peer.store.dag import decode_root
 from peer.versions.files import MAX_PROVIDERS, pin_of
 
 PIN = "job"
-NO_LIMIT = 2**60  # a finished job's store has only its version
 
 Readers = Mapping[bytes, Collection[PeerId] | None]
 """The members that may fetch each file. None means all."""
-
-
-def read_attachment(store_folder: Path, attachment: Attachment) -> bytes:
-    """Return the content of a file, after checking its hash. Raises `StoreError`."""
-    path = object_file(store_folder, attachment.digest)
-    with as_store_errors(path):
-        content = path.read_bytes()
-    if hashlib.sha256(content).digest() != attachment.sha256:
-        raise IntegrityError(f"{path}: does not have the hash that the job names")
-    return content
-
-
-def read_code(store_folder: Path, job: Job) -> Code:
-    """Return a job's files. Raises `StoreError`, or `ConfigError` if they are unsafe."""
-    if job.code.size_bytes > MAX_ARCHIVE_BYTES:
-        raise ConfigError("the job's code is too large")
-    return unpack(read_attachment(store_folder, job.code))
 
 
 class JobFiles:

@@ -20,8 +20,8 @@ from peer.config.net_settings import DiscoverySettings, NetSettings, NetTimeouts
 from peer.config.peer_file import FlowerSettings, JobSettings, PeerFile, StoreSettings, store_for
 from peer.config.template import peer_toml, swarm_toml
 from peer.errors import ConfigError
+from peer.jobs.attachments import read_attachment, read_code
 from peer.jobs.code import write_code
-from peer.jobs.files import NO_LIMIT, read_attachment, read_code
 from peer.jobs.job import DATA, Job
 from peer.jobs.results import RESULT_FILE, saved_versions
 from peer.learning.trainer_setup import MEAN_FILE
@@ -41,6 +41,7 @@ CODE, STATE, LOG = "code", "state", "log"
 OF_LINKS = ("profile", "max_links", *NetTimeouts.__struct_fields__)  # the settings in `[net]` that a job uses
 MAX_LOG_BYTES = 1_000_000  # of a finished job
 OF_MODEL = ("content", "snapshots", LAYOUT_COPIES, LEDGER_FILE, POOLED_FILE, RESULT_FILE, MEAN_FILE)
+NO_LIMIT = 2**60  # a finished job's store has only its version
 KEPT = (*OF_MODEL, LOG, HISTORY_FILE, privacy_ledger.LEDGER_FILE, "daemon.lock")  # in a finished job's state folder
 
 

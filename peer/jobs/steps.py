@@ -19,12 +19,13 @@ from peer.core.messages import PeerId
 from peer.errors import ConfigError, IntegrityError, NetError, StoreError
 from peer.jobs import folder as job_folder
 from peer.jobs import results
+from peer.jobs.attachments import read_attachment, read_code
 from peer.jobs.book import JobBook, with_post
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code
 from peer.jobs.consent import is_approved_by
 from peer.jobs.failures import failure_of
-from peer.jobs.files import JobFiles, read_attachment, read_code
+from peer.jobs.files import JobFiles
 from peer.jobs.folder import CODE, STATE
 from peer.jobs.job import Job
 from peer.jobs.readiness import Obstacle, obstacle_of

@@ -24,11 +24,11 @@ from peer.core.routing.kademlia import ip_of
 from peer.core.routing.proxy import DialObstacle
 from peer.core.routing.reachability import ReachStatus
 from peer.errors import PACKAGES, pip_install
+from peer.quoting import capitalised
 from peer.release import VERSION, numbers, version_in
 from peer.status.device import Finding, Level, Status
 from peer.status.failures import COMMON_START, GAIN, OLDER_VERSIONS, OTHERS_GAIN
 from peer.status.jobs import queue_line
-from peer.status.lead import capitalised
 from peer.status.waiting import Wait
 from peer.train.out_of_memory import SMALLER, reports_shortage
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
+from peer.quoting import capitalised
 from peer.status.device import Status, describe_common_metric, resting_version, version_line
 from peer.status.history import finite
 from peer.status.versions import HASH_DIGITS
@@ -67,8 +68,3 @@ def _swarm_figure(status: Status) -> tuple[str, str]:
 def _named(metric: str, value: float | None) -> str:
     """Format a value. A percentage needs no name."""
     return format_metric(metric, value) if metric == ACCURACY else f"{metric} {format_metric(metric, value)}"
-
-
-def capitalised(text: str) -> str:
-    """Return `text` with a capital first letter, and the rest unchanged."""
-    return text[:1].upper() + text[1:]

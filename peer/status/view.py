@@ -9,6 +9,7 @@ import msgspec
 import structlog
 
 from peer.evaluation.metrics import ACCURACY, format_metric
+from peer.quoting import capitalised
 from peer.status.device import (
     Finding,
     GainStatus,
@@ -20,7 +21,7 @@ from peer.status.device import (
 )
 from peer.status.history import OutageSpan, Point, finite, outage_spans
 from peer.status.jobs import JobRow, JobState, differing_arguments, queue_line
-from peer.status.lead import PageLead, capitalised, lead_of
+from peer.status.lead import PageLead, lead_of
 from peer.status.members import PeerRow
 from peer.status.picture import NO_GRAPH, LinkRow, SwarmGraph, links_between, shares_of
 from peer.status.waiting import Wait

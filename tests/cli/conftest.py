@@ -44,7 +44,7 @@ def clinic(says: Says, monkeypatch: pytest.MonkeyPatch) -> Says:
 def try_tasks_here(monkeypatch: pytest.MonkeyPatch) -> None:
     """Spare each trial a new process, whose import of torch takes seconds."""
     monkeypatch.setattr("peer.planning.trial.run_trial", tried_here)
-    monkeypatch.setattr("peer.cli.swarm.new.prepare_trial", lambda: None)
+    monkeypatch.setattr("peer.cli.swarm.drafting.prepare_trial", lambda: None)
 
 
 def tried_here(

@@ -79,7 +79,7 @@ FROZEN = (
 )
 FROZEN_ID = "5b11bce45c3630df75ba8bd8b7946a1c1af1872b339d1732683f3789950337d3"
 DEFAULTS = (
-    b'{"limits":{"max_members":1024,"model_max_bytes":268435456,"norm_cap_factor":10.0},"membership":{"admissi'
+    b'{"jobs":false,"limits":{"max_members":1024,"model_max_bytes":268435456,"norm_cap_factor":10.0},"membership":{"admissi'
     b'on":"open","founder":"","indirect_probes":3,"inviters":"founder","probe_interval_s":2.0,"probe_timeout_s":1.0,"suspicion_mult":4.0},"method":{"algorithm":{"name":"gossip","params":{}},"batc'
     b'h_size":32,"changes":false,"codec":null,"contribution":null,"contribution_every":5,"edition":0,"evaluate_local_every":1,"exact_tensors":false,"first_weights":"common","gossip_steps":1,"half_start":false,"held_squares_every":0,"layout":"written","limits_growth":false,"limits_momentum":false,"local_epochs":1,"local_steps":0,"max_change":0.0,"max_growth":0.0,"max_share":1.0,"max_stretch":1.0,"mean_of_two":false,"mean_rounds":1,"mixer":{"name":"linear","params":{}},"oute'
     b'r":null,"pairs_from":0,"pieces":false,"round_momentum":0.0,"script_fit":"off","script_momentum":0.0,"script_rounds":"assumed","script_squares":"small","selector":{"name":"all","params":{}},"site_weights":"off","squares_every":0,"squares_packed":false,"step":{"name":"sgd","params":{"lr":0.1}},"step_count":null,"traits":[],"weights":{"name'

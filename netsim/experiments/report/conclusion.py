@@ -9,7 +9,7 @@ from netsim.events.base import counted
 from netsim.experiments.report.curves import Pool, comparable, has_one_model
 from netsim.experiments.report.figure import USUAL, figure_of, final_value
 from peer.cli.formatting import ratio
-from peer.status.lead import capitalised
+from peer.quoting import capitalised
 
 MAX_CONCLUSIONS = 4
 MAX_WAIT_GAP = 0.05  # of all peers' time

@@ -55,7 +55,7 @@ from netsim.experiments.report.style import (
     wrapped,
 )
 from netsim.results.run_folder import EventRecord, Run
-from peer.status.lead import capitalised
+from peer.quoting import capitalised
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

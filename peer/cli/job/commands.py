@@ -1,8 +1,7 @@
-"""The group `job`, and its commands for jobs that exist. `submit.py` makes new ones."""
+"""The commands of `job` for jobs that exist. `submit.py` makes new ones."""
 
 from __future__ import annotations
 
-import importlib
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -23,29 +22,7 @@ from peer.status.jobs import JobList, JobRow
 
 F = TypeVar("F", bound=Callable[..., None])
 
-LAZY = {"submit": "peer.cli.job.submit", "check": "peer.cli.job.check"}  # they import the planner and the readers
 FILES_S = 60.0  # that `approve` waits for a job's files
-
-
-class JobGroup(click.Group):
-    """Imports the slow commands only to run or to list them."""
-
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  # click's signature
-        return [*LAZY, *self.commands]
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in LAZY:
-            command: click.Command = getattr(importlib.import_module(LAZY[cmd_name]), cmd_name)
-            return command
-        return super().get_command(ctx, cmd_name)
-
-
-@click.group(cls=JobGroup)
-def job() -> None:
-    """Run experiments at all sites of a swarm from `murmuration swarm new --jobs`.
-
-    Each job is an ordinary swarm in DIR/jobs/NAME, so `status`, `report`, `export` and `predict` take that folder.
-    """
 
 
 def names_argument(command: F) -> F:
@@ -60,7 +37,7 @@ def _site_and_names(words: Sequence[str]) -> tuple[Site, Sequence[str]]:
     return (Site(last), words[:-1]) if has_folder else (Site(Path()), words)
 
 
-@job.command("list")
+@click.command("list")
 @folder_argument
 @json_option
 def list_(folder: Path, as_json: bool) -> None:
@@ -77,7 +54,7 @@ def list_(folder: Path, as_json: bool) -> None:
         site.note_if_stopped()
 
 
-@job.command()
+@click.command()
 @click.argument("name")
 @folder_argument
 @json_option
@@ -93,7 +70,7 @@ def show(name: str, folder: Path, as_json: bool) -> None:
         site.note_if_stopped()
 
 
-@job.command()
+@click.command()
 @click.argument("name")
 @folder_argument
 @click.option("--timeout", type=click.FloatRange(min=0), metavar="SECONDS", help="Give up after this time.")
@@ -139,7 +116,7 @@ def _why_no_model(site: Site, record: JobRecord) -> str:
     return "" if has_model and site.folder_of(record).exists() else "is done, but this device does not have its model"
 
 
-@job.command()
+@click.command()
 @names_argument
 @click.option("-y", "--yes", is_flag=True, help="Approve without the question.")
 def approve(words: tuple[str, ...], yes: bool, as_json: bool) -> None:
@@ -149,7 +126,7 @@ def approve(words: tuple[str, ...], yes: bool, as_json: bool) -> None:
     the site. Approved code has all rights of this user. The approval covers exactly that job.
     """
     from peer.cli.job.review import show_job
-    from peer.jobs.files import read_code
+    from peer.jobs.attachments import read_code
 
     site, names = _site_and_names(words)
     rows = []
@@ -194,21 +171,21 @@ def _send_all(call: Call[JobRequest, JobRow], words: Sequence[str], done: str, *
         echo_json(JobList(jobs=tuple(rows)))
 
 
-@job.command()
+@click.command()
 @names_argument
 def decline(words: tuple[str, ...], as_json: bool) -> None:
     """Refuse to run these jobs at the site in DIR (default: here). A job fails if it then has too few sites."""
     _send_all(calls.DECLINE, words, "declined", as_json=as_json)
 
 
-@job.command()
+@click.command()
 @names_argument
 def cancel(words: tuple[str, ...], as_json: bool) -> None:
     """End these jobs at all sites. Only a founder can do this. Sites that are offline follow when they reconnect."""
     _send_all(calls.CANCEL, words, "cancelled", as_json=as_json)
 
 
-@job.command()
+@click.command()
 @names_argument
 @click.option("-y", "--yes", is_flag=True, help="Delete without the question that a terminal gets.")
 def remove(words: tuple[str, ...], yes: bool, as_json: bool) -> None:

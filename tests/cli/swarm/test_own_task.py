@@ -65,14 +65,14 @@ def test_a_swarm_is_founded_with_a_file(clinic: Says) -> None:
 def test_data_for_all_members_are_listed_and_asked_for(clinic: Says, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("test.csv").write_text("age,weight,ill\n" + "40,80,1\n" * 3)
     ask = ("swarm", "new", "DIR", "--task", "patients.py", "--data", "patients.csv", "--test", "test.csv", *LISTEN)
-    monkeypatch.setattr("peer.cli.swarm.new.is_terminal", lambda: True)
+    monkeypatch.setattr("peer.cli.swarm.drafting.is_terminal", lambda: True)
     refused = clinic(*ask, given="\n\n\nno\n", code=EXIT_CONFIG)
     assert mentions(refused, "nothing was written … leave out --test")
     assert not Path("DIR").exists()
     Path("test.csv").write_text("40,80,1\n" * 3)
     numbered = "copies  test.csv to every member: 3 rows, 3 columns: column 1, column 2, column 3\n"
     assert numbered in clinic(*FOUND, "--test", "test.csv")
-    monkeypatch.setattr("peer.cli.swarm.new.is_terminal", lambda: False)
+    monkeypatch.setattr("peer.cli.swarm.drafting.is_terminal", lambda: False)
     Path("test.csv").write_text("age,weight,ill\n" + "40,80,1\n" * 3)
     listed = "copies  test.csv to every member: 3 rows, 3 columns: age, weight, ill\n"
     assert listed in clinic("swarm", "new", "south", *FOUND[3:], "--test", "test.csv", "--no-train")

@@ -96,7 +96,7 @@ def in_process(request, monkeypatch):
 
     monkeypatch.setattr("importlib.metadata.entry_points", ENTRY_POINTS)
     monkeypatch.setattr("murmuration.device.run_command", command)
-    monkeypatch.setattr("peer.cli.swarm.new.prepare_trial", lambda: None)
+    monkeypatch.setattr("peer.cli.swarm.drafting.prepare_trial", lambda: None)
     monkeypatch.setattr("peer.planning.trial.run_trial", trial)
 
 

@@ -93,7 +93,7 @@ def test_a_model_that_knows_none_of_the_texts_stops_the_founder_and_warns_a_memb
 def test_another_language_gets_a_multilingual_model(says: Says, monkeypatch, options, model: str, part: str) -> None:
     Path("thai.csv").write_text(THAI, encoding="utf-8")
     monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *_: "commit/config.json")
-    monkeypatch.setattr("peer.cli.swarm.new.show_data", lambda *_, **__: None)  # it would download the tokenizer
+    monkeypatch.setattr("peer.cli.swarm.drafting.show_data", lambda *_, **__: None)  # it would download the tokenizer
     says("swarm", "new", "desk", "--task", "text", "--data", "thai.csv", *options, "--no-train", "-y", *LISTEN)
     params = read_swarm_file(Path("desk/swarm.toml")).task.params
     assert (params["model"], params["train"]) == (model, part)
