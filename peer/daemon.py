@@ -149,6 +149,8 @@ log = structlog.get_logger()
 class Workload(Protocol):
     """The work of a daemon in a swarm of jobs. It runs and stops like the learning."""
 
+    is_stopping: bool  # it was cancelled, and its job saves
+
     def routes(self) -> Sequence[Route]: ...
 
     def rows(self) -> tuple[JobRow, ...]: ...
@@ -613,6 +615,7 @@ class Daemon:
             discovery=self.discovery,
             pauses=self.pauses,
             jobs=self.workload.rows if self.workload else lambda: None,
+            is_stopping=lambda: self.workload is not None and self.workload.is_stopping,
         )
 
     # Events from the parts -------------------------------------------------------------------------------------

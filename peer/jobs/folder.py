@@ -40,8 +40,8 @@ PEER_FILE, SWARM_FILE = "peer.toml", "swarm.toml"
 CODE, STATE, LOG = "code", "state", "log"
 OF_LINKS = ("profile", "max_links", *NetTimeouts.__struct_fields__)  # the settings in `[net]` that a job uses
 MAX_LOG_BYTES = 1_000_000  # of a finished job
-OF_MODEL = ("content", "snapshots", LAYOUT_COPIES, LEDGER_FILE, POOLED_FILE, RESULT_FILE, MEAN_FILE)
 NO_LIMIT = 2**60  # a finished job's store has only its version
+OF_MODEL = ("content", "snapshots", LAYOUT_COPIES, LEDGER_FILE, POOLED_FILE, RESULT_FILE, MEAN_FILE)
 KEPT = (*OF_MODEL, LOG, HISTORY_FILE, privacy_ledger.LEDGER_FILE, "daemon.lock")  # in a finished job's state folder
 
 

@@ -61,6 +61,7 @@ class JobService:
 
     def __init__(self, site: Daemon, new_run: Callable[..., JobRun] = JobRun) -> None:
         parts = site.parts
+        self.is_stopping = False
         self._site = site
         self._new_run = new_run
         self._settings = parts.peer
@@ -102,7 +103,10 @@ class JobService:
                     await nursery.start(self._site.pauses.follow_conditions)
                 await self._board.confirmed()
                 self._nursery = nursery
-                await self._follow()
+                try:
+                    await self._follow()
+                finally:
+                    self.is_stopping = True
         finally:
             self._nursery = None
             self._files.close()

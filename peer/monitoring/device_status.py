@@ -167,6 +167,7 @@ class StatusReporter:
         discovery: Discovery | None = None,
         pauses: TrainingPauses | None = None,
         jobs: Callable[[], tuple[JobRow, ...] | None] = lambda: None,
+        is_stopping: Callable[[], bool] = lambda: False,
     ) -> None:
         self.http = ""  # the address of the status page, once it listens
         self._peer = peer = parts.peer
@@ -180,7 +181,7 @@ class StatusReporter:
         self.metrics = DaemonMetrics()
         self._outliers = parts.outliers
         self._version = version
-        self._jobs = jobs
+        self._jobs, self._is_stopping = jobs, is_stopping
         self._common, self._site_gain = common, site_gain
         consent = consent_needed(peer, swarm)
         self._relay = LearningProgress(state="relay", wait=Waiting(Wait.CONSENT, consent) if consent else Waiting())
@@ -317,6 +318,8 @@ class StatusReporter:
             return self._learning.progress
         if not (self._swarm.jobs and self._peer.train.enabled):
             return self._relay
+        if self._is_stopping():
+            return LearningProgress(state="stopping")
         if any(job.trains_here for job in self._jobs() or ()):
             return LearningProgress(state="training")
         return LearningProgress(state="waiting", wait=Waiting(Wait.JOB))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
+import trio.testing
 from msgspec.structs import replace
 
 from peer.config.reading import read_peer_file
@@ -100,6 +101,17 @@ async def test_a_failing_script_ends_its_job_and_its_message_stays_at_the_site(t
         assert await world.ends(shared) == "failed"
         (failure,) = [site.failure for site in north.row(shared).sites if site.failure]
         assert SECRET in failure.message
+
+
+async def test_a_site_says_that_it_stops_while_its_job_saves(tmp_path, autojump_clock):
+    """Otherwise a second `murmuration stop` would end it without saving."""
+    async with sites_in(tmp_path, "founders") as world:
+        (north,) = world.sites
+        await north.submit("long", "12")
+        await until(lambda: north.epochs.get("long"))
+        world.nursery.start_soon(north.stop)
+        await trio.testing.wait_all_tasks_blocked()
+        assert north.daemon.reporting.status().state == "stopping"
 
 
 async def test_a_site_that_builds_another_model_fails(tmp_path, autojump_clock):
