@@ -216,7 +216,7 @@ class JobSteps:
         try:
             await self._files.offer_result(job, self._book.folder_of(job) / STATE)
         except (IntegrityError, StoreError):
-            await self._book.change(job, partial(with_post, result=None, outcome=""))
+            await self._book.change(job, partial(with_post, result=None, outcome=""))  # noqa: ASYNC120  it is tried again
             raise
 
 

@@ -130,7 +130,7 @@ class Site:
     async def start(self):
         await self.world.nursery.start(self._live)
 
-    async def _live(self, *, task_status):
+    async def _live(self, *, task_status):  # noqa: ASYNC128  the daemon calls `started`
         self._transport = self.world.network.transport(self.name, self.id)
         self._stopped = trio.Event()
         workload = partial(JobService, new_run=partial(ThreadRun, self))
