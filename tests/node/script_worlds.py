@@ -63,9 +63,10 @@ class Event(NamedTuple):
 @dataclass(frozen=True)
 class Plan(worlds.Plan):
     rows: tuple[int, ...] = ()
+    has_scores: bool = False  # a site's score is its share of the steps in the model, so it prefers to be alone
 
 
-def plan_of(seed, rows, events, **settings):
+def plan_of(seed, rows, events, *, recipe="hops", has_scores=False, **settings):
     """Return a world whose swarm has the settings of `swarm new`, except for those given as `table__name`."""
     late = {site for event in events if event.kind == "late" for site in event.sites}
     values = {
@@ -77,9 +78,9 @@ def plan_of(seed, rows, events, **settings):
         "rounds.max_wait_s": 60.0,
         "method.script_momentum": 0.0,
     }
-    swarm = changed(new_swarm(), values | {name.replace("__", "."): value for name, value in settings.items()})
+    swarm = changed(new_swarm(recipe), values | {name.replace("__", "."): value for name, value in settings.items()})
     swarm = replace(swarm, seed=seed, membership=MembershipSettings(founder=identity_of(seed, 0).peer_id))
-    return Plan(seed, swarm, [FAST_S] * len(rows), 0.01, events, [DataSettings()] * len(rows), tuple(rows))
+    return Plan(seed, swarm, [FAST_S] * len(rows), 0.01, events, [DataSettings()] * len(rows), tuple(rows), has_scores)
 
 
 def drawn(seed):
@@ -135,12 +136,17 @@ class Site(VersionedDevice):
         course = self.versions and self.versions._board.own.course
         return bool(course and course.repeats and course.is_moving)
 
+    def score(self, model):
+        counts = model.weight.detach()
+        return float(counts[self.index].sum() / counts.sum().clamp(min=1e-9))
+
     def main(self, process, clock):
         process.pause(self.loading_s)
         model = torch.nn.Linear(EPOCHS, len(self.plan.rows), bias=False)
         counts = torch.nn.init.zeros_(model.weight).detach()
         samples = self.plan.rows[self.index]
-        with process.join(model, samples, batch_size=BATCH, epoch_steps=self.epoch_steps) as swarm:
+        stated = {"evaluate": self.score, "higher_is_better": True} if self.plan.has_scores else {}
+        with process.join(model, samples, batch_size=BATCH, epoch_steps=self.epoch_steps, **stated) as swarm:
             for self.epoch in swarm.epochs(EPOCHS):
                 for _ in swarm.batches(range(self.epoch_steps)):
                     process.pause(self.epoch_s / self.epoch_steps)
