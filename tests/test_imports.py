@@ -86,6 +86,7 @@ PARTS = (
     "peer.core.rounds.pace",
     "peer.core.rounds.partners",
     "peer.core.rounds.stream",
+    "peer.core.run",
     "peer.core.versions",
     "peer.learning.factory",
     "peer.learning.parts",

@@ -14,6 +14,7 @@ from typing import Any, Final
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import MethodSettings
 from peer.config.toml_text import as_tables
+from peer.core.run.rules import RULES, RunRules
 
 Table = Mapping[str, Any]
 
@@ -22,24 +23,18 @@ Table = Mapping[str, Any]
 class Edition:
     """The behaviours of an edition, and its values for `[method]`. The defaults are those of a file without the key."""
 
-    ends_process: bool = False  # of a script, once it has judged the version; only with --until-done or in a demo
-    always_ends_process: bool = False  # also under a plain `run`
-    shares_runs: bool = False  # a changed script joins the others' run, or waits for them to begin a new one
-    remembers_sites: bool = False  # an early end follows the others' rate, and the last model of all sites competes
+    run: RunRules = RULES[0]
     renews_squares: bool = False  # a large script that has missed rounds sends Adam's squares out of turn
     loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
     lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
-    shares_position: bool = False  # a script that has missed rounds skips their steps, and none runs far ahead
     separates_buffers: bool = False  # those of a loss stay local, and only parameters decide a common start
     splits_equal_rows: bool = False  # a table's equal rows of different records are held out in proportion
     fits_ridges: bool = False  # `swarm new` gives ridge regressions to a table with strongly correlated columns
     turns_follow_sizes: bool = False  # a script takes more steps while a larger piece is being sent
     compresses_squares: bool = False  # in the change of a piece
-    repeats_epochs: bool = False  # scripts go back for sites that are far behind, and wait for lost ones at the end
     loop_gives_epochs: bool = False  # `swarm.epochs` shows the length of an epoch, whatever the site's size
     mixes_frozen_statistics: bool = False  # of a script's frozen norm layers, which `model.train()` lets change
     rejects_reused_names: bool = False  # of pooled calls; an older model may have learned with the first result
-    encores_after_end: bool = False  # a script that restarts after its loop runs its last turn again, and undoes it
     restores_rates: bool = False  # also those that a restarted script sets to new values before its loop
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
@@ -50,13 +45,10 @@ NEWEST: Final = 2
 OF_TABLES: Final = 1  # later editions change only scripts, and would keep earlier releases from joining
 
 _FIRST = Edition(
-    ends_process=True,
-    shares_runs=True,
-    remembers_sites=True,
+    run=RULES[1],
     renews_squares=True,
     loader_gives_epochs=True,
     lean_checkpoints=True,
-    shares_position=True,
     separates_buffers=True,
     splits_equal_rows=True,
     fits_ridges=True,
@@ -86,12 +78,10 @@ _FIRST = Edition(
 
 _SECOND = replace(
     _FIRST,
-    always_ends_process=True,
-    repeats_epochs=True,
+    run=RULES[2],
     loop_gives_epochs=True,
     mixes_frozen_statistics=True,
     rejects_reused_names=True,
-    encores_after_end=True,
     restores_rates=True,
 )
 

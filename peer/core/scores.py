@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterable, Mapping, Set
 
 import msgspec
 
+from peer.core.marks import mark_of
 from peer.core.messages import MAX_PLATEAUS, MAX_SCORES, PeerId, Plateau, Scores
-from peer.core.versions.posts import mark_of
 
 KEPT = 4  # gossip steps, of each sender
 

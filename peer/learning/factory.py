@@ -33,12 +33,12 @@ from peer.core.rounds.hops import HopCore
 from peer.core.rounds.influence import Influence
 from peer.core.rounds.partners import EdgeClocks
 from peer.core.rounds.snapshots import ExchangeConfig
+from peer.core.run.closing import ClosingRounds
 from peer.core.sources import Source
 from peer.core.step_throttle import StepThrottle
 from peer.core.timers import Backoff, UnitTime
 from peer.errors import ConfigError
 from peer.identity import is_authentic, peer_id_of, signed
-from peer.learning.parts.attendance import Attendance
 from peer.learning.parts.deltas import ChangeFiles
 from peer.learning.parts.endings import FinalModel, Freeze, GroupMerge, SecretMerge
 from peer.learning.parts.flower_app import AppEnding, AppServer, AppTurn
@@ -49,8 +49,10 @@ from peer.learning.parts.partners import PartnerExchange
 from peer.learning.parts.pause import RoundPause
 from peer.learning.parts.rate_drift import RateDrift
 from peer.learning.parts.records import RoundLog, WeightRecord
+from peer.learning.parts.roll_call import RollCall
 from peer.learning.parts.scores import ScoreSharing
-from peer.learning.parts.script_end import ScriptEnd
+from peer.learning.parts.script_gate import ScriptGate
+from peer.learning.parts.script_rates import ScriptRates
 from peer.learning.parts.stream import StreamExchange
 from peer.learning.protocols.events import MIN_EXCHANGES, EventSettings, PairRecord, PushRecord
 from peer.learning.protocols.hop_exchange import HopExchange
@@ -285,7 +287,7 @@ class LearningFactory:
             sites=self._sites,
             meets_evenly=meets_evenly,
             patience=patience_of(self._swarm),
-            has_lockstep=edition_of(self._swarm.method).shares_position and may_share_sizes,
+            has_lockstep=edition_of(self._swarm.method).run.shares_position and may_share_sizes,
         )
 
     def _transfers(self, supervisor: TrainerSupervisor, opened: TrainerOpened) -> ModelTransfers:
@@ -338,27 +340,24 @@ class LearningFactory:
         on_saved = partial(note_secret_mean, self._peer.store.folder, swarm) if config.secret else None
         adoption = Adoption(self._node, supervisor, swarm.method.gossip_steps, on_saved)
         pause = RoundPause(self._node, supervisor, swarm.rounds.interval_s, monitor)
-        script_end = ScriptEnd(
-            pause,
-            supervisor,
+        closing = ClosingRounds(
             needs_last_round=config.group,
             has_partners=has_partners,
             sees_all_steps=bool(swarm.method.pairs_from and features_of(swarm).changes),
-            is_final=lambda: app is not None and app.needs_no_more_mixing(),
         )
-        weights = WeightRecord(supervisor.progress, script_end.has_ended_early)
+        gate = ScriptGate(pause, supervisor, closing, lambda: app is not None and app.needs_no_more_mixing())
+        weights = WeightRecord(supervisor.progress, gate.has_ended_early)
         log = RoundLog(supervisor.progress, self._on_round)
-        observers: list[Observer | None] = [weights, scores, app, pause, script_end, log]
+        observers: list[Observer | None] = [weights, scores, app, pause, gate, log]
         gather: Gather = Overlap(supervisor, needs_pieces=not config.overlap).gather
-        may_share = Disclosure.for_swarm(swarm).allows(Source.HELD_OUT_SCORE)
-        if swarm.task.name == SCRIPT_TASK and app is None and may_share and edition_of(swarm.method).remembers_sites:
-            gather = Attendance(gather, supervisor.progress).gather
+        if remembers_sites(swarm):
+            gather = ScriptRates(gather, supervisor.progress).gather
             observers.append(RateDrift())
         starts_from_newest = self._peer.swarm.start_from == "newest"
         return RoundParts(
             beginning=NewestModel(supervisor, self._content.newest, adoption) if starts_from_newest else None,
-            gate=script_end if app is None else AppTurn(script_end, app),
-            gather=gather,
+            gate=gate if app is None else AppTurn(gate, app),
+            gather=RollCall(gather, supervisor.progress).gather,
             observers=[observer for observer in observers if observer is not None],
             ending=self._ending(protocol, final, adoption, app),
         )
@@ -547,3 +546,10 @@ class LearningFactory:
             produced_ms=time.time_ns() // 1_000_000,
         )
         return signed(self._identity, Disclosure.for_swarm(self._swarm).redact(manifest))
+
+
+def remembers_sites(swarm: SwarmFile) -> bool:
+    """Return whether the sites run scripts that report their rates, and keep the last model that all have trained."""
+    is_script = swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)
+    may_share = Disclosure.for_swarm(swarm).allows(Source.HELD_OUT_SCORE)
+    return is_script and may_share and edition_of(swarm.method).run.remembers_sites

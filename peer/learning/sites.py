@@ -17,13 +17,14 @@ from msgspec.structs import replace
 from aggregation.sites import SiteRule, Weighting, lead_in_rows
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import Influence
+from peer.core.run.roll import Column, Roll, last_return
 from peer.identity import public_key_of
 from peer.node.node import Node
 from peer.state.member_report import NO_MOMENTUM, SAMPLES, capabilities_in, samples_in
 from peer.state.schema import MetricValue, as_text
 
-BeforeMix = Callable[[Set[PeerId], bool], Awaitable[None]]
-"""Gets the sites whose local steps are in the next mix, and whether that mix ends the round."""
+BeforeMix = Callable[[int], Awaitable[None]]
+"""Gets the round of the next mix, which is already in the roll."""
 
 
 class Sites:
@@ -48,6 +49,7 @@ class Sites:
         self.influence = influence or Influence(node.membership.own_id)
         self.newest = Weighting()  # the last result of `weighting`
         self.num_given_up = 0  # members whose scripts keep failing, so the first round does not wait for them
+        self.roll = Roll()
         self.before_mix: BeforeMix | None = None
         self._rates: dict[PeerId, float] = {}  # of the scripts that have reported one lately
         self._new_rates: dict[PeerId, float] = {}
@@ -99,6 +101,12 @@ class Sites:
     def has_return(self, round: int) -> bool:
         """Return whether an online site has paused the momentum."""
         return any(round < until and peer in self.rows() for peer, until in self._momentum_from.items())
+
+    def rounds_apart(self) -> int:
+        """Return for how long a fifth of the rows was offline, if it returns in the next mix. Otherwise return 0."""
+        absences = self.roll.absences(self.others(), Column.ONLINE)
+        missed = last_return({site: one for site, one in absences.items() if not one.is_new}, self.share_of)
+        return len(missed) if missed.stop == self.roll.round else 0
 
     def rows(self) -> dict[PeerId, int]:
         """Return the size of each online member that trains, as far as it is known."""

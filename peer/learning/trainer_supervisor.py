@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -22,10 +22,9 @@ import trio
 from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import RoundReady
 from peer.core.timers import Backoff, UniformSource
-from peer.core.versions.position import Restart
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.evaluation.metrics import EvaluationResult
-from peer.learning.absences import Absences
+from peer.learning.run_owner import RunOwner
 from peer.status.device import State
 from peer.status.waiting import Wait, Waiting
 from peer.system.file_changes import stamps_of
@@ -83,7 +82,6 @@ class LearningProgress:
     model_file: Path | None = None  # the swarm's newest model, if that is not the trainer's
     has_contributed: bool | None = None  # the model has kept local steps of this loop; None: not so far
     num_breaks: int = 0  # how often the trainer was stopped for a pause
-    absences: Absences = field(default_factory=Absences)  # only the protocol `rounds` records them
     on_done: Callable[[], None] = lambda: None  # when the state becomes "done"
 
     def enter(self, state: State) -> None:
@@ -174,11 +172,9 @@ class TrainerSupervisor:
         self._break = trio.CancelScope()
         self._is_closed = False
         self._heartbeat: object = None  # the trainer's last one at the previous `has_worked`
-        self.script_awaits_version = False  # only the next version gives a script the model of all members
-        self.script_released = trio.Event()  # by `end_script`
+        self.run = RunOwner(executor, self.release_script)
         self.on_open: Callable[[], None] = lambda: None  # before a new trainer gets its first request
         self.on_loss: Callable[[], None] = lambda: None  # after a crash or for a pause, so a new trainer must load
-        self.script_wait: Callable[[], Waiting] = Waiting  # of its next round, or of its last lines
         self.hands_over = False  # the next learning loop takes over the running trainer
 
     async def open(self) -> TrainerOpened:
@@ -256,16 +252,6 @@ class TrainerSupervisor:
             await self.call(requests.Save())
 
     @property
-    def has_script_ended(self) -> bool:
-        """Whether the trainer is a script whose loop has ended, so that rounds have no local steps."""
-        return bool(getattr(self.executor, "has_loop_ended", False))  # only `ScriptExecutor` runs scripts
-
-    @property
-    def must_script_go_back(self) -> bool:
-        """Whether the trainer is a script that will start again at an earlier position, in its next round."""
-        return isinstance(self.executor, ScriptExecutor) and self.executor.directions().restart is not Restart.NONE
-
-    @property
     def is_script_in_loop(self) -> bool:
         """Whether the trainer is a script that has steps left."""
         return bool(getattr(self.executor, "is_in_loop", False))
@@ -280,14 +266,7 @@ class TrainerSupervisor:
         """How the last lines of a script have ended."""
         return getattr(self.executor, "outcome", ScriptOutcome())
 
-    async def end_script(self) -> None:
-        """Let a training script run its last lines, and log its output. Other calls may overlap."""
-        if not self.script_awaits_version:
-            self.script_released.set()
-            await self.release_script(has_judged=False)
-            await self.executor.over()
-
-    async def release_script(self, *, has_judged: bool = True) -> None:
+    async def release_script(self, has_judged: bool) -> None:
         """Let a script's process end if the swarm's edition allows that, and log its output until then."""
         executor = self.executor
         if isinstance(executor, ScriptExecutor) and executor.is_release_due(has_judged=has_judged):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
 from peer.core.lockstep import longest_pause_s
-from peer.core.versions.position import MAX_SCHEDULERS, MAX_STEPS, Directions, Position
+from peer.core.run.position import MAX_SCHEDULERS, MAX_STEPS, Directions, Position
 from peer.script.position.place import Guidance, Moves
 from peer.script.position.schedules import IDLE, Mark
 from peer.script.process import ScriptProcess
@@ -39,7 +39,7 @@ class Following:
         self._learner, self._process, self._length = learner, process, length
         self._cursor, self._trained = process.state.cursor, trained
         self._has_common_rounds = traits_of(learner.config.protocol).mixes_in_rounds
-        self._may_jump = edition_of(learner.config).shares_position
+        self._may_jump = edition_of(learner.config).run.shares_position
         self._asks_loop = edition_of(learner.config).loop_gives_epochs
         self._round: int | None = None  # of the current steps
         self._began_at = self._round_s = math.inf

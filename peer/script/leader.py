@@ -25,8 +25,8 @@ from torch import Tensor
 
 from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
+from peer.core.run.position import Position, Restart
 from peer.core.sources import Source
-from peer.core.versions.position import Position, Restart
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.script.lifecycle import NEXT, NO_STEP, Event, Lifecycle, Phase
 from peer.script.local_buffers import ConstantBuffers
@@ -179,7 +179,7 @@ class LeaderSession(ScriptSession):
 
     def _guidance_after_end(self) -> Guidance:
         has_ended, edition = self._end.has_loop_ended, edition_of(self._trainer.learner.config)
-        wants_encores = has_ended and (self._state.wants_encores or edition.encores_after_end)
+        wants_encores = has_ended and (self._state.wants_encores or edition.run.encores_after_end)
         return Guidance(is_over=True, has_loop_ended=has_ended, wants_encores=wants_encores)
 
     def _new_watch(self) -> LoopWatch | None:

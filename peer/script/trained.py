@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 
-from peer.core.versions.position import Trained
+from peer.core.run.position import Trained
 from peer.script.process import ScriptProcess
 from peer.train.client.notices import NO_LONGER_TRAINED, NoticeHook
 from peer.train.models.watch import named

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from peer.core.versions.course import Course, Outage
-from peer.core.versions.outages import spans_by_site
+from peer.core.run.course import Course, Outage
+from peer.core.run.outages import spans_by_site
 from peer.quoting import listed
 
 UNKNOWN = "a lost site"

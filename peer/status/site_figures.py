@@ -14,9 +14,9 @@ import msgspec
 
 from peer.config.disclosure import MIN_SUMMED
 from peer.core.messages import Count, Word
+from peer.core.run.course import Course
+from peer.core.run.position import Steps
 from peer.core.sources import Source
-from peer.core.versions.course import Course
-from peer.core.versions.position import Steps
 from peer.evaluation.histograms import (
     BIN_WIDTH,
     NUM_BINS,

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import structlog
 import trio
 
+from peer.core.marks import stamp_of
 from peer.core.messages import PeerId
-from peer.core.versions.log import stamp_of
 from peer.core.versions.planning import MAX_AT_ONCE
 from peer.errors import InvalidModelError, NetError, StoreError
 from peer.learning.trainer_supervisor import TrainerSupervisor

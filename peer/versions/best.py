@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 import trio
 
@@ -11,7 +11,7 @@ from peer.config.disclosure import Disclosure
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
-from peer.core.rounds.returns import FIFTH
+from peer.core.run.roll import FIFTH, Column, last_return, relearning
 from peer.core.sources import Source
 from peer.core.versions.history import is_history_due
 from peer.learning.shell import LearningLoop
@@ -25,7 +25,6 @@ from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY, HISTORY_SHARE, VersionFiles
 
 WRITTEN_BYTES_PER_S = 1e6  # a large model is written less often, to spare the disk and the trainer
-RELEARNING = 25  # rounds; a running mean of eight then has under 4 % of the models without a site
 
 
 class BestModel:
@@ -42,10 +41,8 @@ class BestModel:
         self._evaluator = evaluator
         self._round = learning.round
         self._loss = math.inf  # of `stored`
-        self._lacking: Mapping[PeerId, float] = {}
-        self._lacked: Mapping[PeerId, float] = {}  # by `stored`
-        self._lacking_since: dict[PeerId, int] = {}
-        self._relearning = range(0)  # the rounds whose models are not kept
+        self._mixed: Set[PeerId] | None = None  # the sites in the mix of `stored`, if they are known
+        self._relearning_until = -1  # the last round of `relearning`, whose models are not kept
         self._next_write_at = -math.inf
         self._history_round: int | None = None
         self._history_at = trio.current_time()
@@ -55,7 +52,7 @@ class BestModel:
         if period == self.period:
             return
         self._round = self._round if self.period else self._learning.round
-        self._loss, self._lacked = math.inf, {}
+        self._loss, self._mixed = math.inf, None
         kept = [stored for stored in await self._files.pinned(BEST_MODEL) if stored.root.name == _name_of(period)]
         self.stored = kept[-1] if kept else None  # from before a restart
         if self.stored is not None:
@@ -71,22 +68,22 @@ class BestModel:
         assert progress.opened is not None
         return await self._files.add_model(written, name, self._learning.round, progress.opened.space, pin)
 
-    async def note_lacking(self, lacking: Mapping[PeerId, float]) -> None:
-        """Note the sites that the rounds lack, with their shares. If a fifth has returned, drop a model without them.
+    async def follow_roll(self, shares: Mapping[PeerId, float]) -> None:
+        """Drop a model without a fifth of the rows, if those have returned. `shares` has the other sites.
 
         Such a model fits the local rows better than any later one. So do the next ones, until they have relearned
-        those sites. That pause equals their absence, up to `RELEARNING` rounds.
+        those sites.
         """
-        round, since = self._learning.round, self._lacking_since
-        returned = self._lacking.keys() - lacking.keys()
-        if math.fsum(self._lacking[peer] for peer in returned) >= FIFTH:
-            num_missed = round - min(since[peer] for peer in returned)
-            self._relearning = range(round, max(self._relearning.stop, round + min(num_missed, RELEARNING)))
-        self._lacking_since = {peer: since.get(peer, round) for peer in lacking}
-        if math.fsum(share for peer, share in self._lacked.items() if peer not in lacking) >= FIFTH:
-            self.stored, self._loss, self._lacked = None, math.inf, {}
+
+        def share_of(sites: Set[PeerId]) -> float:
+            return math.fsum(shares.get(site, 0.0) for site in sites)
+
+        roll = self._learning.sites.roll
+        rounds = relearning(last_return(roll.absences(shares, Column.MIXED), share_of))
+        self._relearning_until = max(self._relearning_until, rounds.stop)
+        if self._mixed is not None and share_of(roll.sites_in(Column.MIXED) - self._mixed) >= FIFTH:
+            self.stored, self._loss, self._mixed = None, math.inf, None
             await self._files.release(BEST_MODEL)
-        self._lacking = lacking
 
     async def look(self) -> None:
         """Note the newest round, if one has ended since the last call. With pieces, a whole cycle must have ended."""
@@ -117,14 +114,14 @@ class BestModel:
             if self.stored is not None and self.stored.volatile:  # it may stay the best one, so it must survive a crash
                 self.stored = await self._files.fetch(self.stored.digest, (), BEST_MODEL, 0)
             return loss
-        is_early = trio.current_time() < self._next_write_at or self._learning.round in self._relearning
+        is_early = trio.current_time() < self._next_write_at or self._learning.round <= self._relearning_until
         if is_early and not is_unmeasured:
             return loss
         stored = await self.write_newest(_name_of(self.period), BEST_MODEL)
         self._next_write_at = trio.current_time() + stored.root.size_bytes / WRITTEN_BYTES_PER_S
         loss = await self._evaluator.loss(stored) if is_unmeasured else self._measured_loss()  # a round may have ended
         if loss is not None and loss < self._loss:
-            self.stored, self._lacked = stored, self._lacking
+            self.stored, self._mixed = stored, self._learning.sites.roll.sites_in(Column.MIXED)
             self._loss = loss
         await self._files.release(BEST_MODEL, keep=[self.stored.digest] if self.stored else [])
         return loss

@@ -11,10 +11,11 @@ from typing import Literal
 import msgspec
 
 from peer.config.peer_file import PeerFile
+from peer.core.marks import mark_of
 from peer.core.messages import Count, PeerId, decoded_in_threads
+from peer.core.run.outages import are_harmful
+from peer.core.run.roll import SavedRoll
 from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Version, VersionLog
-from peer.core.versions.outages import are_harmful
-from peer.core.versions.posts import mark_of
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
@@ -82,6 +83,14 @@ class Partners(msgspec.Struct, frozen=True, array_like=True):
     sites: dict[PeerId, Partner] = {}
 
 
+class RunRoll(msgspec.Struct, frozen=True, array_like=True):
+    """The roll of a script's rounds since the version of `generation`."""
+
+    generation: Count = 0
+    data: bytes = b""  # as in `SiteState`, so a new run has another one
+    roll: SavedRoll = SavedRoll()
+
+
 @decoded_in_threads
 class Ledger(msgspec.Struct, frozen=True, array_like=True):
     """The file's content."""
@@ -98,6 +107,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     objections: Count = 0
     partners: Partners = Partners()
     banned: dict[PeerId, str] = {}  # the names of the banned members that have trained
+    roll: RunRoll = RunRoll()
 
     def log(self, founder: PeerId) -> VersionLog:
         log = VersionLog(founder)

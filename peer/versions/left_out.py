@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import WeightLossCause
-from peer.core.versions.posts import SiteState, mark_of
+from peer.core.versions.posts import SiteState
 from peer.core.versions.survey import Survey
 from peer.quoting import listed, short_id
 from peer.status.notices import Notices

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import trio
 
+from peer.core.marks import mark_of
 from peer.core.messages import PeerId
-from peer.core.versions.course import Outage
-from peer.core.versions.outages import OutageWatch
-from peer.core.versions.posts import SiteState, mark_of
+from peer.core.run.course import Outage
+from peer.core.run.outages import OutageWatch
+from peer.core.run.roll import Absence, Column, Roll
+from peer.core.versions.posts import SiteState
 from peer.core.versions.survey import Survey
-from peer.learning.absences import MIN_MISSED, Absence, Absences
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import MAX_EVENTS, EventKind, MemberEvent, Partner, Partners
 
+MIN_MISSED = 3  # rounds; a new link may need a moment
 MEETING_S = 30.0  # after a start, a member that this device has not met yet does not count as offline
 
 
@@ -28,15 +30,15 @@ class MemberLog:
         self._started_at = trio.current_time()
         self._data: dict[PeerId, SiteState] = {}  # of the members that were online since the start
 
-    async def note(self, survey: Survey, round: int, absences: Absences) -> None:
+    async def note(self, survey: Survey, round: int, roll: Roll) -> None:
         """Save the changes since the last call. Raises `StoreError`."""
-        saved = self._files.ledger.events
+        saved, absences = self._files.ledger.events, _long_absences(roll, survey.sites)
         events = _without_early_returns(saved, absences)
         newest = {event.peer: event for event in events}
         found = [
             MemberEvent(int(time.time()), since, peer, kind)
             for peer in survey.sites
-            for since, kind in self._changes(survey, peer, round, newest.get(peer), absences.of(peer))
+            for since, kind in self._changes(survey, peer, round, newest.get(peer), absences.get(peer))
         ]
         self._data |= survey.training
         if found or len(events) < len(saved):
@@ -59,14 +61,13 @@ class MemberLog:
     ) -> Iterator[tuple[int, EventKind]]:
         """Yield a member's new events with their rounds. An absence shows an outage sooner than the survey does."""
         kind = None if newest is None else newest.kind
-        if newest is not None and absence is not None and absence.reaches(newest.round):
+        if newest is not None and absence is not None and _reaches(absence, newest.round):
             if kind != "offline":
                 kind = "offline"
                 yield max(absence.first, newest.round), kind
-            if absence.end is not None:
-                round = absence.end
-            elif absence.last + MIN_MISSED >= round:  # an older one may have ended while it was no neighbour
+            if absence.end is None:
                 return
+            round = absence.end
         if change := self._change(survey, peer, kind):
             yield round, change
 
@@ -100,13 +101,23 @@ def outages_in(events: Sequence[MemberEvent], shares: Mapping[PeerId, float], ro
     return watch.noted(outages, absent, {}, len(rounds), MIN_MISSED)
 
 
-def _without_early_returns(events: Sequence[MemberEvent], absences: Absences) -> list[MemberEvent]:
+def _long_absences(roll: Roll, sites: Iterable[PeerId]) -> dict[PeerId, Absence]:
+    """Short rounds pass by the dozen before the members declare a site offline. So these begin with its link's end."""
+    found = {site: one for site, one in roll.absences(sites, Column.LINKED).items() if not one.is_new}
+    return {site: one for site, one in found.items() if (one.end or roll.round + 1) - one.first >= MIN_MISSED}
+
+
+def _reaches(absence: Absence, round: int) -> bool:
+    return absence.end is None or round < absence.end
+
+
+def _without_early_returns(events: Sequence[MemberEvent], absences: Mapping[PeerId, Absence]) -> list[MemberEvent]:
     """Drop a member's return if its absence has gone on. A daemon reconnects before its trainer sends a model."""
     kept = list(events)
     newest = {event.peer: event for event in events}
     for peer, event in newest.items():
-        absence = absences.of(peer)
-        is_within = absence is not None and absence.first < event.round and absence.reaches(event.round)
+        absence = absences.get(peer)
+        is_within = absence is not None and absence.first < event.round and _reaches(absence, event.round)
         if event.kind == "online" and is_within:
             kept.remove(event)
     return kept

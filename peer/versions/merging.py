@@ -15,8 +15,10 @@ from msgspec.structs import replace
 
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import SwarmFile, canonical
+from peer.core.marks import mark_of, marks_of
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import WeightLossCause
+from peer.core.run.course import Course
 from peer.core.versions.choice import (
     best_candidate,
     contributors,
@@ -27,11 +29,10 @@ from peer.core.versions.choice import (
     version_entry,
     with_model_of,
 )
-from peer.core.versions.course import Course
 from peer.core.versions.joint import joint_models, missing_sites, must_win
 from peer.core.versions.log import Contributor, LogEntry, Version
 from peer.core.versions.planning import VersionPlanner
-from peer.core.versions.posts import MAX_AWAITED, Approval, Candidates, ModelOffer, OpenChoice, mark_of, marks_of
+from peer.core.versions.posts import MAX_AWAITED, Approval, Candidates, ModelOffer, OpenChoice
 from peer.core.versions.runs import is_superseded
 from peer.core.versions.survey import Survey
 from peer.core.versions.trust import deserves_approval, is_approved

@@ -21,14 +21,15 @@ from peer.config.disclosure import Disclosure
 from peer.config.features import features_of
 from peer.config.sites import is_trusting, rule_by_rows
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
+from peer.core.marks import stamp_of
 from peer.core.messages import PeerId, PublicKey
 from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
+from peer.core.run.course import Course
+from peer.core.run.position import Position
 from peer.core.versions.buffers import BufferChecksums
-from peer.core.versions.course import Course
-from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog, stamp_of
+from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog
 from peer.core.versions.paxos import Vote
-from peer.core.versions.position import Position
 from peer.core.versions.posts import (
     Approval,
     Candidates,

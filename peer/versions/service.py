@@ -16,9 +16,10 @@ from peer.admission.service import AdmissionService
 from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
+from peer.core.marks import marks_of
 from peer.core.messages import PeerId
 from peer.core.versions.log import LogEntry, Version
-from peer.core.versions.posts import FounderOrder, VoterOrder, marks_of
+from peer.core.versions.posts import FounderOrder, VoterOrder
 from peer.core.versions.survey import Survey
 from peer.errors import ConfigError, NetError
 from peer.learning.factory import patience_of
@@ -29,19 +30,19 @@ from peer.state.shared_state import SharedState
 from peer.status.device import Status
 from peer.status.failures import COMMON_START, OLDER_VERSIONS, PUBLISHING, VERSION_STEP
 from peer.status.versions import VersionRow, VersionState, VersionStatus
-from peer.versions.buffers import compare_buffers
 from peer.versions.completion import Completion, EndRule, RunEnd
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
 from peer.versions.left_out import note_left_out
 from peer.versions.member_log import MemberLog
 from peer.versions.merging import MemberParts
-from peer.versions.position import PositionRelay
 from peer.versions.posts import ORDER, ROLLBACK, VOTER_ORDER, PostBoard
 from peer.versions.provisional import ProvisionalVersions
 from peer.versions.retries import Retries
 from peer.versions.reunion import note_reunions
 from peer.versions.review import VersionReview
+from peer.versions.run.buffers import compare_buffers
+from peer.versions.run.relay import PositionRelay
 from peer.versions.run_state import RunReporter
 from peer.versions.training import VersionedTraining
 from peer.versions.until_done import UntilDone
@@ -146,9 +147,12 @@ class VersionService:
         learning.progress.on_done = self._board.note_change
         self._position.follow(learning, swarm)
         self._run.follow(learning)
-        if not swarm.rounds.versions:
-            await learning.run()
-            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(learning.supervisor.run.run)
+            await (self._train_with_versions(learning, swarm) if swarm.rounds.versions else learning.run())
+            nursery.cancel_scope.cancel()
+
+    async def _train_with_versions(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         self._training = self._training_class(self._parts, learning, swarm, self._retries)
         try:
             await self._training.run()
@@ -218,7 +222,7 @@ class VersionService:
     async def _note_members(self) -> None:
         if self._training is not None and self._training.knows_round:
             assert self._learning is not None
-            await self._member_log.note(self._board.survey(), self._learning.round, self._learning.progress.absences)
+            await self._member_log.note(self._board.survey(), self._learning.round, self._learning.sites.roll)
         if self._training is not None and self._training.has_trained and self._log.newest is not None:
             await self._member_log.note_partners(self._board.survey())
 

@@ -10,12 +10,14 @@ import trio
 
 from peer.config.protocols import is_secret, traits_of
 from peer.config.swarm_file import SwarmFile
+from peer.core.marks import mark_of, stamp_of
 from peer.core.messages import PeerId
 from peer.core.progress import BLOCKS, LossCurve, Verdict, WeightedCurve
 from peer.core.rounds.influence import WeightLossCause
+from peer.core.run.phases import DONE
+from peer.core.run.roll import Column
 from peer.core.sources import Source
-from peer.core.versions.log import stamp_of
-from peer.core.versions.posts import SiteStage, SiteState, mark_of
+from peer.core.versions.posts import SiteStage, SiteState
 from peer.core.versions.runs import left_behind, run_of
 from peer.core.versions.survey import Survey
 from peer.learning.shell import LearningLoop
@@ -50,8 +52,6 @@ class SiteReporter:
         self._swarm = swarm
         self._settings = settings_stamp(swarm)
         self._next_curve_at = -math.inf
-        self._fewest_online = 1
-        self._returned_at = 0  # in `ProgressMonitor.num_rounds`
 
     @property
     def is_published(self) -> bool:
@@ -62,13 +62,18 @@ class SiteReporter:
     @property
     def is_late(self) -> bool:
         """Whether this site has reconnected too recently for the others' models to have learned from it."""
-        return self._monitor.num_rounds - self._returned_at < SETTLING_BLOCKS * (self._monitor.patience // BLOCKS)
+        roll, online = self._learning.sites.roll, self._board.survey().training.keys()
+        num_rounds = SETTLING_BLOCKS * (self._monitor.patience // BLOCKS)
+        absences = roll.absences(online - {self._board.own_id}, Column.ONLINE).values()
+        num_returned = sum(one.end is None or one.end > roll.round - num_rounds for one in absences)
+        return self._monitor.num_rounds < num_rounds or len(online) >= RETURN_GROWTH * max(
+            1, len(online) - num_returned
+        )
 
     async def publish(self) -> SiteState:
         await self._note_data()
         await self._recall_objections()
         survey = self._board.survey()
-        self._note_online(len(survey.training))
         self._judge(survey)
         site = self._site(survey)
         await self._board.publish({SITE: site, PROVISIONAL: survey.log.provisional_id, **self._due_curve(survey)})
@@ -125,12 +130,6 @@ class SiteReporter:
         return stamp_of(b"%b/%d" % (ledger.data.stamp, ledger.objections)) if ledger.objections else ledger.data.stamp
 
     # Progress ---------------------------------------------------------------------------------------------------------
-
-    def _note_online(self, number: int) -> None:
-        if number >= RETURN_GROWTH * self._fewest_online:
-            self._returned_at = self._monitor.num_rounds
-            self._fewest_online = number
-        self._fewest_online = max(1, min(self._fewest_online, number))
 
     def _judge(self, survey: Survey) -> None:
         found = {peer: survey.posts[peer].curve for peer in survey.training}
@@ -241,9 +240,9 @@ class SiteReporter:
     def _stage(self, survey: Survey) -> tuple[SiteStage, bytes]:
         """Return `SiteState.stage` and `SiteState.settled`."""
         monitor = self._monitor
-        supervisor = self._learning.supervisor
-        has_ended = supervisor.has_script_ended and not traits_of(self._swarm.protocol.name).mixes_in_rounds
-        has_ended = has_ended and not supervisor.script_wait()
+        run = self._learning.supervisor.run
+        has_closing_rounds = traits_of(self._swarm.protocol.name).mixes_in_rounds
+        has_ended = run.has_loop_ended and not has_closing_rounds and run.look()[0].phase in DONE
         if self.training_era is not None and (has_ended or self._learning.progress.state == "done"):
             return "improving" if self._awaits_secret_mean() else "done", b""
         if not monitor.is_measured:

@@ -21,11 +21,14 @@ from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.layouts import NEW_SWARM
 from peer.core.messages import PeerId
+from peer.core.run.phases import Fact
+from peer.core.run.roll import MixSites
 from peer.core.sources import Source
 from peer.core.versions.choice import is_outweighed
 from peer.core.versions.log import Version
 from peer.errors import ConfigError, StoreError
-from peer.learning.protocols.rounds import RoundLearning, lacking_sites
+from peer.learning.factory import remembers_sites
+from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.quoting import escape_unprintable
 from peer.status.waiting import Wait
@@ -34,13 +37,13 @@ from peer.train.client.version_requests import RestoreModel, WriteModel
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY
-from peer.versions.joint import JointKeeper
 from peer.versions.ledger import CATCH_UP_ROUNDS
 from peer.versions.merging import MemberParts, VersionMerge
 from peer.versions.posts import CURVE
 from peer.versions.retries import Retries
-from peer.versions.runs import RunMember
-from peer.versions.script_result import ScriptResult
+from peer.versions.run.joint import JointKeeper
+from peer.versions.run.numbers import RunMember
+from peer.versions.run.result import ScriptResult
 from peer.versions.site import SiteReporter
 from peer.versions.start import CommonStart
 
@@ -116,14 +119,20 @@ class VersionedTraining:
             nursery.start_soon(self._repeat, self._watch_rounds, self._next_round)
             nursery.start_soon(self._repeat, self._watch_rounds, self._board.watcher())  # for a new period
             nursery.start_soon(self._end_at_version, nursery.cancel_scope)
-            if self._swarm.task.name == SCRIPT_TASK and not traits_of(self._swarm.protocol.name).mixes_in_rounds:
-                supervisor.script_awaits_version = True
-                nursery.start_soon(self._result.give_version)
-                nursery.start_soon(self._end_at_news, nursery.cancel_scope)
-            elif self._swarm.task.name == SCRIPT_TASK:
-                self._learning.sites.before_mix = self._result.before_mix
-                nursery.start_soon(self._result.give_winner)
+            if self._swarm.task.name == SCRIPT_TASK:
+                self._follow_script(nursery)
             await self._learning.run()  # in this task, which outlives the loop and so can keep the trainer's lock
+
+    def _follow_script(self, nursery: trio.Nursery) -> None:
+        has_last_mix = traits_of(self._swarm.protocol.name).mixes_in_rounds
+        if not has_last_mix:  # only a version unites the models
+            self._learning.supervisor.run.note(Fact.NEEDS_VERSION, True)
+            self._learning.supervisor.run.note(Fact.MODELS_DIFFER, False)
+            nursery.start_soon(self._end_at_news, nursery.cancel_scope)
+        elif remembers_sites(self._swarm):
+            self._joint.load_roll()
+            self._learning.sites.before_mix = self._result.before_mix
+        nursery.start_soon(partial(self._result.give_version, has_last_mix=has_last_mix))
 
     async def _end_at_version(self, scope: trio.CancelScope) -> None:
         versions = self._board.log
@@ -137,7 +146,7 @@ class VersionedTraining:
         """Under MoDeST, a finished script has left the samples. A later member needs its model, so a new loop joins."""
         if traits_of(self._swarm.protocol.name).all_members_train or self._swarm.rounds.total:
             return
-        await self._learning.supervisor.script_released.wait()
+        await self._learning.supervisor.run.released.wait()
         while not self._board.survey().has_news:
             await self._board.changed()
         self._learning.supervisor.hands_over = True
@@ -161,15 +170,14 @@ class VersionedTraining:
             await self._start.take(opened)
         async with trio.open_nursery() as resting:
             resting.start_soon(self._repeat, self._follow_version, self._board.watcher())
-            ends_script = self._swarm.task.name == SCRIPT_TASK
             while (version := self._version_to_restore()) or self._board.survey().is_resting:
                 self._show_waiting(version)
-                if ends_script and version is None:
-                    ends_script = False
-                    resting.start_soon(self._learning.supervisor.end_script)
+                if self._swarm.task.name == SCRIPT_TASK and version is None:
+                    self._learning.supervisor.run.note(Fact.ROUNDS_ARE_OVER, True)
                 await self._board.changed()
                 await self._catch_up()  # news may arrive before a missed rollback, and the old model must not spread
             resting.cancel_scope.cancel()
+        self._learning.supervisor.run.note(Fact.ROUNDS_ARE_OVER, False)
         self._learning.progress.enter("starting")
 
     async def _check_newcomer(self) -> None:
@@ -221,13 +229,13 @@ class VersionedTraining:
 
     async def _release_script(self) -> None:
         """Let the process of a script end when the swarm needs no further version, and it has judged the newest."""
-        await self._learning.supervisor.script_released.wait()
+        await self._learning.supervisor.run.released.wait()
         while (survey := self._board.survey()).has_news and not survey.is_resting:
             await self._board.changed()
         with trio.move_on_after(CATCH_UP_S):
             while self._must_judge:
                 await self._board.changed()
-        await self._learning.supervisor.release_script()
+        await self._learning.supervisor.release_script(has_judged=True)
 
     @property
     def _must_judge(self) -> bool:
@@ -325,16 +333,17 @@ class VersionedTraining:
             if self._learning.round != self._watched_round:
                 self._watched_round = self._learning.round
                 self._review.has_trained |= self._learning.monitor.num_rounds >= CATCH_UP_ROUNDS
-                await self._best.note_lacking(self._lacking())
+                await self._best.follow_roll(self._call_roll())
             await self._best.look()
 
-    def _lacking(self) -> dict[PeerId, float]:
-        """Return the sites that the last mix has lacked, with their shares of all rows."""
-        survey = self._board.survey()
-        lacking = lacking_sites(self._learning, survey.sites.keys() - {self._board.own_id}, survey.learners)
-        return (
-            {peer: share for peer, share in survey.weights(survey.sites).items() if peer in lacking} if lacking else {}
-        )
+    def _call_roll(self) -> dict[PeerId, float]:
+        """Update the roll, and return the other sites' shares of all rows."""
+        survey, learning = self._board.survey(), self._learning
+        if learning.round and not isinstance(learning, RoundLearning):  # all online sites count as mixed
+            rounds = range(learning.round - 1, learning.round)
+            learning.sites.roll.note_mix(MixSites(self._board.own_id, rounds, survey.learners, survey.learners))
+        learning.sites.roll.note_members(survey.sites, survey.gone)
+        return {peer: share for peer, share in survey.weights(survey.sites).items() if peer != self._board.own_id}
 
     async def _take_part(self) -> None:
         await self._board.confirmed()

@@ -24,7 +24,15 @@ def messages():
                 continue
             if tag := thing.__struct_config__.tag:
                 yield tag, *thing.__struct_encode_fields__
-            elif found.name.startswith(("peer.core.versions.", "peer.core.progress", "peer.core.pooling.")):
+            elif found.name.startswith(
+                (
+                    "peer.core.versions.",
+                    "peer.core.run.course",
+                    "peer.core.run.position",
+                    "peer.core.progress",
+                    "peer.core.pooling.",
+                )
+            ):
                 names = (f"version/{thing.__name__}", *thing.__struct_encode_fields__)
                 yield tuple(LISTED_AS.get(one, one) for one in names) if thing.__struct_config__.array_like else names
 

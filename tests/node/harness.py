@@ -194,6 +194,7 @@ class InProcessPeer:
                 await nursery.start(self.links.run)
                 await nursery.start(self.node.run)
                 task_status.started()
+                nursery.start_soon(self.learning.supervisor.run.run)
                 await self.learning.run()
 
 

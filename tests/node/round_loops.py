@@ -5,6 +5,7 @@ from typing import get_args
 
 from peer.core.merge.messages import GroupMessage
 from peer.core.progress import ProgressMonitor
+from peer.core.run.closing import ClosingRounds
 from peer.core.timers import Backoff
 from peer.learning.parts.endings import FinalModel, GroupMerge, SecretMerge
 from peer.learning.parts.newest_model import Adoption, NewestModel
@@ -12,7 +13,8 @@ from peer.learning.parts.overlap import Overlap
 from peer.learning.parts.partners import PartnerExchange
 from peer.learning.parts.pause import RoundPause
 from peer.learning.parts.records import RoundLog, WeightRecord
-from peer.learning.parts.script_end import ScriptEnd
+from peer.learning.parts.roll_call import RollCall
+from peer.learning.parts.script_gate import ScriptGate
 from peer.learning.protocols.hop_exchange import HopExchange
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import RoundParts
@@ -70,12 +72,12 @@ def _loop(
         group = GroupMerge(final, make_merge, adoption, options.start_members)
         ending = SecretMerge(final, group) if is_secret else group
     pause = RoundPause(node, supervisor, interval_s, monitor)
-    script_end = ScriptEnd(pause, supervisor, needs_last_round=bool(make_merge), has_partners=bool(partners))
-    weights = WeightRecord(supervisor.progress, script_end.has_ended_early)
+    gate = ScriptGate(pause, supervisor, ClosingRounds(needs_last_round=bool(make_merge), has_partners=bool(partners)))
+    weights = WeightRecord(supervisor.progress, gate.has_ended_early)
     parts = RoundParts(
         beginning=newest and NewestModel(supervisor, newest, adoption),
-        gate=script_end,
-        gather=Overlap(supervisor).gather if overlaps else RoundExchange.gathered,
+        gate=gate,
+        gather=RollCall(Overlap(supervisor).gather if overlaps else RoundExchange.gathered, supervisor.progress).gather,
         observers=(weights, pause, RoundLog(supervisor.progress)),
         ending=ending,
     )

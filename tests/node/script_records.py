@@ -2,15 +2,14 @@
 
     python -m tests.node.script_records write OLD 0 200     in a checkout from before the change
     python -m tests.node.script_records write NEW 0 200
-    python -m tests.node.script_records compare OLD NEW     print the first difference of each world
+    python -m tests.node.script_records compare OLD NEW     list the worlds that differ; `diff` shows the lines
 
-The even seeds are those of `script_worlds.drawn`. The odd ones have two events, and also scores or another protocol.
+The even seeds are those of `script_worlds.drawn`. Most odd ones have two events and scores, and some another protocol.
 trio's ready tasks run in the order of their start here, so a further task does not shuffle all others.
 """
 
 from __future__ import annotations
 
-import contextlib
 import random
 import sys
 from collections import defaultdict
@@ -32,10 +31,10 @@ from tests.node.script_worlds import EPOCHS, LOST, Event, plan_of
 SHOWN_POSTS = {
     "position": repr,
     "course": repr,
-    "script_run": lambda run: (run.number, run.is_waiting, run.is_in_loop),
+    "script-run": lambda run: (run.number, run.is_waiting, run.is_in_loop),
     "run": lambda run: (run.generation, run.keeps_failing, run.has_script_failed),
     "site": lambda site: (site.generation, site.stage),
-    "joint": lambda joint: (joint.round, sorted(joint.missing)),
+    "whole": lambda joint: (joint.round, sorted(joint.missing)),
     "offer": lambda offer: (offer.generation, offer.round, offer.best == offer.newest),
     "candidates": lambda found: (found.generation, len(found.models), sorted(found.awaited)),
 }
@@ -54,7 +53,9 @@ def drawn(seed):
         Event(kinds[1], (rng.randrange(1, len(rows)),), rng.randint(11, 13), last),
     ]
     settings = rng.choice([{}, {}, {"rounds__repeats": 0.0}, {"method__edition": 1}, {"method__edition": 0}])
-    recipe = rng.choice(["hops"] * 8 + ["modest", "dadao"])
+    recipe = rng.choice(["hops"] * 8 + ["modest", "a2cid2"])
+    if recipe != "hops":  # they go on exchanging while they wait, so an outage would take minutes
+        events = []
     return plan_of(seed, rows, events, recipe=recipe, has_scores=rng.random() < 0.7, **settings)
 
 
@@ -115,10 +116,14 @@ def record_of(seed):
         try:
             result = worlds.played(drawn(seed), worlds.Family("", drawn, script_worlds.run))
         except ExceptionGroup as error:
-            ending = [f"end in failure: {_first_cause(error)!r}"]
+            ending = [f"end failure: {_first_cause(error)!r}"]
         else:
             last_models = [site.last_model is not None and site.last_model.tolist() for site in result.sites]
-            ending = [f"end version: {result.counts.tolist()}", f"end scripts: {last_models}", f"end {result.notes}"]
+            ending = [
+                f"end version: {result.counts.tolist()}",
+                f"end scripts: {last_models}",
+                f"end notes: {result.notes}",
+            ]
     lines = [line for site in sorted(record.lines) for line in record.lines[site]]
     return [*sorted(lines, key=lambda line: float(line.split()[0])), *ending]
 
@@ -134,17 +139,29 @@ def write(folder, seeds):
         (folder / f"{seed:03}.txt").write_text("\n".join(record_of(seed)) + "\n")
 
 
+def _by_kind(path):
+    """Return the lines of each site and kind, without their times."""
+    found = defaultdict(list)
+    for line in path.read_text().splitlines():
+        head, _, value = line.partition(": ")
+        _, *site, kind = head.split()
+        found[kind if site else f"final {kind}", *site].append(value)
+    return found
+
+
 def compare(old, new):
-    """Print the first line that differs in each world of `new`. Return the number of such worlds."""
-    paths, num_different = sorted(new.glob("*.txt")), 0
-    for path in paths:
-        pairs = zip((old / path.name).read_text().splitlines(), path.read_text().splitlines(), strict=False)
-        with contextlib.suppress(StopIteration):
-            before, now = next(pair for pair in pairs if pair[0] != pair[1])
-            num_different += 1
-            print(f"seed {path.stem}\n  - {before}\n  + {now}")
-    print(f"{num_different} of {len(paths)} worlds differ")
-    return num_different
+    """Print the worlds of `new` that differ, by the kind of line. Return their number."""
+    paths, seeds = sorted(new.glob("*.txt")), defaultdict(list)
+    different = [path for path in paths if path.read_text() != (old / path.name).read_text()]
+    for path in different:
+        before, now = _by_kind(old / path.name), _by_kind(path)
+        kinds = {key[0] for key in {*before, *now} if before[key] != now[key]}
+        for kind in kinds or ["only times"]:
+            seeds[kind].append(path.stem)
+    for kind in sorted(seeds):
+        print(f"{kind}: {len(seeds[kind])} ({' '.join(seeds[kind])})")
+    print(f"{len(different)} of {len(paths)} worlds differ")
+    return len(different)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The sentences about outages and repeated epochs."""
 
-from peer.core.versions.course import Course, Outage, Repeat
+from peer.core.run.course import Course, Outage, Repeat
 from peer.status.outages import missed_rounds_note, outage_note, repeat_notes
 from peer.status.script_flaws import flaw_notes
 from tests.wording import mentions

@@ -4,7 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from peer.versions.best import RELEARNING, BestModel
+from peer.core.run.roll import RELEARNING, MixSites, Roll
+from peer.versions.best import BestModel
 from tests.train.script.sites import new_swarm
 
 
@@ -22,13 +23,19 @@ async def best_after(*rounds):
         opened=opened, num_pieces=1, model_file=None, trained=None, own_accuracy=None, accuracy=0
     )
     monitor, supervisor = SimpleNamespace(note_loss=lambda *_: None), SimpleNamespace(call=nothing)
-    learning = SimpleNamespace(round=0, progress=progress, monitor=monitor, supervisor=supervisor)
+    roll, shares = Roll(), {site: share for lacking, _ in rounds for site, share in lacking.items()}
+    roll.note_mix(MixSites("a", range(1), {"a", *shares}, {"a", *shares}))
+    learning = SimpleNamespace(
+        round=1, sites=SimpleNamespace(roll=roll), progress=progress, monitor=monitor, supervisor=supervisor
+    )
     best = BestModel(learning, new_swarm(), SimpleNamespace(max_bytes=0, add_model=add_model, release=nothing), None)
-    for learning.round, (lacking, accuracy) in enumerate(rounds, 1):
+    for learning.round, (lacking, accuracy) in enumerate(rounds, 2):
         progress.mixed = SimpleNamespace(rounds_without_progress=None, accuracy=accuracy)
-        await best.note_lacking(lacking)
+        mixed = {"a", *shares} - lacking.keys()
+        roll.note_mix(MixSites("a", range(learning.round - 1, learning.round), mixed, mixed))
+        await best.follow_roll(shares)
         await best.look()
-    return best.stored.root.round
+    return best.stored.root.round - 1
 
 
 @pytest.mark.parametrize(

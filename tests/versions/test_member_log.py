@@ -5,9 +5,9 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from peer.core.versions.course import Outage
-from peer.core.versions.posts import mark_of
-from peer.learning.absences import Absences
+from peer.core.marks import mark_of
+from peer.core.run.course import Outage
+from peer.core.run.roll import MixSites, Roll
 from peer.versions.ledger import Ledger, MemberEvent
 from peer.versions.member_log import MemberLog, outages_in
 from peer.versions.report.plots import online_spans
@@ -19,6 +19,11 @@ class Files:
 
     async def update_ledger(self, **changes):
         self.ledger = msgspec.structs.replace(self.ledger, **changes)
+
+
+def note_mix(roll, round, is_dead, is_unlinked, is_silent):
+    online, mixed = ({"A"} if is_out else {"A", "B"} for is_out in (is_dead, is_silent))
+    roll.note_mix(MixSites("A", range(round, round + 1), online, mixed, {"B"} if is_unlinked else set()))
 
 
 @pytest.mark.parametrize("noted_every", [1, 3, 45])
@@ -34,36 +39,35 @@ class Files:
     ],
 )
 async def test_outages_have_their_rounds(noted_every, unlinked, silent, dead, spans):
-    files, absences = Files(), Absences()
+    files, roll = Files(), Roll()
     log = MemberLog(files, "A")
     both = survey_of({"A": "improving", "B": "improving"})
     for round in range(51):
-        absences.note_round(round, *([] if round in rounds else ["B"] for rounds in (dead, unlinked, silent)))
+        note_mix(roll, round, *(round in rounds for rounds in (dead, unlinked, silent)))
         if round % noted_every == 0:
-            await log.note(replace(both, learners=frozenset("A")) if round in dead else both, round, absences)
+            await log.note(replace(both, learners=frozenset("A")) if round in dead else both, round, roll)
     found = online_spans(files.ledger.events, 50)
     assert found == {"A": [(0, 50)], "B": spans}
 
 
 async def test_a_site_that_reconnects_before_it_trains_has_one_outage():
-    files, absences = Files(), Absences()
+    files, roll = Files(), Roll()
     log = MemberLog(files, "A")
     both = survey_of({"A": "improving", "B": "improving"})
     dead, silent = range(14, 20), range(10, 30)
     for round in range(40):
-        await log.note(replace(both, learners=frozenset("A")) if round in dead else both, round, absences)
-        absences.note_round(round, *([] if round in rounds else ["B"] for rounds in (dead, range(10, 20), silent)))
+        await log.note(replace(both, learners=frozenset("A")) if round in dead else both, round, roll)
+        note_mix(roll, round, *(round in rounds for rounds in (dead, range(10, 20), silent)))
     events = [(event.round, event.kind) for event in files.ledger.events if event.peer == "B"]
     assert events == [(0, "joined"), (10, "offline"), (30, "online")]
 
 
 async def test_an_outage_that_ends_between_two_mixes_of_a_round_is_recorded_once():
-    files, absences = Files(), Absences()
+    files, roll = Files(), Roll()
     log = MemberLog(files, "A")
     for mix in range(40):
-        present = [] if mix in range(10, 21) else ["B"]
-        absences.note_round(mix // 2, ["B"], present, present)
-        await log.note(survey_of({"A": "improving", "B": "improving"}), mix // 2, absences)
+        note_mix(roll, mix // 2, False, mix in range(10, 21), mix in range(10, 21))
+        await log.note(survey_of({"A": "improving", "B": "improving"}), mix // 2, roll)
     events = [(event.round, event.kind) for event in files.ledger.events if event.peer == "B"]
     assert events == [(0, "joined"), (5, "offline"), (10, "online")]
 

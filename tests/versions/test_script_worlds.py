@@ -9,15 +9,15 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from peer.core.rounds.gaps import Gaps
-from peer.core.rounds.step_counts import StepCounts
+from peer.core.marks import marks_of
+from peer.core.run.roll import MixSites, Roll
 from peer.core.versions.choice import best_candidate, contributors, version_entry
 from peer.core.versions.failures import REPEATED, FailedStarts, FailureCount, Withdrawal
 from peer.core.versions.joint import joint_models, missing_sites
 from peer.core.versions.log import Provisional, ProvisionalId, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import LeaderBallot, Vote
 from peer.core.versions.planning import VersionPlanner
-from peer.core.versions.posts import Candidates, JointModel, MemberPosts, ModelOffer, RunState, SiteState, marks_of
+from peer.core.versions.posts import Candidates, JointModel, MemberPosts, ModelOffer, RunState, SiteState
 from peer.core.versions.survey import Survey
 from peer.versions.completion import START_WAIT_S, Completion, LocalRun, RunEnd, failing_members
 
@@ -64,12 +64,16 @@ class World:
         names = "ABCDE"[: rng.randint(2, 5)]
         self.sites = {name: Site(name, rng.choice(PASSING * 3 + LASTING), rng) for name in names}
         self.log, self.planner, self.starts = VersionLog("A"), VersionPlanner(0.0), FailedStarts()
-        self.counts, self.gaps = StepCounts(), Gaps()
+        self.roll, self.num_mixes = Roll(), 0
         self.now, self.round, self.joint = 0.0, None, None
 
     @property
     def online(self):
         return [site for site in self.sites.values() if site.online_at <= self.now and site.end is None]
+
+    @property
+    def gap(self):
+        return self.roll.gap(0)
 
     def survey(self):
         online = frozenset(site.name for site in self.online)
@@ -95,16 +99,18 @@ class World:
         if self.round is None:
             self.round = 0 if len(survey.training) + given_up >= len(self.sites) else None
             return
-        steps = {name: self.sites[name].steps for name in survey.training}
-        trainers = self.counts.trainers(steps.keys(), self.round, steps)
-        if self.gaps.note(trainers, survey.gone, ends_round=True):
+        mix, self.num_mixes = self.num_mixes, self.num_mixes + 1
+        for name in survey.training:
+            self.roll.note_steps(name, mix, self.sites[name].steps)
+        self.roll.note_mix(MixSites("A", range(mix, mix + 1), survey.training.keys(), survey.training.keys()))
+        if self.roll.begins_gap(mix):
             self.joint = JointModel(self.log.generation, b"data", self.round, JOINT)
         self.round = min(ROUNDS, self.round + 1)
 
     def report(self, survey):
         log = self.log
         is_done = all(self.sites[name].has_ended for name in survey.training)
-        joint = replace(self.joint, missing=marks_of(self.gaps.missing)) if self.gaps.length else None
+        joint = replace(self.joint, missing=marks_of(self.gap.missing)) if self.gap.length else None
         for site in self.online:
             run = replace(site.posts.run or RunState(), keeps_failing=site.failures.number >= REPEATED)
             site.post(run=run if survey.has_news else replace(run, generation=log.generation, model=log.newest.model))
@@ -122,7 +128,7 @@ class World:
                 site.post(offer=None, candidates=None)
             elif site.has_ended and self.rng.random() < 0.9:
                 site.post(offer=ModelOffer(self.log.generation, ROUNDS, NEWEST, NEWEST))
-                losses = {NEWEST: 1.0 if site.name in self.gaps.missing else 0.1, JOINT: 0.2}
+                losses = {NEWEST: 1.0 if site.name in self.gap.missing else 0.1, JOINT: 0.2}
                 if signed := tuple(SignedEvaluation(site.name, model, losses[model]) for model in survey.candidates):
                     site.post(evaluations=signed, open_choice=survey.choice_to_keep or site.posts.open_choice)
 
@@ -170,7 +176,7 @@ def check(seed):
     if 2 * len(sound) > len(world.sites) and "absent" not in faults:
         assert world.log.default is not None, "a minority has blocked the version"
     if faults.issubset(PASSING):
-        assert world.log.default.model == (JOINT if world.gaps.length else NEWEST)
+        assert world.log.default.model == (JOINT if world.gap.length else NEWEST)
 
 
 @pytest.mark.parametrize("seed", range(60))

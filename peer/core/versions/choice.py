@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
+from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.versions.log import MAX_VOTERS, Contributor, Coverage, LogEntry, Version, is_clearly_worse
-from peer.core.versions.posts import mark_of
 from peer.core.versions.survey import Survey
 
 FAN_OUT = 3  # members that fetch the candidates from one member

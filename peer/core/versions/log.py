@@ -14,13 +14,13 @@ them. Commands use the *default* version: the newest one, unless it lacks sites 
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
+from peer.core.marks import Stamp
 from peer.core.messages import Count, Digest, PeerId, Signature, Word
 from peer.core.sources import Source
 
@@ -31,15 +31,8 @@ CLEAR_RISE, CLEAR_MARGIN = 0.1, 0.02  # of a loss
 CHANCE_RISE = 1.5  # over the root of the rows
 
 Voter = Annotated[PeerId, msgspec.Meta(min_length=1, max_length=64)]
-Stamp = Annotated[bytes, msgspec.Meta(max_length=32)]
-"""A short hash that changes with a member's data, or with the swarm's settings."""
 
 FinishReason = Literal["no progress", "last round", "finish"]
-
-
-def stamp_of(content: bytes) -> bytes:
-    """Return the `Stamp` of any bytes."""
-    return hashlib.sha256(content).digest()[:8]
 
 
 def is_clearly_worse(loss: float, before: float, rows: int = 0) -> bool:

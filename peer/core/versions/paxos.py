@@ -27,9 +27,10 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
+from peer.core.marks import Stamp
 from peer.core.messages import Count, Digest, PeerId
 from peer.core.sources import Source
-from peer.core.versions.log import Stamp, Voter
+from peer.core.versions.log import Voter
 
 RANK_S = 5.0  # each further rank waits this much longer for a missing leader
 MAX_SLOWDOWN = 16  # waiting times grow with the ballot's number, up to this factor

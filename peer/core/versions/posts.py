@@ -5,38 +5,25 @@ Fields are added only at the end of a struct, where version 0.4.0 ignores them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
-from peer.core.messages import Count, Digest, PeerId
+from peer.core.marks import Marks, Stamp
+from peer.core.messages import Count, Digest
 from peer.core.pooling.posts import PoolPost
 from peer.core.progress import LossCurve
+from peer.core.run.course import Course
+from peer.core.run.position import Position
 from peer.core.sources import Source
 from peer.core.versions.buffers import BufferChecksums
-from peer.core.versions.course import Course
-from peer.core.versions.log import ProvisionalId, SignedEvaluation, Stamp, stamp_of
+from peer.core.versions.log import ProvisionalId, SignedEvaluation
 from peer.core.versions.paxos import Vote
-from peer.core.versions.position import Position
 
 MAX_SET_ASIDE = 8  # versions in one post
 MAX_AWAITED = 16  # sites in one post
 
 SiteStage = Literal["improving", "unmeasured", "flat", "done"]
-
-Marks = frozenset[int]
-"""Members, by short hashes of their ids. A post has room for about 25 ids, but for the marks of all voters."""
-
-
-def mark_of(peer: PeerId) -> int:
-    """Return a member's entry in `Marks`."""
-    return int.from_bytes(stamp_of(peer.encode())[:4])
-
-
-def marks_of(peers: Iterable[PeerId]) -> Marks:
-    """Return the `Marks` of these members."""
-    return frozenset(map(mark_of, peers))
 
 
 class SiteState(msgspec.Struct, frozen=True, array_like=True):

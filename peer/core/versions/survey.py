@@ -14,28 +14,11 @@ from functools import cached_property
 import msgspec
 
 from aggregation.sites import SiteRule
+from peer.core.marks import Marks, mark_of, stamp_of
 from peer.core.messages import PeerId
-from peer.core.versions.log import (
-    Coverage,
-    ProvisionalId,
-    RollbackOrder,
-    SignedEvaluation,
-    Version,
-    VersionLog,
-    stamp_of,
-)
+from peer.core.versions.log import Coverage, ProvisionalId, RollbackOrder, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import Poll, Vote
-from peer.core.versions.posts import (
-    Approval,
-    FounderOrder,
-    Marks,
-    MemberPosts,
-    ModelOffer,
-    OpenChoice,
-    SiteStage,
-    SiteState,
-    mark_of,
-)
+from peer.core.versions.posts import Approval, FounderOrder, MemberPosts, ModelOffer, OpenChoice, SiteStage, SiteState
 
 
 def includes_honest(some: Iterable[PeerId], members: Collection[PeerId]) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, NoReturn, TypeVar
 import structlog
 import trio
 
+from peer.core.run.phases import Fact
 from peer.learning.parts.newest_model import Adoption
 from peer.learning.protocols.merge import AgreedModels, MergeShell
 from peer.learning.protocols.round_exchange import RoundExchange
@@ -62,10 +63,9 @@ class FinalModel:
         progress = self.supervisor.progress
         progress.enter("done")
         log.info("learning_done", round=exchange.core.round, accuracy=progress.accuracy, metric=progress.metric)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.supervisor.end_script)
-            result = await news()
-            nursery.cancel_scope.cancel()
+        self.supervisor.run.note(Fact.ROUNDS_ARE_OVER, True)
+        result = await news()
+        self.supervisor.run.note(Fact.ROUNDS_ARE_OVER, False)
         return result
 
     async def idle_forever(self, exchange: RoundExchange) -> NoReturn:

@@ -101,7 +101,7 @@ class AppServer(Observer):
         """Return when the app's next round can begin, or when the app has ended."""
         self._core = core
         supervisor = self._supervisor
-        while not supervisor.has_script_ended:
+        while not supervisor.run.has_loop_ended:
             supervisor.progress.enter("mixing")
             state = await supervisor.retry_until_done(AdvanceApp())
             if state.turn is None:
@@ -212,7 +212,7 @@ class AppServer(Observer):
 
     def _reaches_soon(self, turn: Turn) -> bool:
         core, supervisor = self._core, self._supervisor
-        if core is None or not supervisor.is_open or supervisor.has_script_ended or turn < self._turn:
+        if core is None or not supervisor.is_open or supervisor.run.has_loop_ended or turn < self._turn:
             return False
         has_trained = core.phase is not Phase.TRAINING or not core.has_local_steps
         return turn.round <= core.round + has_trained

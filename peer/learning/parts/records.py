@@ -33,7 +33,6 @@ class WeightRecord(Observer):
     def step_ended(self, exchange: RoundExchange, result: RoundResult) -> None:
         if result.written is None:
             return
-        core = exchange.core
         influence = exchange.sites.influence
         now = trio.current_time()
         shares = dict(result.shares)
@@ -48,9 +47,6 @@ class WeightRecord(Observer):
         if ends_round(exchange, result):
             has_mixed = any(one.got for one in result.mixed.weights.values())
             influence.note_round(result.neighbours, now, has_mixed=has_mixed)
-        round = result.ready.gossip_step // core.config.gossip_steps
-        senders = [slot.peer for slot in result.ready.slots]
-        self._progress.absences.note_round(round, core.neighbours, core.linked(), senders)
 
 
 class RoundLog(Observer):

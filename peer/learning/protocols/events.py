@@ -32,6 +32,7 @@ from peer.core.pairs.messages import PairJournal
 from peer.core.progress import ProgressMonitor
 from peer.core.push_sum import MassJournal
 from peer.core.rounds.influence import MixShare, WeightLossCause
+from peer.core.run.phases import Fact
 from peer.core.timers import Backoff, UniformSource, UnitTime
 from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.transfers import ModelTransfers
@@ -324,7 +325,7 @@ class EventLearning(ABC, Generic[E]):
         if not resumed:
             await wait_for_learners(self._node, self.sites, self._terms.rounds.start_members, self.progress)
         while not self._terms.rounds.total or self.round < self._terms.rounds.total:
-            if self.supervisor.has_script_ended:
+            if self.supervisor.run.has_loop_ended:
                 return
             await self._round(changes)
             await self._keep_in_step()
@@ -411,7 +412,7 @@ class EventLearning(ABC, Generic[E]):
     def _done(self) -> None:
         if self.progress.state != "done":
             self.progress.enter("done")
-            self._node.nursery.start_soon(self.supervisor.end_script)
+            self.supervisor.run.note(Fact.ROUNDS_ARE_OVER, True)
             log.info("learning_done", round=self.round, accuracy=self.progress.accuracy, metric=self.progress.metric)
 
     def _note(self, finished: StepsFinished) -> None:

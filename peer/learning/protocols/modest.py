@@ -45,6 +45,7 @@ from peer.core.modest.protocol import ModestCore
 from peer.core.modest.work import Deliveries
 from peer.core.progress import ProgressMonitor
 from peer.core.rounds.influence import MixShare, WeightLossCause
+from peer.core.run.phases import Fact
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError
 from peer.learning.protocols.transfers import ModelTransfers
@@ -323,7 +324,7 @@ class ModestLearning:
                     self._nursery.start_soon(self._leave_after_script, self.exchange)
                 await self._keep_newest(core, transfers)
                 await self._finish(self.exchange)
-                self._nursery.start_soon(self.supervisor.end_script)
+                self.supervisor.run.note(Fact.ROUNDS_ARE_OVER, True)
                 while True:  # another part of the swarm may have a better result
                     await self._news.wait()
                     await self._finish(self.exchange)
@@ -344,7 +345,7 @@ class ModestLearning:
 
     async def _leave_after_script(self, exchange: ModestExchange) -> None:
         """Leave the samples when a script has its final model, because further rounds would have no local steps."""
-        await self.supervisor.script_released.wait()
+        await self.supervisor.run.released.wait()
         self._is_done = True
         self._training.cancel()
         exchange.leave()

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from statistics import median_low
 
@@ -30,19 +30,17 @@ import msgspec
 import structlog
 import trio
 
-from peer.core.messages import PeerId
 from peer.core.progress import ProgressMonitor
 from peer.core.rounds.attendance import Attendance
 from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import Phase
-from peer.core.rounds.returns import Returns
 from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import RoundReady
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import RoundParts, RoundResult
 from peer.learning.protocols.snapshot_files import SnapshotWriter
 from peer.learning.readiness import Readiness
-from peer.learning.shell import LearningLoop, wait_for_learners
+from peer.learning.shell import wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
@@ -94,7 +92,6 @@ class RoundLearning:
         self._parts = parts
         self._options = options
         self._readiness = Readiness(node, supervisor, self._note_restart)
-        self._returns = Returns(sites.share_of)
         self._time = RoundTime()  # of the current gossip step
         self._is_saved = False  # the current gossip step has written a checkpoint
 
@@ -251,8 +248,7 @@ class RoundLearning:
         trained = self.progress.trained
         if trained is not None and trained.samples is not None:  # the sizes change from round to round
             site = self.sites.in_round(trained.samples, {slot.peer: slot.manifest.samples for slot in ready.slots})
-        mates = exchange.core.attendance.mates
-        rounds_apart = 0 if ready.has_more_hops else self._returns.note_mix(mates, self.sites.others())
+        rounds_apart = 0 if ready.has_more_hops else self.sites.rounds_apart()
         site = msgspec.structs.replace(site, has_return=self.sites.has_return(self.round), rounds_apart=rounds_apart)
         mix = requests.Mix(
             ready.gossip_step, ready.next_gossip_step, degree, slots, site, ready.has_more_hops, ready.keeps_model
@@ -315,17 +311,6 @@ class RoundLearning:
             others_train = any(peer != membership.own_id for peer in membership.learners())
             isolation.note(trio.current_time(), others_train=others_train)
             await self._node.view_changed.wait()
-
-
-def lacking_sites(learning: LearningLoop, sites: Set[PeerId], online: Set[PeerId]) -> Set[PeerId] | None:
-    """Return those of the other `sites` that the last mix has lacked, or None before the first one.
-
-    Without common rounds, these are the sites that are not `online`.
-    """
-    if not isinstance(learning, RoundLearning):
-        return sites - online
-    attendance = learning.attendance
-    return sites - attendance.mates if attendance is not None and attendance.has_mixed else None
 
 
 def _followed_by(earlier: Mixed, last: Mixed) -> Mixed:

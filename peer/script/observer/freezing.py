@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from peer.core.versions.position import UsualNorm
+from peer.core.run.position import UsualNorm
 from peer.script.observer.optimizers import Closure, wrap_closures
 from peer.train.models.frozen_statistics import StatisticsFreezer, excess_of, gradient_norm, next_usual_norm
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from peer.core.versions.position import MAX_NORMS, UsualNorm
+from peer.core.run.position import MAX_NORMS, UsualNorm
 from peer.script.observer.freezing import Norms
 from peer.script.parts.condition import Condition
 from peer.script.process import ScriptProcess

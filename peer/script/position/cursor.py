@@ -15,7 +15,7 @@ from typing import TypeVar
 from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
 
-from peer.core.versions.position import Position
+from peer.core.run.position import Position
 from peer.errors import TrainerError
 from peer.script.copies import SavedWeights
 from peer.script.position.encore import Encore, Hold

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from peer.core.versions.position import Position
+from peer.core.run.position import Position
 
 
 class Moves(Enum):

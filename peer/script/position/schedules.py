@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler
 
-from peer.core.versions.position import Cadence
+from peer.core.run.position import Cadence
 from peer.train.failures import Attempt
 
 SKIPPED = 0.05  # mixed precision may leave a scheduler out in this share of the steps

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 
 import msgspec
 
+from peer.core.run.position import Directions, Position
 from peer.core.scores import SwarmScore
 from peer.core.versions.buffers import BufferChecksum
-from peer.core.versions.position import Directions, Position
 from peer.errors import TrainerError
 from peer.train.client import app_requests, data_requests, event_requests, merge_requests, version_requests  # noqa: F401  they define requests
 from peer.train.client.notices import Topic

@@ -4,8 +4,8 @@
     release    it has judged the version, so it saves, runs its last lines and ends as in plain Python
     later      our own worker stands in, because a restart of the script could overwrite its files
 
-That needs a wrapper, `Edition.always_ends_process`, or `Edition.ends_process` and `may_end`. Otherwise the last lines
-run at once, and the process then answers until the daemon stops.
+That needs a wrapper, `RunRules.always_ends_process`, or `RunRules.ends_process` and `may_end`. Otherwise the last
+lines run at once, and the process then answers until the daemon stops.
 
 A process can answer after its last line only under `script_runner`. Behind a wrapper, it saves and ends there.
 """
@@ -23,9 +23,9 @@ import trio
 from msgspec.structs import replace
 
 from peer.config.editions import edition_of
+from peer.core.run.position import Directions, Position
 from peer.core.scores import SwarmScore
 from peer.core.versions.buffers import BufferChecksum
-from peer.core.versions.position import Directions, Position
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.store.record import write_record
 from peer.train.client import protocol
@@ -83,9 +83,9 @@ class ScriptExecutor(ProcessExecutor):
         self._is_over = False  # the script was told that the model is final
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
         self._last_position: Position | None = None  # it counts only if the script has finished
-        edition = edition_of(config)
+        rules = edition_of(config).run
         has_wrapper = with_runner(script, folder) == list(script)
-        self._ends_process = has_wrapper or edition.always_ends_process or (may_end and edition.ends_process)
+        self._ends_process = has_wrapper or rules.always_ends_process or (may_end and rules.ends_process)
 
     @property
     def pid(self) -> int | None:

@@ -4,10 +4,10 @@ import dataclasses
 
 import pytest
 
+from peer.core.marks import mark_of, marks_of
 from peer.core.versions.choice import best_candidate, contributors, version_entry
 from peer.core.versions.log import SignedEvaluation
 from peer.core.versions.planning import FORGED_ROWS
-from peer.core.versions.posts import mark_of, marks_of
 from peer.status.notices import Notices
 from peer.versions.left_out import note_left_out
 from tests.core.versions.test_planning import BEST, NEWEST, next_version, planner_after, posting, survey_of, with_site

@@ -6,10 +6,11 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from peer.core.marks import marks_of
 from peer.core.versions.choice import FAN_OUT, best_candidate, contributors, is_parent_better, source_of, version_entry
 from peer.core.versions.log import LogEntry, Provisional, ProvisionalId, RollbackOrder, SignedEvaluation
 from peer.core.versions.paxos import LeaderBallot, Proposal, Vote
-from peer.core.versions.posts import Approval, FounderOrder, ModelOffer, VoterOrder, marks_of
+from peer.core.versions.posts import Approval, FounderOrder, ModelOffer, VoterOrder
 from peer.core.versions.trust import is_acceptable, provisional_to_adopt, without_proposals
 from tests.core.versions.test_planning import (
     BEST,

@@ -6,13 +6,14 @@ import msgspec
 import pytest
 
 from aggregation.sites import SiteRule
+from peer.core.marks import marks_of
 from peer.core.versions.choice import best_candidate, contributors, is_outweighed, version_entry
 from peer.core.versions.history import is_history_due, least_needed
 from peer.core.versions.joint import must_win
 from peer.core.versions.log import Coverage, LogEntry, RollbackOrder, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import LeaderBallot, Vote
 from peer.core.versions.planning import OFFLINE_S, VersionPlanner
-from peer.core.versions.posts import Candidates, FounderOrder, JointModel, MemberPosts, SiteState, marks_of
+from peer.core.versions.posts import Candidates, FounderOrder, JointModel, MemberPosts, SiteState
 from peer.core.versions.survey import Survey
 
 NEWEST, BEST = b"n" * 32, b"b" * 32

@@ -7,8 +7,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from peer.core.run.position import Cadence, Directions, Position
 from peer.core.timers import Backoff
-from peer.core.versions.position import Cadence, Directions, Position
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import Train
 from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture

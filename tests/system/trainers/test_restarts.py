@@ -8,8 +8,8 @@ from contextlib import aclosing
 import pytest
 import trio
 
+from peer.core.run.position import Directions, Position
 from peer.core.timers import Backoff
-from peer.core.versions.position import Directions, Position
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import Mix, Train

@@ -21,7 +21,7 @@ from peer.train.client.version_requests import TakeHalfStart, TakeStart, WriteHa
 from peer.train.models.layout import space_of
 from peer.train.models.losses import loss_buffers
 from peer.train.tensors import take_flat_values
-from peer.versions.buffers import compare_buffers
+from peer.versions.run.buffers import compare_buffers
 from tests.train.script.sites import Site, lower_thresholds, new_swarm, play
 
 

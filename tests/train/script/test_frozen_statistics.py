@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from peer.core.versions.position import Directions, Position, UsualNorm
+from peer.core.run.position import Directions, Position, UsualNorm
 from peer.script.observer.freezing import ScriptFreezer
 from peer.script.resuming import SavedLoop
 from peer.script.script import Script

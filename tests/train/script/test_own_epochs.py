@@ -8,7 +8,7 @@ import pytest
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.sites import SiteRule
 from aggregation.stages.pieces import Turns
-from peer.core.versions.position import Directions, swarm_position, typical_epoch
+from peer.core.run.position import Directions, swarm_position, typical_epoch
 from peer.script.following import Following
 from peer.script.round_length import RoundLength
 from peer.script.script import Script

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.sites import Weighting
 from aggregation.stages.pieces import Turns
-from peer.core.versions.position import Directions, Position, swarm_position
+from peer.core.run.position import Directions, Position, swarm_position
 from peer.errors import TrainerError
 from peer.script.following import Following
 from peer.script.lifecycle import Event, Lifecycle, Phase

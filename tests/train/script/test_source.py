@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from peer.core.versions.position import Position
+from peer.core.run.position import Position
 from peer.script.position.place import Guidance
 from peer.script.session import ScriptSession
 from peer.script.state import LoopState

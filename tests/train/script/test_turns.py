@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim import SGD, lr_scheduler
 from torch.utils.data import DataLoader
 
-from peer.core.versions.position import Cadence, Position, Trained
+from peer.core.run.position import Cadence, Position, Trained
 from peer.errors import TrainerError
 from peer.script.position.place import Guidance
 from peer.script.process import ScriptProcess
@@ -19,7 +19,7 @@ from peer.script.state import LoopState
 from peer.script.trained import TrainedWatch
 from peer.status.notices import Notices
 from peer.train.client.notices import NO_LONGER_TRAINED
-from peer.versions.trained import TrainedComparison
+from peer.versions.run.trained import TrainedComparison
 
 LOADER = DataLoader(range(20), batch_size=4)
 EACH_STEP, IDLE = Cadence(per_step=1), Cadence()

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from peer.core.marks import mark_of
 from peer.core.messages import PeerId
-from peer.core.rounds.returns import FIFTH
-from peer.core.versions.course import MAX_OUTAGES, Course, Outage
-from peer.core.versions.loops import FAR, is_far
-from peer.core.versions.position import Position
-from peer.core.versions.posts import mark_of
+from peer.core.run.course import MAX_OUTAGES, Course, Outage
+from peer.core.run.loops import FAR, is_far
+from peer.core.run.position import Position
+from peer.core.run.roll import FIFTH
 
 LAST_PART = 1 / 3  # of a run; the model forgets a site that has missed most of it
 MINORITY = 0.5 + 1e-9  # a side that lacks more of the rows is no witness, because the other side has trained on

@@ -5,10 +5,10 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
-from peer.core.versions.course import Call, Course
-from peer.core.versions.loops import Loops
-from peer.core.versions.position import Position
-from peer.core.versions.posts import mark_of
+from peer.core.marks import mark_of
+from peer.core.run.course import Call, Course
+from peer.core.run.loops import Loops
+from peer.core.run.position import Position
 
 ROUND = 50
 AHEAD = Position(ROUND, 800.0, pace=10.0, pass_steps=10, epoch_steps=10, length=1000.0, follows=True)

@@ -35,7 +35,7 @@ class RunMember:
         self._notices = notices
         self._learning = learning
         self._rounds = swarm.rounds
-        self._shares_runs = edition_of(swarm.method).shares_runs
+        self._shares_runs = edition_of(swarm.method).run.shares_runs
         self._writing = trio.Lock()
 
     @property

@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import cached_property
 
+from peer.core.marks import mark_of
 from peer.core.messages import PeerId
-from peer.core.rounds.returns import FIFTH
-from peer.core.versions.course import Call, Course
-from peer.core.versions.position import COMMON_PASS, Position, swarm_position
-from peer.core.versions.posts import mark_of
+from peer.core.run.course import Call, Course
+from peer.core.run.position import COMMON_PASS, Position, swarm_position
+from peer.core.run.roll import FIFTH
 
 HALF = 0.5 - 1e-9
 NEAR_ROUNDS = 2  # no script restarts for so few
@@ -29,9 +30,17 @@ def is_far(lag: float, line: Position) -> bool:
     return lag > max(NEAR_ROUNDS * line.pace, FAR * max(line.length, line.steps))
 
 
+class LoopStage(Enum):
+    """Whether a member's loop is over."""
+
+    RUNNING = auto()
+    ENDED = auto()  # but it can still go back
+    FINISHED = auto()  # it has its final model
+
+
 @dataclass(frozen=True, kw_only=True)
 class Loops:
-    """`shares` has all sites of the run, online or not, with the sum 1. The posts are those of the same sites."""
+    """`shares` has all sites of the run, online or not. With `forgotten`, their sum is 1."""
 
     own_id: PeerId
     shares: Mapping[PeerId, float]
@@ -39,6 +48,9 @@ class Loops:
     courses: Mapping[PeerId, Course]
     online: Set[PeerId]  # with a trainer that does not keep failing
     starting: Set[PeerId] = frozenset()
+    failing: Set[PeerId] = frozenset()
+    done: Set[PeerId] = frozenset()  # their sites have the stage "done"
+    forgotten: Mapping[int, float] = field(default_factory=dict)  # the shares of lost sites without a document, by mark
     most_repeats: float = 0.0  # in runs; 0: the swarm does not go back
     total_rounds: int = 0
 
@@ -47,6 +59,12 @@ class Loops:
 
     def course_of(self, peer: PeerId) -> Course:
         return self.courses.get(peer, Course())
+
+    def stage_of(self, peer: PeerId) -> LoopStage:
+        """Return whether a member's loop is over, by all its posts."""
+        if self.course_of(peer).is_finished or peer in self.done:
+            return LoopStage.FINISHED
+        return LoopStage.ENDED if self.positions.get(peer, Position()).has_ended else LoopStage.RUNNING
 
     def followers(self, call: Call | None) -> set[PeerId]:
         """Return the online sites whose positions follow a call."""
@@ -83,7 +101,7 @@ class Loops:
     def can_go_back(self, peer: PeerId, line: Position, round: int) -> bool:
         """Return False if a site's posts rule out that it repeats its steps since `line`."""
         course, position = self.course_of(peer), self.positions.get(peer)
-        if course.is_finished or course.declined == round or not self.most_repeats:
+        if self.stage_of(peer) is LoopStage.FINISHED or course.declined == round or not self.most_repeats:
             return False
         if position is None:
             return True

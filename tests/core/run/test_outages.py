@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from peer.core.versions.course import MAX_OUTAGES, Course, Outage
-from peer.core.versions.outages import OutageWatch, are_harmful, interruptions, is_past, most_important, spans_by_site
-from peer.core.versions.posts import mark_of
-from tests.core.versions.test_loops import AHEAD, BEHIND
+from peer.core.marks import mark_of
+from peer.core.run.course import MAX_OUTAGES, Course, Outage
+from peer.core.run.outages import OutageWatch, are_harmful, interruptions, is_past, most_important, spans_by_site
+from tests.core.run.test_loops import AHEAD, BEHIND
 
 
 def watched(absent_by_epoch, ended=None):

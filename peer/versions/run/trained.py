@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from peer.core.versions.position import Position
+from peer.core.run.position import Position
 from peer.quoting import listed
 from peer.status.notices import Notices
 

@@ -1,4 +1,4 @@
-"""Guides the local script through its run: the shell of `peer.core.versions.steering` and `outages`."""
+"""Guides the local script through its run: the shell of `peer.core.run`."""
 
 from __future__ import annotations
 
@@ -12,26 +12,25 @@ from msgspec.structs import replace
 from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
+from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.rounds.attendance import Attendance
-from peer.core.rounds.returns import FIFTH
-from peer.core.versions.course import Course, Outage
-from peer.core.versions.loops import NEAR_ROUNDS, Loops
-from peer.core.versions.outages import OutageWatch, is_past, most_important
-from peer.core.versions.position import Directions, Position, typical_epoch
-from peer.core.versions.posts import mark_of
+from peer.core.run.closing import LostSites
+from peer.core.run.course import Course, Outage
+from peer.core.run.loops import NEAR_ROUNDS, Loops
+from peer.core.run.outages import OutageWatch, is_past, most_important
+from peer.core.run.phases import Fact, Situation
+from peer.core.run.position import Directions, Position, typical_epoch
+from peer.core.run.roll import FIFTH
+from peer.core.run.steering import CALL_S, LocalLoop, Steering
 from peer.core.versions.runs import are_in_one_run, run_of
-from peer.core.versions.steering import CALL_S, LocalLoop, Steering
 from peer.core.versions.survey import Survey
-from peer.learning.protocols.rounds import RoundLearning, lacking_sites
+from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.node.node import Node
-from peer.status.waiting import Wait, Waiting
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.completion import failing_members, names_of
 from peer.versions.posts import PostBoard
-
-MOST_ROWS, LONG_WAIT = 2 / 3 - 1e-9, 20  # if so many rows are unreachable, the last lines wait that many times as long
 
 log = structlog.get_logger()
 
@@ -72,8 +71,7 @@ class ScriptGuide:
         if self.steering.course.is_moving:
             self.steering.placed = self._position
         self._lacked_rows_at = -math.inf
-        self._ended_at: float | None = None
-        self._lost: set[PeerId] = set()  # since then
+        self._lost: LostSites | None = None
 
     @property
     def position(self) -> Position | None:
@@ -82,29 +80,35 @@ class ScriptGuide:
 
     def directions(self) -> Directions:
         """Decide by the present posts, and return the directions for the script's next request."""
+        return self._decide()[1]
+
+    def facts(self, local: Fact) -> tuple[Fact, str]:
+        """A `Guide`. The wait for lost sites begins when the models agree."""
+        situation, _ = self._decide()
+        if Fact.LOOP_HAS_ENDED not in local:
+            self._lost = None
+            return situation.facts, names_of(self._board.survey(), situation.awaited)
+        lost = "" if Fact.MODELS_DIFFER in local else self._lost_sites()
+        return situation.facts | (Fact.SITES_ARE_LOST if lost else Fact.NONE), lost
+
+    def _decide(self) -> tuple[Situation, Directions]:
         self._take_report()
         before, loops, now = self.steering.course, self._loops(), trio.current_time()
-        directions = self.steering.directions(loops, self._loop(), now)
-        directions = replace(directions, typical_epoch=typical_epoch(loops.positions.values()))
+        situation = self.steering.situation(loops, self._loop(), now)
         lacking = self._lacking(loops)
         if lacking is not None:
             self._note_outages(loops, lacking)
         self._report(before, loops)
-        line = directions.position
+        line = situation.directions.position
         if line is not None and isinstance(self.learning, RoundLearning):  # they may have gone on during a start
             line = line.at(max(line.round, self.learning.others_round))
-        keeps_waypoint = self._keeps_waypoint(loops, lacking, now)
-        return replace(directions, position=line, may_repeat=bool(loops.most_repeats), keeps_waypoint=keeps_waypoint)
-
-    def waiting(self) -> Waiting:
-        """Return what the next round waits for, or the last lines if the loop has ended."""
-        self.directions()
-        loops, now = self._loops(), trio.current_time()
-        if self._script.has_loop_ended:
-            return self._before_last_lines(loops, now)
-        self._ended_at, self._lost = None, set()
-        awaited = self.steering.awaited(loops, now)
-        return Waiting(Wait.REPEATS, names_of(self._board.survey(), awaited)) if awaited else Waiting()
+        return situation, replace(
+            situation.directions,
+            position=line,
+            keeps_waypoint=self._keeps_waypoint(loops, lacking, now),
+            may_repeat=bool(loops.most_repeats),
+            typical_epoch=typical_epoch(loops.positions.values()),
+        )
 
     def _take_report(self) -> None:
         reported = self._script.position
@@ -148,22 +152,26 @@ class ScriptGuide:
         rows = {**self.learning.sites.rows(), **{peer: site.rows for peer, site in survey.sites.items()}}
         rows = dict.fromkeys([own_id, *positions], 0) | rows
         sites = [peer for peer in rows if peer not in survey.gone and are_in_one_run(survey, own_id, peer)]
+        forgotten = self._forgotten(set(sites))
         return Loops(
             own_id=own_id,
-            shares=self._shares({peer: rows[peer] or self.learning.sites.rows_of(peer) for peer in sites}),
+            shares=self._shares({peer: rows[peer] or self.learning.sites.rows_of(peer) for peer in sites}, forgotten),
             positions=positions | ({own_id: self._position} if self._position else {}),
             courses=courses_in_run(survey, own_id, has_versions=rounds.versions),
             online=survey.learners.difference(failing_members(survey)) | {own_id},
             starting=self._node.starting,
+            failing=failing_members(survey),
+            done={peer for peer, site in survey.sites.items() if site.stage == "done"},
+            forgotten=forgotten,
             most_repeats=rounds.repeats if self._may_repeat else 0.0,
             total_rounds=rounds.total,
         )
 
-    def _shares(self, rows: dict[PeerId, int]) -> dict[PeerId, float]:
+    def _shares(self, rows: dict[PeerId, int], forgotten: dict[int, float]) -> dict[PeerId, float]:
         """Leave room for the lost sites whose documents the members have deleted."""
         survey = self._board.survey()
         weights = survey.rule.mean_weights(rows.values()) if survey.rule else ()
-        left = max(0.0, 1 - math.fsum(self._forgotten(rows.keys()).values()))
+        left = max(0.0, 1 - math.fsum(forgotten.values()))
         return {peer: left * one for peer, one in zip(rows, weights or [1 / len(rows) for _ in rows], strict=True)}
 
     def _forgotten(self, sites: Set[PeerId]) -> dict[int, float]:
@@ -176,13 +184,17 @@ class ScriptGuide:
     def _may_repeat(self) -> bool:
         """Only sites that share one mean share one position."""
         has_one_graph = isinstance(self.learning, RoundLearning) and self.swarm.sampler.name == "static"
-        return edition_of(self.swarm.method).repeats_epochs and has_one_graph and self.learning.sites.is_complete
+        return edition_of(self.swarm.method).run.repeats_epochs and has_one_graph and self.learning.sites.is_complete
 
     def _lacking(self, loops: Loops) -> Set[PeerId] | None:
-        return lacking_sites(self.learning, loops.shares.keys() - {loops.own_id}, loops.online)
+        """Return the sites that the next mix will lack too, or None before the first one."""
+        others, attendance = loops.shares.keys() - {loops.own_id}, self._attendance
+        if not isinstance(self.learning, RoundLearning):
+            return others - loops.online
+        return others - attendance.mates if attendance is not None and attendance.has_mixed else None
 
     def _marked(self, loops: Loops, sites: Set[PeerId]) -> dict[int, float]:
-        return {mark_of(peer): loops.shares[peer] for peer in sites} | self._forgotten(loops.shares.keys())
+        return {mark_of(peer): loops.shares[peer] for peer in sites} | dict(loops.forgotten)
 
     def _note_outages(self, loops: Loops, lacking: Set[PeerId]) -> None:
         """A site lacks too if its loop is past these epochs, or if this is the site and it has skipped steps."""
@@ -210,24 +222,19 @@ class ScriptGuide:
             return True
         return False if now > self._lacked_rows_at + CALL_S else None
 
-    def _before_last_lines(self, loops: Loops, now: float) -> Waiting:
-        """A site that has returned is still awaited until its loop ends, because it may yet call the others back."""
-        survey = self._board.survey()
-        if self.steering.course.is_finished or not edition_of(self.swarm.method).repeats_epochs:
-            return Waiting()
-        self._ended_at = now if self._ended_at is None else self._ended_at
+    def _lost_sites(self) -> str:
+        """Return the sites that the last lines wait for, in words, or ""."""
+        survey, loops, now = self._board.survey(), self._loops(), trio.current_time()
+        if self.steering.course.is_finished or not edition_of(self.swarm.method).run.repeats_epochs:
+            return ""
+        self._lost = self._lost or LostSites(self.swarm.rounds.last_wait_s, now)
         lacking = self._lacking(loops)
-        absent = loops.shares.keys() - loops.online if lacking is None else lacking
-        self._lost |= absent
-        absent = absent | (self._lost & loops.positions.keys() & loops.shares.keys())
-        done = {peer for peer, site in survey.sites.items() if site.stage == "done"}
-        awaited = {peer for peer in absent - done - failing_members(survey) if not _has_loop_ended(loops, peer)}
-        share = math.fsum(self._marked(loops, awaited).values())
-        wait_s = self.swarm.rounds.last_wait_s * (LONG_WAIT if share >= MOST_ROWS else 1)
-        if share < FIFTH or now >= self._ended_at + wait_s or survey.has_finish_order:
-            return Waiting()
+        awaited = self._lost.awaited(loops, loops.shares.keys() - loops.online if lacking is None else lacking, now)
+        if awaited is None or survey.has_finish_order:
+            return ""
+        wait_s = self._lost.limit_s
         limit = f"{wait_s / 60:.0f} minutes" if wait_s >= 120 else f"{wait_s:.0f} s"
-        return Waiting(Wait.LOST_SITES, f"{names_of(survey, awaited) or 'lost sites'} (up to {limit})")
+        return f"{names_of(survey, awaited) or 'lost sites'} (up to {limit})"
 
     def _report(self, before: Course, loops: Loops) -> None:
         course = self.steering.course
@@ -237,7 +244,3 @@ class ScriptGuide:
         if course.repeated_epochs > before.repeated_epochs and course.call is not None:
             repeat, behind = course.repeats[-1], names_of(self._board.survey(), loops.callers(course.call))
             log.info("script_goes_back", epoch=round(repeat.last, 2), to_epoch=round(repeat.first, 2), behind=behind)
-
-
-def _has_loop_ended(loops: Loops, peer: PeerId) -> bool:
-    return peer in loops.positions and loops.positions[peer].has_ended

@@ -5,25 +5,25 @@ from __future__ import annotations
 import trio
 
 from peer.config.swarm_file import SwarmFile
+from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import WeightLossCause
+from peer.core.run.course import Course
+from peer.core.run.outages import interruptions
+from peer.core.run.phases import Fact
+from peer.core.run.position import Directions, Position
 from peer.core.sources import Source
-from peer.core.versions.course import Course
-from peer.core.versions.outages import interruptions
-from peer.core.versions.position import Directions, Position
-from peer.core.versions.posts import mark_of
 from peer.core.versions.runs import needs_run
 from peer.learning.shell import LearningLoop
 from peer.monitoring.weight_notices import TOPICS
 from peer.node.node import Node
 from peer.quoting import short_id
 from peer.status.outages import outage_note, repeat_notes
-from peer.status.waiting import Waiting
 from peer.train.client.notices import FAR_WORSE
 from peer.train.client.script_executor import ScriptExecutor
-from peer.versions.course import ScriptGuide, courses_in_run, positions_in_run
 from peer.versions.posts import COURSE, LOOK_S, POSITION, PostBoard
-from peer.versions.trained import TrainedComparison
+from peer.versions.run.guide import ScriptGuide, courses_in_run, positions_in_run
+from peer.versions.run.trained import TrainedComparison
 
 
 class PositionRelay:
@@ -44,7 +44,7 @@ class PositionRelay:
         if isinstance(executor, ScriptExecutor):
             self._loop = executor, learning, swarm
             executor.directions = self._directions
-            learning.supervisor.script_wait = self._waiting
+            learning.supervisor.run.guide = self._facts
 
     async def publish(self) -> None:
         """Update the posts if they are wrong. A member that has just come also needs the present round."""
@@ -119,9 +119,10 @@ class PositionRelay:
         guide = self._open_guide()
         return guide.directions() if guide and self._shows_size else Directions()
 
-    def _waiting(self) -> Waiting:
+    def _facts(self, local: Fact) -> tuple[Fact, str]:
         guide = self._open_guide()
-        return guide.waiting() if guide else Waiting()
+        facts, awaited = guide.facts(local) if guide else (Fact.NONE, "")
+        return facts if self._shows_size else facts & ~Fact.IS_AHEAD, awaited
 
     @property
     def _shows_size(self) -> bool:

@@ -12,9 +12,9 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from peer.core.marks import Stamp
 from peer.core.messages import Count
 from peer.core.sources import Source
-from peer.core.versions.log import Stamp
 
 MAX_STEPS, MAX_SCHEDULERS = 10**10, 8
 MAX_NORMS = 4

@@ -6,10 +6,10 @@ from typing import Annotated
 
 import msgspec
 
+from peer.core.marks import Stamp
 from peer.core.messages import Count
+from peer.core.run.position import Steps
 from peer.core.sources import Source
-from peer.core.versions.log import Stamp
-from peer.core.versions.position import Steps
 
 MAX_CALLERS, MAX_OUTAGES, MAX_REPEATS = 32, 16, 4  # in one post
 

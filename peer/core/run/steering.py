@@ -17,12 +17,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.rounds.attendance import CatchUp
-from peer.core.versions.course import MAX_CALLERS, MAX_REPEATS, Call, Course, Repeat
-from peer.core.versions.loops import FAR, NEAR_ROUNDS, Loops, is_far
-from peer.core.versions.position import MAX_STEPS, Directions, Position, Restart
-from peer.core.versions.posts import mark_of
+from peer.core.run.course import MAX_CALLERS, MAX_REPEATS, Call, Course, Repeat
+from peer.core.run.loops import FAR, NEAR_ROUNDS, Loops, LoopStage, is_far
+from peer.core.run.phases import Fact, Situation
+from peer.core.run.position import MAX_STEPS, Position, Restart
 
 CALL_S = 10.0  # the call of a site that has returned arrives within this time
 ANSWER_S = 60.0  # an online site has read a call by then
@@ -60,8 +61,8 @@ class Steering:
         self._newly_started: dict[PeerId, float] = {}  # other sites that may yet call, and until when
         self._stands_alone = False  # this site keeps its position, even if its call is not backed
 
-    def directions(self, loops: Loops, loop: LocalLoop, now: float) -> Directions:
-        """Update the decisions, and return them. Call this before each request, and after each change of the posts."""
+    def situation(self, loops: Loops, loop: LocalLoop, now: float) -> Situation:
+        """Update the decisions, and return their facts. Call this before each request, and after each new post."""
         self._note(loop, now)
         self._newly_started |= dict.fromkeys(loops.starting & loops.online, now + CALL_S)
         self._newly_started = {peer: until for peer, until in self._newly_started.items() if now < until}
@@ -72,18 +73,18 @@ class Steering:
             own_call = None if held is None else self._own_call(loops, held, loop.round, line)
             if own_call is not None:
                 if line is not None and loop.round + NEAR_ROUNDS < line.round and not own_call.has_kept:
-                    return Directions(held, retraces=was_returning)  # the device has yet to take the swarm's round
+                    return Situation(Fact.IS_IN_OLD_ROUND | _if(Fact.HAS_GONE_BACK, was_returning), own=held)
                 call, self._stands_alone = own_call, own_call.has_kept
                 self._follow(call, held, loop, now)
                 self._repeated_for = call if was_returning else None
             self._must_compare = own_call is None and (line is None or loop.round + NEAR_ROUNDS < line.round)
         if call != self.course.call and not (call and call.round == self.course.declined):
             self._answer(call, loops, loop, now)
-        return self._directed(self._with_own(loops), call, loop, now)
+        return self._situation(self._with_own(loops), call, loop, now)
 
-    def awaited(self, loops: Loops, now: float) -> set[PeerId]:
+    def _awaited(self, loops: Loops, now: float) -> set[PeerId]:
         """Return the sites that the next round must wait for."""
-        call, loops = self.course.call, self._with_own(loops)
+        call = self.course.call
         if call is None or self._called_at is None or self.course.is_moving or now > self._called_at + RESTART_S:
             return set()
         if not loops.is_backed(call):
@@ -95,7 +96,7 @@ class Steering:
         if line is not None and now < self._called_at + ANSWER_S:
             silent = loops.online & loops.positions.keys() - followers
             awaited |= {peer for peer in silent if loops.can_go_back(peer, line, call.round)}
-        return {peer for peer in awaited if loops.most_repeats and not loops.course_of(peer).is_finished}
+        return {peer for peer in awaited if loops.most_repeats and loops.stage_of(peer) is not LoopStage.FINISHED}
 
     def is_outdated(self, loop: LocalLoop) -> bool:
         """Return whether the script's reports are from a position that it is about to leave."""
@@ -224,19 +225,27 @@ class Steering:
         has_waypoint = loop.waypoint is not None and loop.waypoint <= goal.steps
         return Restart.FROM_WAYPOINT if has_waypoint else Restart.FROM_START
 
-    def _directed(self, loops: Loops, call: Call | None, loop: LocalLoop, now: float) -> Directions:
+    def _situation(self, loops: Loops, call: Call | None, loop: LocalLoop, now: float) -> Situation:
         is_settling = self._is_settling(call)
         if is_settling:
             self._compares_until, self._must_compare = loop.round + 1, False
             has_done_round = call is not None and loop.round > call.round and not self.course.is_moving
-            if has_done_round and not self.awaited(loops, now):
+            if has_done_round and not self._awaited(loops, now):
                 self._called_at = None
-        compares = loop.round <= self._compares_until
-        line = loops.line_of(call, is_settling=compares)
-        has_kept = call is not None and call.has_kept and loops.own_id in loops.callers(call)
-        makes_up = compares and has_kept and not self._is_returning
-        restart = self._restart(loop)
-        return Directions(line, compares=compares, makes_up=makes_up, restart=restart, retraces=self._is_returning)
+        restart, awaited = self._restart(loop), self._awaited(loops, now)
+        facts = _if(Fact.CALL_IS_NEW, loop.round <= self._compares_until) | _if(Fact.HAS_GONE_BACK, self._is_returning)
+        return Situation(
+            facts | _if(Fact.IS_AHEAD, restart is not Restart.NONE) | _if(Fact.OTHERS_RESTART, bool(awaited)),
+            swarm=loops.line_of(call),
+            call=loops.line_of(call, is_settling=True),
+            restart=restart,
+            has_kept=call is not None and call.has_kept and loops.own_id in loops.callers(call),
+            awaited=awaited,
+        )
+
+
+def _if(fact: Fact, holds: bool) -> Fact:
+    return fact if holds else Fact.NONE
 
 
 def _call(round: int, sites: set[PeerId], *, has_kept: bool = False) -> Call:

@@ -7,7 +7,8 @@ import pytest
 from aggregation.sites import Weighting
 from aggregation.stages.momentum import momentum_at
 from peer.config.features import features_of
-from peer.learning.parts.attendance import Attendance
+from peer.core.run.roll import MixSites
+from peer.learning.parts.script_rates import ScriptRates
 from peer.learning.sites import Sites
 from tests.train.script.sites import new_swarm
 
@@ -21,15 +22,15 @@ async def test_the_rounds_without_momentum(back_at, num_pieces, linked, paused):
     node = Fake(membership=Fake(own_id="a"), state=None, links=Fake(send=sent.__setitem__))
     sites = Sites(node)
     sites.weighting(10, {"b": 10, "c": 10})
-    schedule = Fake(has_local_steps=lambda _: True, round_of=int)
-    core = Fake(schedule=schedule, linked=lambda: set(linked), neighbours=(), config=Fake(quorum=1))
+    core = Fake(schedule=Fake(has_local_steps=lambda _: True), linked=lambda: set(linked))
 
     async def gather(_):
-        return Fake(slots=(), gossip_step=core.gossip_step, next_gossip_step=max(back_at, core.gossip_step + 1))
+        sites.roll.note_mix(MixSites("a", range(core.round, max(back_at, core.round + 1)), set("abc"), set("abc")))
 
-    attendance = Attendance(gather, Fake(trained=Fake(steps=1, script_rate=0.1), num_pieces=num_pieces))
-    for core.gossip_step in (10, back_at):
-        await attendance.gather(Fake(core=core, node=node, sites=sites))
+    rates = ScriptRates(gather, Fake(trained=Fake(script_rate=0.1), num_pieces=num_pieces))
+    for core.round in (10, back_at):
+        core.gossip_step = core.round
+        await rates.gather(Fake(core=core, node=node, sites=sites))
     weightings = {
         round: Weighting(has_one_mean=True, has_return=sites.has_return(round)) for round in range(back_at, 30)
     }
