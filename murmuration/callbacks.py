@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -176,36 +177,36 @@ class TransformersSwarm(SwarmCallback):
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._show_local()
 
-    def on_step_end(self, args: Any, _state: Any, control: Any, **_: Any) -> None:
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not self._step(self._losses.take(args)):
             control.should_training_stop = True
         if control.should_training_stop:
             self._finish()  # now, so that the Trainer's last evaluation and checkpoint get the final model
-        self._prepare_validation(args, control)
+        self._prepare_validation(args, state, control)
 
-    def on_epoch_end(self, args: Any, _state: Any, control: Any, **_: Any) -> None:
-        self._prepare_validation(args, control)
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._prepare_validation(args, state, control)
         if self._loads_best:
             self._show_shared()  # the Trainer may load its checkpoint next, which must not count as local steps
 
-    def _prepare_validation(self, args: Any, control: Any) -> None:
+    def _prepare_validation(self, args: Any, state: Any, control: Any) -> None:
         if control.should_evaluate and self._repeats_validation() and args.metric_for_best_model:
             control.should_evaluate = False  # early stopping would count it as a failure to improve
+        if control.should_evaluate and self._session is not None and _monitors_score(args):
+            control.should_evaluate = self._session.may_rank(partial(_is_best, args, state))
         if control.should_evaluate or control.should_save:
             self._show_shared()
 
     def on_log(self, args: Any, state: Any, _control: Any, *, logs: dict[str, float], **_: Any) -> None:
         """Add the score to the metrics of an evaluation, before any callback judges them."""
-        is_monitored = (args.metric_for_best_model or "").removeprefix("eval_") == SCORE
-        if is_monitored and self._session is not None and any(name.startswith("eval_") for name in logs):
+        if _monitors_score(args) and self._session is not None and any(name.startswith("eval_") for name in logs):
             logs[f"eval_{SCORE}"] = state.log_history[-1][f"eval_{SCORE}"] = self._session.score
 
     def on_evaluate(self, args: Any, state: Any, control: Any, *, metrics: Mapping[str, float], **_: Any) -> None:
         """Save each best model, because the round may have no further evaluation."""
         if self._loads_best:
             score = metrics.get("eval_" + args.metric_for_best_model.removeprefix("eval_"))
-            sign = 1 if args.greater_is_better else -1
-            if score is not None and (state.best_metric is None or sign * score > sign * state.best_metric):
+            if score is not None and _is_best(args, state, score):
                 control.should_save = True
 
     def on_train_end(self, _args: Any, state: Any, _control: Any, *, model: nn.Module, **_: Any) -> None:
@@ -214,6 +215,15 @@ class TransformersSwarm(SwarmCallback):
             self._finish()
         self._loads_best = False
         self._losses.hook.remove()
+
+
+def _monitors_score(args: Any) -> bool:
+    return bool((args.metric_for_best_model or "").removeprefix("eval_") == SCORE)
+
+
+def _is_best(args: Any, state: Any, score: float) -> bool:
+    sign = 1 if args.greater_is_better else -1
+    return state.best_metric is None or sign * score > sign * state.best_metric
 
 
 class LightningSwarm(SwarmCallback):
@@ -287,6 +297,19 @@ class LightningSwarm(SwarmCallback):
         monitored = [getattr(one, "monitor", None) for one in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
         if SCORE in monitored and self._session is not None:
             module.log(SCORE, self._session.score, sync_dist=True, reduce_fx="max")  # a mean of ranks would round it
+            self._ignore_outage(trainer, self._session)
+
+    def _ignore_outage(self, trainer: Any, session: ScriptSession) -> None:
+        """Keep a score that may not rank from the callbacks that monitor it, until the next batch."""
+        for stopping in trainer.early_stopping_callbacks:
+            if stopping.monitor == SCORE and not session.may_rank(partial(_improves, stopping)):
+                never = math.inf if stopping.mode == "max" else -math.inf  # no score improves by so much
+                patient = _with_attributes(stopping, min_delta=never, wait_count=-2, stopping_threshold=None)
+                self._shared.enter_context(patient)
+        for saving in trainer.checkpoint_callbacks:
+            has_best = getattr(saving, "monitor", None) == SCORE and saving.best_model_path
+            if has_best and not session.may_rank(lambda _: True):
+                self._shared.enter_context(_with_attributes(saving, save_top_k=0))
 
     def on_save_checkpoint(self, *_: Any) -> None:
         self._show_shared()  # the checkpoint has the model's own tensors, which change in place
@@ -311,6 +334,20 @@ class LightningSwarm(SwarmCallback):
 
     def on_fit_end(self, *_: Any) -> None:
         self._finish()  # Lightning skips `on_train_end` if a resumed loop has no steps left
+
+
+def _improves(stopping: Any, score: float) -> bool:
+    return bool(score > stopping.best_score if stopping.mode == "max" else score < stopping.best_score)
+
+
+@contextmanager
+def _with_attributes(owner: object, **values: object) -> Iterator[None]:
+    before = {name: getattr(owner, name) for name in values}
+    vars(owner).update(values)
+    try:
+        yield
+    finally:
+        vars(owner).update(before)
 
 
 def _move_fit_loop(trainer: Any, steps: int, epoch_steps: int | None) -> None:

@@ -25,6 +25,13 @@ class SwarmScore(msgspec.Struct, frozen=True):
     round: int | None = None  # the gossip step that has begun with the scored model
     value: float | None = None  # None: the sites send no scores yet
     plateaus: tuple[Plateau, ...] = ()
+    lacks_site: bool = False  # the mean or the scored model does, so the score can be far too good
+    relearns_site: bool = False  # the score may still be too poor because of an outage
+
+    @property
+    def has_news(self) -> bool:
+        """Whether all processes of the script need it."""
+        return self.value is not None or self.lacks_site or self.relearns_site
 
 
 class ScoreBoard:

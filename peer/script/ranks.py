@@ -78,7 +78,7 @@ class LeaderRank(ScriptProcess):
         self._group.spread(guidance)
 
     def share_score(self) -> None:
-        if self.newest_score.value is not None or self.state.score.value is not None:
+        if self.newest_score.has_news or self.state.score.has_news:
             self._group.send(RankCommand.SCORE)
             self._group.spread(self.newest_score)
         super().share_score()

@@ -110,6 +110,14 @@ class ScriptSession:
         self._state.plateaus.note_read(score)
         return score
 
+    def may_rank(self, is_best: Callable[[float], bool]) -> bool:
+        """For the callbacks: return whether `score` may choose a checkpoint, or count for early stopping.
+
+        A score that lacks a site never may. While the model relearns that site, only a score that `is_best` may.
+        """
+        score = self._state.score
+        return not score.lacks_site and (not score.relearns_site or is_best(self._read_score()))
+
     def _read_score(self) -> float:
         if self._local_score is None:
             raise TrainerError(NO_EVALUATE)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from peer.core.run.course import Course, Outage
 from peer.core.run.outages import spans_by_site
+from peer.evaluation.metrics import format_metric
 from peer.quoting import listed
 
 UNKNOWN = "a lost site"
@@ -34,6 +35,16 @@ def outage_note(outages: Iterable[Outage], length: float, names: Mapping[int, st
         sites.setdefault(epochs, []).append(names.get(site, UNKNOWN))
     parts = sorted(f"{listed(sorted(set(at)))} in the epochs {epochs}" for epochs, at in sites.items())
     return f"Of {_epoch(length)} epochs, training has lacked {'; '.join(parts)}. {NEW_RUN}" if parts else ""
+
+
+def joint_note(metric: str, scores: Mapping[str, float], cid: str) -> str:
+    """Return the sentences about the last model that all sites have trained. `scores` are by the site's name."""
+    figures = listed([f"{format_metric(metric, score)} at {name}" for name, score in sorted(scores.items())])
+    judged = f" Its {metric} is {figures}." if scores else ""
+    return (
+        f"The last model that all sites have trained may serve the missing sites better.{judged} "
+        f"To export it: `murmuration export DIR --cid {cid} -o joint-model`."
+    )
 
 
 def missed_rounds_note(outages: Iterable[Outage], length: int, names: Mapping[int, str], *, is_last: bool) -> str:

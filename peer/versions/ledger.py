@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection
+from itertools import chain
 from pathlib import Path
 from statistics import median_high
 from typing import Literal
@@ -13,13 +14,13 @@ import msgspec
 from peer.config.peer_file import PeerFile
 from peer.core.marks import mark_of
 from peer.core.messages import Count, PeerId, decoded_in_threads
-from peer.core.run.outages import are_harmful
+from peer.core.run.outages import are_harmful, witnessed
 from peer.core.run.roll import SavedRoll
 from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Version, VersionLog
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
-from peer.status.outages import missed_rounds_note, outage_note, repeat_notes
+from peer.status.outages import joint_note, missed_rounds_note, outage_note, repeat_notes
 from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import (
     MISSING_IDEAS,
@@ -91,6 +92,15 @@ class RunRoll(msgspec.Struct, frozen=True, array_like=True):
     roll: SavedRoll = SavedRoll()
 
 
+class KeptJoint(msgspec.Struct, frozen=True, array_like=True):
+    """The last `model` that all sites have trained, while the members keep it and its `rivals` for a lost site."""
+
+    model: bytes = b""
+    rivals: tuple[bytes, ...] = ()
+    metric: str = ""
+    scores: dict[PeerId, float] = {}
+
+
 @decoded_in_threads
 class Ledger(msgspec.Struct, frozen=True, array_like=True):
     """The file's content."""
@@ -108,6 +118,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     partners: Partners = Partners()
     banned: dict[PeerId, str] = {}  # the names of the banned members that have trained
     roll: RunRoll = RunRoll()
+    joint: KeptJoint = KeptJoint()
 
     def log(self, founder: PeerId) -> VersionLog:
         log = VersionLog(founder)
@@ -131,6 +142,7 @@ class SavedVersions:
         self.newest = log.versions.get(ledger.rolled_back_to, log.newest)  # it may lack sites that `current` serves
         self._is_off = ledger.is_off
         self._banned = ledger.banned
+        self._joint = ledger.joint
         self._partners = ledger.partners.sites if ledger.partners.era == log.era else {}
         self._is_rolled_back = log.is_rolled_back or ledger.rolled_back_to > 0
         self._content_folder = state_folder / "content"
@@ -189,7 +201,8 @@ class SavedVersions:
         sites = [one for one in version.contributors if one.peer in figures]
         flaws = [(one.name or short_id(one.peer), figures[one.peer].script_flaw) for one in sites]
         flaws += [(one.name or short_id(one.peer), figures[one.peer].statistics_flaw) for one in sites]
-        outages = [outage for one in figures.values() if one.course for outage in one.course.outages]
+        courses = {peer: one.course for peer, one in figures.items() if one.course}
+        outages = list(chain.from_iterable(witnessed(courses).values()))
         epochs = median_high([one.epochs for one in figures.values() if one.course] or [0.0])
         rounds = median_high([one.rounds for one in figures.values() if one.course] or [0])
         names = _names_by_mark(version)
@@ -199,7 +212,18 @@ class SavedVersions:
             remark = outage_note(outages, epochs, names)
         notes = flaw_notes(flaws, had_outage=bool(remark))
         is_poor = self.flaw(version) or notes != flaw_notes(flaws)
-        return (*notes, remark) if remark and (is_poor or are_harmful(outages, rounds or epochs)) else notes
+        if not (remark and (is_poor or are_harmful(outages, rounds or epochs))):
+            return notes
+        return (*notes, remark, *self._notes_on_joint(version))
+
+    def _notes_on_joint(self, version: Version) -> list[str]:
+        """Name the last model of all sites, if only a lost site could have chosen it."""
+        joint = self._joint
+        if version.model not in joint.rivals or not object_file(self._content_folder, joint.model).exists():
+            return []
+        names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}
+        scores = {names[peer]: score for peer, score in joint.scores.items() if peer in names}
+        return [joint_note(joint.metric, scores, root_cid(joint.model))]
 
     def notes_on_bans(self, version: Version) -> list[str]:
         """Name the banned members that have taught a version, and the bans that no version has followed yet."""

@@ -342,7 +342,7 @@ class VersionService:
     def _row(self, saved: SavedVersions, version: Version | None) -> VersionRow | None:
         if version is None:
             return None
-        key = (self._log.head, self._log.provisionals, self._files.ledger.rolled_back_to)
+        key = (self._log.head, self._log.provisionals, self._files.ledger.rolled_back_to, self._files.ledger.joint)
         if self._rows[0] != key:
             self._rows = (key, {})
         rows = self._rows[1]

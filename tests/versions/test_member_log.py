@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from peer.core.marks import mark_of
-from peer.core.run.course import Outage
+from peer.core.run.course import Course, Outage
+from peer.core.run.outages import witnessed
 from peer.core.run.roll import MixSites, Roll
 from peer.versions.ledger import Ledger, MemberEvent
 from peer.versions.member_log import MemberLog, outages_in
@@ -88,4 +89,6 @@ def test_events_give_the_outages_since_the_last_version(offline, online, outages
     kinds = {"joined": dict.fromkeys("ABCD", 0), "offline": offline, "online": online}
     events = [MemberEvent(0, round, peer, kind) for kind, rounds in kinds.items() for peer, round in rounds.items()]
     found = outages_in(events, dict.fromkeys("ABCD", 0.25), range(100, 140))
-    assert set(found) == {Outage(mark_of(peer), 0.25, first, last) for peer, first, last in outages}
+    assert set(witnessed({"A": Course(outages=found)})["A"]) == {
+        Outage(mark_of(peer), 0.25, first, last) for peer, first, last in outages
+    }

@@ -23,11 +23,18 @@ from peer.core.run.roll import FIFTH
 HALF = 0.5 - 1e-9
 NEAR_ROUNDS = 2  # no script restarts for so few
 FAR = 0.1  # of a run; a site that lacks fewer steps skips them
+SURE_EPOCHS = 20  # a stated length counts only up to these, because it may be the generous limit of early stopping
 
 
 def is_far(lag: float, line: Position) -> bool:
     """Return whether `lag` steps behind `line` are too many to skip. Both are in the steps of that position."""
-    return lag > max(NEAR_ROUNDS * line.pace, FAR * max(line.length, line.steps))
+    sure_steps = max(line.steps, min(line.length, SURE_EPOCHS * line.epoch_steps))
+    return lag > max(NEAR_ROUNDS * line.pace, FAR * sure_steps)
+
+
+def slack(line: Position, steps: float) -> float:
+    """Return by how many steps a loop that has taken `steps` may miss the goal `line`, when it goes back."""
+    return max(NEAR_ROUNDS * line.pace, FAR * max(line.length, steps))
 
 
 class LoopStage(Enum):
@@ -132,7 +139,7 @@ class Loops:
         if is_settling and running:
             running.sort(key=lambda one: one.at(call.round).steps_for(COMMON_PASS))
             earliest = running[0].at(call.round)
-            near = [one for one in running if not is_far(_lead(one.at(call.round), earliest), one)]
+            near = [one for one in running if _lead(one.at(call.round), earliest) <= slack(one, one.steps)]
             return near[-1]
         return swarm_position(others or own)
 

@@ -15,7 +15,7 @@ from peer.core.run.position import Position
 from peer.core.run.roll import FIFTH
 
 LAST_PART = 1 / 3  # of a run; the model forgets a site that has missed most of it
-MINORITY = 0.5 + 1e-9  # a side that lacks more of the rows is no witness, because the other side has trained on
+MINORITY = 0.5 + 1e-9  # a side that lacks more of the rows may be the one that was absent
 
 Span = tuple[float, float]
 
@@ -46,8 +46,8 @@ class OutageWatch:
         for outage in outages:
             if outage.last is not None or outage.site in self._since:
                 found.append(outage)
-            elif outage.site not in returned and epoch > outage.first + least:
-                found.append(replace(outage, last=epoch))
+            elif epoch > outage.first + least:
+                found.append(replace(outage, last=epoch, is_of_minority=outage.site in returned))
         is_minority = math.fsum(absent.values()) > MINORITY
         self._of_minority = set(absent) if is_minority else self._of_minority - returned
         lasting = {outage.site for outage in found if outage.last is None}
@@ -61,13 +61,31 @@ def is_past(other: Position, own: Position, *, has_lockstep: bool) -> bool:
     return other.has_ended or (waits and is_far(other.steps_for(own.pass_steps) - own.steps, own))
 
 
+def witnessed(courses: Mapping[PeerId, Course]) -> dict[PeerId, list[Outage]]:
+    """Return the outages that count, by the site that reports them.
+
+    The model of a side with most rows has gone on without a minority. So a minority's report counts only if the missing
+    site was in a minority too, as when all sites are cut from each other.
+    """
+    cut_off = {mark_of(peer): [one for one in course.outages if one.is_of_minority] for peer, course in courses.items()}
+    return {
+        peer: [one for one in course.outages if not one.is_of_minority or _overlaps(one, cut_off.get(one.site, ()))]
+        for peer, course in courses.items()
+    }
+
+
+def _overlaps(outage: Outage, others: Iterable[Outage]) -> bool:
+    return any(max(outage.first, one.first) < min(outage.last or 0.0, one.last or 0.0) for one in others)
+
+
 def interruptions(courses: Mapping[PeerId, Course], positions: Mapping[PeerId, Position]) -> list[Outage]:
     """Return the members' outages, except those that begin at the end of a shorter loop."""
     ends = {mark_of(peer): one for peer, one in positions.items() if one.has_ended}
+    outages = witnessed(courses)
     return [
         outage
         for peer, line in positions.items()
-        for outage in courses.get(peer, Course()).outages
+        for outage in outages.get(peer, ())
         if outage.site not in ends
         or is_far(ends[outage.site].steps_for(line.pass_steps) - outage.first * line.epoch_steps, line)
     ]

@@ -181,8 +181,15 @@ class Roll:
 
     def lacks_site(self, since: int) -> bool:
         """Return whether a mix from the round `since` on has lacked a site that had trained."""
-        absences = (self.absence(site, Column.MIXED) for site in self._trained_by(math.inf))
-        return any(one.end is None or one.end > since for one in absences if one and not one.is_new)
+        return any(one.end is None or one.end > since for one in self._absences_of_trainers())
+
+    def relearns_site(self, since: int) -> bool:
+        """Return whether a mix from the round `since` on has been `relearning` such a site."""
+        missed = (range(one.first, one.end) for one in self._absences_of_trainers() if one.end is not None)
+        return any(relearning(rounds).stop > since for rounds in missed)
+
+    def _absences_of_trainers(self) -> list[Absence]:
+        return [one for one in self.absences(self._trained_by(math.inf), Column.MIXED).values() if not one.is_new]
 
     # Returns ----------------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.rounds.attendance import CatchUp
 from peer.core.run.course import MAX_CALLERS, MAX_REPEATS, Call, Course, Repeat
-from peer.core.run.loops import FAR, NEAR_ROUNDS, Loops, LoopStage, is_far
+from peer.core.run.loops import NEAR_ROUNDS, Loops, LoopStage, is_far, slack
 from peer.core.run.phases import Fact, Situation
 from peer.core.run.position import MAX_STEPS, Position, Restart
 
@@ -284,7 +284,6 @@ def _reachable(goal: Position, loop: LocalLoop) -> float | None:
 
     It restarts at step 0 only for a goal near the start, because a skip leaves out lines such as `if epoch == 2`.
     """
-    length = max(goal.length, loop.steps)
-    if loop.waypoint is not None and loop.waypoint <= goal.steps + max(FAR * length, NEAR_ROUNDS * goal.pace):
+    if loop.waypoint is not None and loop.waypoint <= goal.steps + slack(goal, loop.steps):
         return max(goal.steps, loop.waypoint)
-    return goal.steps if goal.steps <= max(FAR * length, NEAR_ROUNDS * goal.pace) else None
+    return goal.steps if goal.steps <= slack(goal, loop.steps) else None

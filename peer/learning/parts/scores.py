@@ -20,6 +20,12 @@ from peer.train.client.script_executor import ScriptExecutor
 
 ANSWER_S = 10.0  # the daemons of other sites answer a question at once, also while their scripts train
 LOOK_S = 0.02
+SCORED_CYCLES = 2  # a score is that of the model before the mix, which is a mean of the last two mixes
+OUTAGE = "score in an outage"  # the topic of a notice
+OUTAGE_SAYS = "swarm.score lacks a site, so it can be better than any score of all sites."
+OUTAGE_DO = (
+    "The callbacks keep their best checkpoint from before. In a plain loop, prefer the export to a best checkpoint."
+)
 MAX_QUESTIONS = 16  # about different rounds, in one gossip step
 
 
@@ -63,10 +69,19 @@ class ScoreSharing(Observer):
         ready = result.ready
         if result.written is not None:
             self._note_plateaus(ready.gossip_step)
-            self._newest = self._result_of(ready)
+            self._newest = self._with_outage(self._result_of(ready))
         self._board.note_own(ready.next_gossip_step, result.mixed.accuracy)
         self._board.keep_only(exchange.core.linked())
         self._spread.clear()
+
+    def _with_outage(self, score: SwarmScore) -> SwarmScore:
+        roll, notices = self._exchange.sites.roll, self._exchange.node.notices
+        since = roll.round - SCORED_CYCLES * self._progress.num_pieces
+        if self._is_needed and roll.lacks_site(since):
+            notices.say(OUTAGE, OUTAGE_SAYS, OUTAGE_DO)
+        else:
+            notices.end(OUTAGE)
+        return replace(score, lacks_site=roll.lacks_site(since), relearns_site=roll.relearns_site(since))
 
     def _result_of(self, ready: RoundReady) -> SwarmScore:
         round, board = _scored_round(ready), self._board

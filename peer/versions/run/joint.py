@@ -18,7 +18,7 @@ from peer.learning.shell import LearningLoop
 from peer.store.content_index import JOINT_MODEL, OPEN_CANDIDATES
 from peer.versions.best import BestModel
 from peer.versions.files import VersionFiles
-from peer.versions.ledger import RunRoll
+from peer.versions.ledger import KeptJoint, RunRoll, figures_in
 from peer.versions.posts import JOINT, OPEN_CHOICE, PostBoard
 
 MIN_GAP = 2  # rounds for each piece; the loops of unequal sites may end one round apart
@@ -90,6 +90,18 @@ class JointKeeper:
         ):
             await self._files.release(OPEN_CANDIDATES)
             await self._board.publish({OPEN_CHOICE: None})
+        await self._files.update_ledger(joint=self._kept_for_lost_sites())
+
+    def _kept_for_lost_sites(self) -> KeptJoint:
+        """The scores stay in the ledger, because the next version replaces the members' evaluations."""
+        choice, saved = self._board.own.open_choice, self._files.ledger.joint
+        if choice is None:
+            return KeptJoint()
+        kept = saved if saved.model == choice.models[-1] else KeptJoint(choice.models[-1], choice.models[:-1])
+        for peer, signed in self._board.survey().evaluations(kept.model).items():
+            if (figure := figures_in(signed.figures).main) is not None:
+                kept = replace(kept, metric=figure.metric, scores={**kept.scores, peer: figure.value})
+        return kept
 
     def _post(self) -> JointModel | None:
         """Return the newest model before a gap that is long enough."""

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from peer.core.marks import mark_of
 from peer.core.run.course import Call, Course
-from peer.core.run.loops import Loops
+from peer.core.run.loops import Loops, is_far
 from peer.core.run.position import Position
 
 ROUND = 50
@@ -84,6 +84,12 @@ def test_the_newest_call_is_first_and_calls_of_one_round_count_together():
     loops = dataclasses.replace(loops, courses={**loops.courses, "c": Course(call=smaller), "d": Course(call=later)})
     assert loops.calls == [later, call]
     assert loops.followers(call) == set("abc")
+
+
+@pytest.mark.parametrize(("limit", "epoch", "least"), [(10, 8, 1), (20, 15, 2), (200, 15, 2), (200, 50, 5)])
+def test_far_behind_is_a_tenth_of_the_run_however_generous_its_limit(limit, epoch, least):
+    line = replace(AHEAD, steps=10.0 * epoch, length=10.0 * limit, pace=1.0)
+    assert (is_far(10 * least, line), is_far(10 * least + 1, line)) == (False, True)
 
 
 def test_a_call_settles_at_the_latest_near_position():

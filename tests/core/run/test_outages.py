@@ -5,7 +5,15 @@ from msgspec.structs import replace
 
 from peer.core.marks import mark_of
 from peer.core.run.course import MAX_OUTAGES, Course, Outage
-from peer.core.run.outages import OutageWatch, are_harmful, interruptions, is_past, most_important, spans_by_site
+from peer.core.run.outages import (
+    OutageWatch,
+    are_harmful,
+    interruptions,
+    is_past,
+    most_important,
+    spans_by_site,
+    witnessed,
+)
 from tests.core.run.test_loops import AHEAD, BEHIND
 
 
@@ -53,10 +61,26 @@ def test_a_site_whose_loop_has_ended_lacks_too():
     assert watched([{}] * 4, ended={1: 0.25}) == (Outage(1, 0.25, 0),)
 
 
-def test_a_minority_forgets_its_outages_when_the_others_return():
+def test_a_minority_marks_its_outages_when_the_others_return():
     assert watched([{1: 0.75}] * 5) == (Outage(1, 0.75, 0),)
-    assert watched([{1: 0.75}] * 5 + [{}]) == ()
+    assert watched([{1: 0.75}] * 5 + [{}]) == (Outage(1, 0.75, 0, 5, is_of_minority=True),)
     assert watched([{1: 0.5}] * 5 + [{}]) == (Outage(1, 0.5, 0, 5),)
+
+
+@pytest.mark.parametrize(
+    ("of_b", "counts"),
+    [
+        (None, False),
+        (Outage(mark_of("a"), 1 / 3, 4, 19), False),
+        (Outage(mark_of("a"), 1 / 3, 3, 5, is_of_minority=True), True),
+        (Outage(mark_of("a"), 1 / 3, 1, 3, is_of_minority=True), False),
+    ],
+    ids=["b was stopped", "b had most rows on its side", "all were cut off", "at another time"],
+)
+def test_a_minority_is_a_witness_if_the_missing_site_was_in_one_too(of_b, counts):
+    of_a = Outage(mark_of("b"), 1 / 3, 4, 19, is_of_minority=True)
+    courses = {"a": Course(outages=(of_a,))} | ({"b": Course(outages=(of_b,))} if of_b else {})
+    assert witnessed(courses)["a"] == [of_a] * counts
 
 
 def test_a_full_post_keeps_the_lasting_and_the_largest_outages():

@@ -105,6 +105,10 @@ def test_only_a_site_that_has_trained_can_lack(rounds, since, lacks):
     assert roll_of(rounds).lacks_site(since) == lacks
 
 
+def test_a_model_relearns_a_site_for_as_long_as_it_has_lacked():
+    assert [roll_of("AB A A AB").relearns_site(since) for since in (4, 5)] == [True, False]
+
+
 def test_the_record_of_a_site_is_bounded():
     changes = roll_of("AB A " * 100).saved.changes[Column.MIXED]["B"]
     assert (len(changes), changes[-1]) == (MAX_CHANGES, 199)

@@ -42,16 +42,26 @@ async def test_all_ranks_get_the_score_and_the_plateau(tmp_path, monkeypatch, re
         assert lines[:9] == [[first, "0.1"]] * 4 + [[second, "0.01"]] * 5
 
 
+USUAL = [SwarmScore(0, score) for score in (0.0, 0.25, 0.5, 0.5, 0.5, 0.5)]
+OUTAGE = [
+    *USUAL[:2],
+    *[SwarmScore(0, 0.9, lacks_site=True)] * 2,
+    *(SwarmScore(0, score, relearns_site=True) for score in (0.125, 0.125, 0.5)),
+    *[SwarmScore(0, 0.25)] * 3,
+]
+
+
 @pytest.mark.parametrize("library", ["transformers", pytest.param("lightning", marks=pytest.mark.slow)])
-async def test_a_trainer_stops_early_by_the_score(tmp_path, monkeypatch, library):
+@pytest.mark.parametrize(("scores", "steps"), [(USUAL, 20), (OUTAGE, 40)], ids=["usual", "outage"])
+async def test_a_trainer_stops_early_by_the_score_of_all_sites(tmp_path, monkeypatch, library, scores, steps):
     monkeypatch.setenv("LIBRARY", library)
     device = Device(tmp_path / "a", "monitoring.py")
     with trio.fail_after(OTHERS_GUARD_S):
         await device.open()
-        for number, score in enumerate([0.0, 0.25, 0.5, 0.5, 0.5, 0.5]):
-            device.score = lambda score=score: SwarmScore(0, score)
+        for number, score in enumerate(scores):
+            device.score = lambda score=score: score
             await device.rounds(number, number + 1)
-        assert await device.last_line() == "final 20 0.5"
+        assert await device.last_line() == f"final {steps} 0.5"
         await device.aclose()
 
 

@@ -54,15 +54,16 @@ def with_lightning():
             return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "monitor": "swarm_score"}}
 
     stopping = lightning.pytorch.callbacks.EarlyStopping("swarm_score", patience=2, mode="max")
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(os.environ["OUT"], monitor="swarm_score", mode="max")
     trainer = lightning.Trainer(
         max_epochs=9,
         accelerator="cpu",
         logger=False,
-        enable_checkpointing=False,
         enable_progress_bar=False,
-        callbacks=[stopping, murmuration.lightning_callback(evaluate=lambda _: 7.0)],
+        callbacks=[stopping, saving, murmuration.lightning_callback(evaluate=lambda _: 7.0)],
     )
     trainer.fit(Line(), torch.utils.data.DataLoader(SAMPLES))
+    assert saving.best_model_score == stopping.best_score
     return trainer.global_step, float(stopping.best_score)
 
 
