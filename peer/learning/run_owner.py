@@ -45,7 +45,7 @@ class RunOwner:
         return bool(getattr(self._executor, "has_loop_ended", False))  # only `ScriptExecutor` runs scripts
 
     def holds(self, fact: Fact) -> bool:
-        return fact in self._local
+        return fact in self._local | self._of_members
 
     def note(self, fact: Fact, holds: bool) -> None:
         """Record a fact of the learning loop or of the versions."""

@@ -30,7 +30,7 @@ from tests.node.script_worlds import EPOCHS, LOST, Event, plan_of
 
 SHOWN_POSTS = {
     "position": repr,
-    "course": repr,
+    "course": lambda course: repr(course).replace(", is_of_minority=False", ""),  # a field after 0.10.0
     "script-run": lambda run: (run.number, run.is_waiting, run.is_in_loop),
     "run": lambda run: (run.generation, run.keeps_failing, run.has_script_failed),
     "site": lambda site: (site.generation, site.stage),

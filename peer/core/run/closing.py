@@ -81,37 +81,46 @@ class ClosingRounds:
             are_close = disagreement < CONSENSUS_DISTANCE and (has_sent_all or num_pieces == 1)
             self._is_settled = are_close or self._num_quiet >= MAX_QUIET_ROUNDS
 
-    def is_due(self, senders: Sequence[Sender], gossip_step: int, *, is_awaited: bool) -> bool:
-        """Return whether `gossip_step` starts now. The first one does, and shows that this device has stopped."""
+    def is_due(self, senders: Sequence[Sender], gossip_step: int, *, is_awaited: bool, all_have_ended: bool) -> bool:
+        """Return whether `gossip_step` starts now. The first one does, and shows that this device has stopped.
+
+        The steps of a sum also grow if a site returns to it. So the posts decide if `all_have_ended`.
+        """
         if self.last_step is None:
             return True
         if self.models_agree:
             return is_awaited
         if self.has_partners:
             return True
-        if any(sender.trains for sender in senders):  # a sum's steps also grow if its sender has ended, and waits
+        if not all_have_ended and any(sender.trains for sender in senders):
             return any(sender.gossip_step >= gossip_step for sender in senders if sender.trains is not False)
         steps = [sender.gossip_step for sender in senders]
         return min(steps, default=math.inf) >= self.last_step or max(steps) >= gossip_step
 
 
-class LostSites:
-    """The wait of a script's last lines, which begins at `now`. `wait_s` is `rounds.last_wait_s`."""
+class LostWait(NamedTuple):
+    """The awaited `sites` lack those whose documents are deleted."""
 
-    def __init__(self, wait_s: float, now: float) -> None:
-        self.limit_s = wait_s  # of the present wait
-        self._wait_s = wait_s
+    sites: Set[PeerId]
+    limit_s: float
+
+
+class LostSites:
+    """The wait of a script's last lines, which begins at `now`."""
+
+    def __init__(self, now: float) -> None:
         self._began_at = now
         self._lost: set[PeerId] = set()  # since then
 
-    def awaited(self, loops: Loops, absent: Set[PeerId], now: float) -> Set[PeerId] | None:
-        """Return the awaited sites, or None after the wait. The set lacks those whose documents are deleted.
+    def wait(self, loops: Loops, now: float) -> LostWait | None:
+        """Return None after the wait.
 
         A site that has returned is still awaited until its loop ends, because it may yet call the others back.
         """
+        absent = loops.shares.keys() - loops.online if loops.lacking is None else loops.lacking
         self._lost |= absent
-        absent = absent | (self._lost & loops.positions.keys())
+        absent = absent | (self._lost & loops.positions.keys() & loops.shares.keys())
         awaited = {peer for peer in absent - loops.failing if loops.stage_of(peer) is LoopStage.RUNNING}
-        share = loops.share_of(awaited) + math.fsum(loops.forgotten.values())
-        self.limit_s = self._wait_s * (LONG_WAIT if share >= MOST_ROWS else 1)
-        return awaited & loops.shares.keys() if share >= FIFTH and now < self._began_at + self.limit_s else None
+        share = math.fsum(loops.marked(awaited).values())
+        limit_s = loops.last_wait_s * (LONG_WAIT if share >= MOST_ROWS else 1)
+        return LostWait(awaited, limit_s) if share >= FIFTH and now < self._began_at + limit_s else None

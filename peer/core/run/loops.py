@@ -58,11 +58,19 @@ class Loops:
     failing: Set[PeerId] = frozenset()
     done: Set[PeerId] = frozenset()  # their sites have the stage "done"
     forgotten: Mapping[int, float] = field(default_factory=dict)  # the shares of lost sites without a document, by mark
+    lacking: Set[PeerId] | None = None  # in the local mixes; None before the first one
+    late: Set[PeerId] = frozenset()  # the last mix has had only their older models
     most_repeats: float = 0.0  # in runs; 0: the swarm does not go back
     total_rounds: int = 0
+    last_wait_s: float = 0.0  # of the last lines, for lost sites
+    has_lockstep: bool = False
 
     def share_of(self, sites: Iterable[PeerId]) -> float:
         return math.fsum(self.shares.get(peer, 0.0) for peer in set(sites))
+
+    def marked(self, sites: Iterable[PeerId]) -> dict[int, float]:
+        """Return the shares of these sites and of the forgotten ones, by mark."""
+        return {**{mark_of(peer): self.shares[peer] for peer in sites}, **self.forgotten}
 
     def course_of(self, peer: PeerId) -> Course:
         return self.courses.get(peer, Course())

@@ -36,6 +36,12 @@ class Fact(Flag):
     CALL_IS_NEW = auto()  # it has not settled, or has only just
     OTHERS_RESTART = auto()
     SITES_ARE_LOST = auto()
+    ALL_HAVE_ENDED = auto()  # the loops of all online sites; it decides only when a closing round is due
+
+
+def fact_if(fact: Fact, holds: object) -> Fact:
+    """Return `fact` if it `holds`."""
+    return fact if holds else Fact.NONE
 
 
 class Place(Enum):
@@ -115,6 +121,7 @@ class Situation(NamedTuple):
     restart: Restart = Restart.NONE
     has_kept: bool = False  # the script has called after training apart
     awaited: Set[PeerId] = frozenset()  # the sites that restart, or that are lost
+    limit_s: float = 0.0  # of the wait for lost sites
 
     @property
     def directions(self) -> Directions:

@@ -22,7 +22,7 @@ from peer.core.messages import PeerId
 from peer.core.rounds.attendance import CatchUp
 from peer.core.run.course import MAX_CALLERS, MAX_REPEATS, Call, Course, Repeat
 from peer.core.run.loops import NEAR_ROUNDS, Loops, LoopStage, is_far, slack
-from peer.core.run.phases import Fact, Situation
+from peer.core.run.phases import Fact, Situation, fact_if
 from peer.core.run.position import MAX_STEPS, Position, Restart
 
 CALL_S = 10.0  # the call of a site that has returned arrives within this time
@@ -44,19 +44,24 @@ class LocalLoop(NamedTuple):
     catch_up: CatchUp | None = None  # the newest one of its device
 
 
-class Steering:
-    """Continues from the `saved` post. The caller publishes `course`, and `placed` as the script's position."""
+class Doubt(NamedTuple):
+    """The script may be behind, and no position of the others was known since. It has started, or `has_skipped`."""
 
-    def __init__(self, saved: Course) -> None:
+    has_skipped: bool = False  # rounds
+    catch_up: CatchUp | None = None
+
+
+class Steering:
+    """Continues from the `saved` post. A moving script was `placed` before the daemon has stopped."""
+
+    def __init__(self, saved: Course, placed: Position | None = None) -> None:
         self.course = saved
-        self.placed: Position | None = None  # until the script has reported that position
+        self.placed = placed  # until the script has reported that position
         self._last: LocalLoop | None = None
-        self._must_compare = False  # the script may be behind, and no position of the others was known since
-        self._catch_up: CatchUp | None = None  # for that comparison
-        self._has_skipped = False  # rounds, since the last comparison
+        self._doubt: Doubt | None = None
         self._called_at: float | None = None  # while a call settles
         self._compares_until = -1  # a round
-        self._repeated_for = _call_of_open_repeat(saved)
+        self._is_repeat = _has_open_repeat(saved)  # the script goes back for the present call
         self._num_returns = 0  # before the present call; no script goes back twice for one
         self._newly_started: dict[PeerId, float] = {}  # other sites that may yet call, and until when
         self._stands_alone = False  # this site keeps its position, even if its call is not backed
@@ -67,29 +72,31 @@ class Steering:
         self._newly_started |= dict.fromkeys(loops.starting & loops.online, now + CALL_S)
         self._newly_started = {peer: until for peer, until in self._newly_started.items() if now < until}
         call = self._leading_call(self._with_own(loops), now)
-        if self._must_compare and (self._has_skipped or not self._is_settling(call)):
+        if self._doubt is not None and (self._doubt.has_skipped or not self._is_settling(call)):
             line = self._with_own(loops).line_of(call)
+            is_in_old_round = line is not None and loop.round + NEAR_ROUNDS < line.round
             held, was_returning = self._held(loops, loop, line), self._is_returning
-            own_call = None if held is None else self._own_call(loops, held, loop.round, line)
+            own_call = None if held is None else self._own_call(loops, held, loop.round, line, self._doubt.catch_up)
             if own_call is not None:
-                if line is not None and loop.round + NEAR_ROUNDS < line.round and not own_call.has_kept:
-                    return Situation(Fact.IS_IN_OLD_ROUND | _if(Fact.HAS_GONE_BACK, was_returning), own=held)
-                call, self._stands_alone = own_call, own_call.has_kept
+                if is_in_old_round and not own_call.has_kept:
+                    return Situation(Fact.IS_IN_OLD_ROUND | fact_if(Fact.HAS_GONE_BACK, was_returning), own=held)
+                call, self._stands_alone, self._doubt = own_call, own_call.has_kept, None
                 self._follow(call, held, loop, now)
-                self._repeated_for = call if was_returning else None
-            self._must_compare = own_call is None and (line is None or loop.round + NEAR_ROUNDS < line.round)
+                self._is_repeat = was_returning
+            elif line is not None and not is_in_old_round:
+                self._doubt = None
         if call != self.course.call and not (call and call.round == self.course.declined):
             self._answer(call, loops, loop, now)
         return self._situation(self._with_own(loops), call, loop, now)
 
-    def _awaited(self, loops: Loops, now: float) -> set[PeerId]:
+    def _awaited(self, loops: Loops, round: int, now: float) -> set[PeerId]:
         """Return the sites that the next round must wait for."""
         call = self.course.call
         if call is None or self._called_at is None or self.course.is_moving or now > self._called_at + RESTART_S:
             return set()
         if not loops.is_backed(call):
             return set() if self._stands_alone else set(loops.online - {loops.own_id})
-        if self._last is not None and self._last.round <= call.round:
+        if round <= call.round:
             return set()  # the others may have begun this round
         line, followers = loops.line_of(call), loops.followers(call)
         awaited = {peer for peer in followers if loops.course_of(peer).is_moving}
@@ -110,12 +117,12 @@ class Steering:
         last, self._last = self._last, loop
         if last is None and self.course.is_moving:
             self._called_at = now
-        if not self._must_compare:
-            self._catch_up, self._has_skipped = None, False
         if loop.catch_up is not None and (last is None or loop.catch_up is not last.catch_up):
-            self._catch_up, self._has_skipped, self._stands_alone = loop.catch_up, True, False
-        self._has_skipped |= last is not None and loop.round > last.round + 1
-        self._must_compare |= self._has_skipped or last is None or last.num_starts != loop.num_starts
+            self._doubt, self._stands_alone = Doubt(True, loop.catch_up), False
+        elif last is not None and loop.round > last.round + 1:
+            self._doubt = (self._doubt or Doubt())._replace(has_skipped=True)
+        elif last is None or last.num_starts != loop.num_starts:
+            self._doubt = self._doubt or Doubt()
         if loop.is_finished and not self.course.is_finished:
             self.course, self.placed = replace(self.course, is_finished=True, is_moving=False), None
         if self.course.is_moving and not (loop.is_starting or self.is_outdated(loop)):
@@ -147,9 +154,10 @@ class Steering:
             return None
         return _placed(_own_position(loops, loop, line), loops, loop.round, loop.steps, line)
 
-    def _own_call(self, loops: Loops, held: Position, round: int, line: Position | None) -> Call | None:
+    def _own_call(
+        self, loops: Loops, held: Position, round: int, line: Position | None, catch_up: CatchUp | None
+    ) -> Call | None:
         """Return the call of a site that stays at `held` in `round`, and does not skip to `line`."""
-        catch_up = self._catch_up
         sites = {loops.own_id, *((catch_up and catch_up.mates) or ())}
         goal = None if line is None else line.at(max(round, line.round))
         lag = math.inf if goal is None else goal.steps - held.steps_for(goal.pass_steps)
@@ -183,13 +191,13 @@ class Steering:
         if steps is not None and (is_near or self._with_own(loops).can_go_back(loops.own_id, line, call.round)):
             last = self._withdraw_repeat().last if was_returning else loop.steps / own.epoch_steps
             self._follow(call, replace(placed, steps=steps), loop, now)
-            self._repeated_for = call
+            self._is_repeat = True
             self._note_repeat(Repeat(steps / own.epoch_steps, last, call.sites))
         else:
             self.course = replace(self.course, declined=call.round)
 
     def _follow(self, call: Call | None, placed: Position | None, loop: LocalLoop, now: float) -> None:
-        self._num_returns, self._repeated_for = loop.num_returns, None
+        self._num_returns, self._is_repeat = loop.num_returns, False
         self.placed, self._called_at = placed, None if call is None else now
         self.course = replace(self.course, call=call, is_moving=True)
         self.course = replace(self.course, is_moving=call is not None and (loop.is_starting or self.is_outdated(loop)))
@@ -197,7 +205,7 @@ class Steering:
     @property
     def _is_returning(self) -> bool:
         """Whether the script goes back, and has not yet trained there. A newer call then only moves its goal."""
-        return self.course.is_moving and self._repeated_for is not None and self.course.call == self._repeated_for
+        return self.course.is_moving and self._is_repeat
 
     def _withdraw_repeat(self) -> Repeat:
         *earlier, repeat = self.course.repeats
@@ -226,16 +234,16 @@ class Steering:
         return Restart.FROM_WAYPOINT if has_waypoint else Restart.FROM_START
 
     def _situation(self, loops: Loops, call: Call | None, loop: LocalLoop, now: float) -> Situation:
-        is_settling = self._is_settling(call)
-        if is_settling:
-            self._compares_until, self._must_compare = loop.round + 1, False
-            has_done_round = call is not None and loop.round > call.round and not self.course.is_moving
-            if has_done_round and not self._awaited(loops, now):
+        if call is not None and self._is_settling(call):
+            self._compares_until, self._doubt = loop.round + 1, None
+            if loop.round > call.round and not self.course.is_moving and not self._awaited(loops, loop.round, now):
                 self._called_at = None
-        restart, awaited = self._restart(loop), self._awaited(loops, now)
-        facts = _if(Fact.CALL_IS_NEW, loop.round <= self._compares_until) | _if(Fact.HAS_GONE_BACK, self._is_returning)
+        restart, awaited = self._restart(loop), self._awaited(loops, loop.round, now)
+        facts = fact_if(Fact.CALL_IS_NEW, loop.round <= self._compares_until)
+        facts |= fact_if(Fact.HAS_GONE_BACK, self._is_returning)
+        facts |= fact_if(Fact.IS_AHEAD, restart is not Restart.NONE)
         return Situation(
-            facts | _if(Fact.IS_AHEAD, restart is not Restart.NONE) | _if(Fact.OTHERS_RESTART, bool(awaited)),
+            facts | fact_if(Fact.OTHERS_RESTART, awaited),
             swarm=loops.line_of(call),
             call=loops.line_of(call, is_settling=True),
             restart=restart,
@@ -244,18 +252,13 @@ class Steering:
         )
 
 
-def _if(fact: Fact, holds: bool) -> Fact:
-    return fact if holds else Fact.NONE
-
-
 def _call(round: int, sites: set[PeerId], *, has_kept: bool = False) -> Call:
     return Call(max(1, round), frozenset(sorted(map(mark_of, sites))[:MAX_CALLERS]), has_kept)
 
 
-def _call_of_open_repeat(saved: Course) -> Call | None:
-    """Return the call that the script was going back for when the daemon stopped."""
-    is_open = saved.is_moving and saved.call and saved.repeats and saved.repeats[-1].sites == saved.call.sites
-    return saved.call if is_open else None
+def _has_open_repeat(saved: Course) -> bool:
+    """Return whether the newest repeat is for the present call."""
+    return saved.call is not None and [repeat.sites for repeat in saved.repeats[-1:]] == [saved.call.sites]
 
 
 def _own_position(loops: Loops, loop: LocalLoop, line: Position | None) -> Position:

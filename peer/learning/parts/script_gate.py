@@ -71,7 +71,8 @@ class ScriptGate(Observer):
             if is_shown and not self._was_done:
                 log.info("learning_done", round=core.round, accuracy=progress.accuracy, metric=progress.metric)
             self._was_done = is_shown
-            if closing.is_due(_senders(exchange, core.senders), core.gossip_step, is_awaited=core.is_awaited()):
+            senders, all_have_ended = _senders(exchange, core.senders), self._run.holds(Fact.ALL_HAVE_ENDED)
+            if closing.is_due(senders, core.gossip_step, is_awaited=core.is_awaited(), all_have_ended=all_have_ended):
                 break
             with trio.move_on_after(LOOK_S):
                 await exchange.admitted.wait()

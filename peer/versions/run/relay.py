@@ -53,7 +53,7 @@ class PositionRelay:
         if (guide := self._guide) is None:
             return
         posted, online = self._board.own, self._board.survey().online
-        own, course = guide.position if self._shows_size else None, self._board.policy.redact(guide.steering.course)
+        own, course = guide.run.position if self._shows_size else None, self._board.policy.redact(guide.run.course)
         has_news = course != (posted.course or Course(course.attempt))
         is_known = own is None or own == posted.position
         is_predicted = own and posted.position and posted.position.predicts(own) and online <= self._informed
@@ -82,7 +82,7 @@ class PositionRelay:
     async def name_outages(self) -> None:
         """Give the notices that an outage explains the remark on it, in place of their remedy."""
         survey, own_id = self._board.survey(), self._board.own_id
-        own = self._guide.position if self._guide else None
+        own = self._guide.run.position if self._guide else None
         epochs = own.steps / own.epoch_steps if own else 0.0
         courses = courses_in_run(survey, own_id, has_versions=self._has_versions)
         outages = [one for one in interruptions(courses, self._of_run()) if one.first < epochs]
@@ -110,7 +110,7 @@ class PositionRelay:
         script, learning, swarm = self._loop
         if self._has_versions and needs_run(self._board.survey(), self._board.own_id, script.attempt):
             return None  # it would compare itself with the positions of the last run
-        if self._guide is None or self._guide.steering.course.attempt != script.attempt:
+        if self._guide is None or self._guide.run.course.attempt != script.attempt:
             self._guide = ScriptGuide(self._board, self._node, script, learning, swarm)
         self._guide.learning, self._guide.swarm = learning, swarm
         return self._guide
