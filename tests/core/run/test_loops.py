@@ -76,6 +76,7 @@ def test_repeats_add_up_to_their_bound(repeated_epochs, most_repeats, goes_back)
 def test_the_rest_of_the_loop_must_fit_into_limited_rounds():
     assert is_backed("a", total_rounds=ROUND + 80)
     assert not is_backed("a", total_rounds=ROUND + 79)
+    assert not is_backed("a", total_rounds=ROUND + 80, line=replace(BEHIND, length=0.0)), "its length is unknown"
 
 
 def test_the_newest_call_is_first_and_calls_of_one_round_count_together():

@@ -29,6 +29,7 @@ def test_an_outage_lasts_from_the_first_missed_round_until_the_return():
     lost = [{}] * 3 + [{1: 0.25}] * 5
     assert watched(lost) == (Outage(1, 0.25, 3),)
     assert watched([*lost, {}]) == (Outage(1, 0.25, 3, 8),)
+    assert watched([*lost, {}, {}]) == (Outage(1, 0.25, 3, 8),)
     assert watched([*lost, {}, *[{1: 0.25}] * 4]) == (Outage(1, 0.25, 3, 8), Outage(1, 0.25, 9))
 
 
@@ -37,13 +38,14 @@ def test_an_outage_lasts_from_the_first_missed_round_until_the_return():
     [
         ({"steps": 1000.0}, True),
         ({"steps": 400.0}, False),
+        ({"steps": 400.0, "has_ended": False}, True),
         ({"steps": 400.0, "pass_steps": 4, "epoch_steps": 4, "follows_rows": False}, False),
     ],
-    ids=["finished alone", "fewer epochs", "shorter epochs"],
+    ids=["finished alone", "fewer epochs", "still running", "shorter epochs"],
 )
 def test_the_end_of_a_shorter_loop_is_no_interruption(ended, is_interruption):
     outage = Outage(mark_of("b"), 0.5, 41.0)
-    positions = {"a": AHEAD, "b": replace(AHEAD, has_ended=True, **ended)}
+    positions = {"a": AHEAD, "b": replace(AHEAD, **{"has_ended": True} | ended)}
     assert interruptions({"a": Course(outages=(outage,))}, positions) == [outage] * is_interruption
 
 
@@ -51,6 +53,9 @@ def test_a_loop_that_waits_far_ahead_is_past_the_local_epoch():
     assert is_past(AHEAD, BEHIND, has_lockstep=True)
     assert not is_past(AHEAD, BEHIND, has_lockstep=False), "it keeps training"
     assert not is_past(BEHIND, BEHIND, has_lockstep=True)
+    assert not is_past(replace(AHEAD, follows=False), BEHIND, has_lockstep=True)
+    assert not is_past(replace(AHEAD, follows_rows=False), BEHIND, has_lockstep=True)
+    assert is_past(replace(BEHIND, has_ended=True), BEHIND, has_lockstep=False)
 
 
 def test_a_short_gap_is_no_outage():
@@ -86,7 +91,7 @@ def test_a_minority_is_a_witness_if_the_missing_site_was_in_one_too(of_b, counts
 def test_a_full_post_keeps_the_lasting_and_the_largest_outages():
     lasting = Outage(99, 0.01, 50)
     ended = [Outage(site, 0.1, 0, site + 1) for site in range(MAX_OUTAGES)]
-    assert set(most_important([lasting, *ended])) == {lasting, *ended[1:]}
+    assert set(most_important([lasting, *reversed(ended)])) == {lasting, *ended[1:]}
 
 
 def test_reports_are_joined_and_a_tenth_of_the_run_is_ignored():

@@ -137,6 +137,8 @@ def test_a_loop_runs_while_its_steps_grow(counts, trains):
         ("AB A/B A!B A A/B AB", Column.LINKED, Absence(2, 5)),
         ("AB A/B A!B A A/B AB", Column.ONLINE, Absence(3, 5)),
         ("AB A AB A/B AB", Column.ONLINE, Absence(1, 2)),
+        ("AB A/B AB A/B A", Column.ONLINE, Absence(4, None)),
+        ("AB A AB A/B", Column.ONLINE, Absence(1, 2)),
         ("AB A A", Column.ONLINE, Absence(1, None)),
         ("AB A/B A/B AB", Column.ONLINE, None),
         ("A A AB", Column.MIXED, None),

@@ -30,7 +30,7 @@ EPOCH = 10
 POSITION = {"epoch", "round", "ended", "fixed", "missed", "pace", "pass", "length"}
 COURSE = {"call", "kept", "moving", "finished", "declined", "repeat"}
 STATES = {"offline", "starting", "failing", "done", "lacking", "late"}
-LOOP = {"waypoint", "starts", "returns", "kept_with", "dropped_with", "slow", "mixed", "report", "saved"}
+LOOP = {"waypoint", "starts", "returns", "kept_with", "dropped_with", "slow", "new_loop", "mixed", "report", "saved"}
 FACTS = {"ended": Fact.LOOP_HAS_ENDED, "over": Fact.ROUNDS_ARE_OVER, "version": Fact.NEEDS_VERSION, "agree": Fact.NONE}
 
 
@@ -94,6 +94,8 @@ class Scenario:
             self.reported = position_of(me)
         if "returns" in values:
             self.reported = None
+        if "new_loop" in values:
+            self.catch_up = None
         if "saved" in values:
             self.run, self.reported = Run(course_of(me), position_of(me) if "epoch" in me else None), None
         for key in values.keys() & {"kept_with", "dropped_with", "slow"}:
