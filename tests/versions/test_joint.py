@@ -93,3 +93,14 @@ async def test_a_last_round_without_a_site_does_not_replace_the_model_before_a_l
     device = Device()
     await device.play("AB A A A A A AB AB Ab")
     assert device.own.joint.model == 1
+
+
+async def test_a_device_that_was_absent_leaves_the_joint_model_to_the_others():
+    device = Device()
+    await device.play("AB A A A A A AB AB AB")
+    assert device.own.joint.model == 1
+    device.restart()
+    device.writer.mix("AB", passes=10)
+    await device.keeper.before_mix(device.round)
+    await device.keeper.publish()
+    assert (device.own.joint, device.stored) == (None, set())

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import math
-
 import structlog
-import trio
 from msgspec.structs import replace
 
 from peer.core.marks import marks_of
@@ -22,7 +19,6 @@ from peer.versions.ledger import KeptJoint, RunRoll, figures_in
 from peer.versions.posts import JOINT, OPEN_CHOICE, PostBoard
 
 MIN_GAP = 2  # rounds for each piece; the loops of unequal sites may end one round apart
-SAVE_EVERY_S = 30.0  # at most, because a late site can change the roll in each round
 
 log = structlog.get_logger()
 
@@ -35,9 +31,7 @@ class JointKeeper:
         self._files = files
         self._learning = learning
         self._best = best
-        self._kept: JointModel | None = None  # before the newest gap, which may be too short for a post
-        self._has_roll = False
-        self._save_at = -math.inf
+        self._kept: list[JointModel] | None = None  # newest first; None until `load_roll`
 
     @property
     def is_contested(self) -> bool:
@@ -48,24 +42,26 @@ class JointKeeper:
 
     def load_roll(self) -> None:
         """Continue the saved roll, if it belongs to the next version. Call this before the first mix."""
-        saved, self._kept = self._files.ledger.roll, self._post()
+        saved, posted = self._files.ledger.roll, self._post()
+        self._kept = [posted] if posted else []
         if saved.roll.changes and saved == self._labelled(saved.roll):
             self._learning.sites.roll = Roll(saved.roll)
-        elif self._kept is not None:
-            self._learning.sites.roll = Roll(self._roll_before(self._kept))
-        self._has_roll = True
+        elif posted is not None:
+            self._learning.sites.roll = Roll(self._roll_before(posted))
 
     async def before_mix(self, round: int) -> None:
         """Store the model if the mix of `round` begins a gap. Without scores, it could never win."""
-        survey, site = self._board.survey(), self._board.own.site
-        is_kept = self._kept is not None and self._kept.round == round  # in an earlier hop
-        if is_kept or site is None or self._learning.progress.own_accuracy is None:
+        survey, site, roll = self._board.survey(), self._board.own.site, self._learning.sites.roll
+        is_kept = any(model.round >= round for model in self._kept or ())  # in an earlier hop, or before a crash
+        if is_kept or site is None or self._learning.progress.own_accuracy is None or not roll.begins_gap(round):
             return
-        if not self._learning.sites.roll.begins_gap(round):
+        if roll.num_passed > 1:  # this device was absent, so the others have a later model than its checkpoint
+            self._kept = []
             return
         try:
             stored = await self._best.write_newest(JOINT_MODEL, JOINT_MODEL)
-            self._kept = JointModel(survey.log.generation, site.data, round, stored.digest)
+            newest, earlier = JointModel(survey.log.generation, site.data, round, stored.digest), self._post()
+            self._kept = [newest, earlier] if earlier else [newest]  # the new gap may be too short for a post
             await self._release()
         except (StoreError, TrainerError) as error:
             log.warning("whole_model_not_kept", error=str(error))
@@ -73,15 +69,15 @@ class JointKeeper:
     async def publish(self) -> None:
         """Update the posts, and delete the models that are no longer needed. Raises `StateError` or `StoreError`."""
         post, own, survey = self._post(), self._board.own, self._board.survey()
-        if self._has_roll and (post != own.joint or trio.current_time() >= self._save_at):
+        if self._kept is not None:
             await self._save_roll(is_needed=post != own.joint)
         if post != own.joint:
             if post is not None:
                 await self._files.fetch(post.model, (), JOINT_MODEL, 0)  # makes it durable
             await self._board.publish({JOINT: post})
-            await self._release()
-        if self._kept is not None and not is_current(survey, self._board.own_id, self._kept):
-            self._kept = None
+        kept = self._kept and [model for model in self._kept if self._is_needed(model, post)]
+        if post != own.joint or kept != self._kept:
+            self._kept = kept
             await self._release()
         if (
             own.open_choice
@@ -103,15 +99,19 @@ class JointKeeper:
                 kept = replace(kept, metric=figure.metric, scores={**kept.scores, peer: figure.value})
         return kept
 
+    def _is_needed(self, model: JointModel, post: JointModel | None) -> bool:
+        return is_current(self._board.survey(), self._board.own_id, model) and (
+            post is None or model.round >= post.round
+        )
+
     def _post(self) -> JointModel | None:
         """Return the newest model before a gap that is long enough."""
-        survey, own_id = self._board.survey(), self._board.own_id
-        for model in (self._kept, self._board.own.joint):
-            if model is None or not is_current(survey, own_id, model):
-                continue
-            if not self._has_roll:
-                return model
-            if (gap := self._learning.sites.roll.gap(model.round)).length >= self._min_gap:
+        if self._kept is None:
+            posted = self._board.own.joint
+            return posted if posted and self._is_needed(posted, None) else None
+        for model in self._kept:
+            gap = self._learning.sites.roll.gap(model.round)
+            if gap.length >= self._min_gap and self._is_needed(model, None):
                 return replace(model, missing=marks_of(sorted(gap.missing)[:MAX_AWAITED]))
         return None
 
@@ -126,7 +126,6 @@ class JointKeeper:
     async def _save_roll(self, *, is_needed: bool) -> None:
         saved, roll = self._files.ledger.roll, self._learning.sites.roll.saved
         if is_needed or saved != self._labelled(replace(roll, round=saved.roll.round)):
-            self._save_at = trio.current_time() + SAVE_EVERY_S
             await self._files.update_ledger(roll=self._labelled(roll))
 
     def _roll_before(self, posted: JointModel) -> SavedRoll:
@@ -137,4 +136,6 @@ class JointKeeper:
         return SavedRoll(max(self._learning.round, posted.round + self._min_gap), {Column.TRAINED: trained})
 
     async def _release(self) -> None:
-        await self._files.release(JOINT_MODEL, keep=[one.model for one in (self._kept, self._board.own.joint) if one])
+        await self._files.release(
+            JOINT_MODEL, keep=[one.model for one in (*(self._kept or ()), self._board.own.joint) if one]
+        )
