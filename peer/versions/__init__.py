@@ -11,10 +11,14 @@ merging.py      offers, merges and approves models for the next version, with `a
 packing.py      shortens the figures of an evaluation until they fit into a post
 review.py       wakes the swarm if a version serves this site badly
 best.py         keeps the best model so far, and the history
-joint.py        keeps the last model that all sites have trained
+start.py        gives scripts the same first weights
+run/            guides a script through its run, and keeps the last model that all sites have trained
+left_out.py     names the sites that the members leave out
+retries.py      repeats the steps that have failed
 run_state.py    publishes how this device's run has ended, and shows failed scripts
 until_done.py   waits for the end of a run with `--until-done`, which `completion.py` decides
 member_log.py   records joins and outages
 files.py        keeps entries and models in the content store
 ledger.py       saves the log, and lists its versions, also without a daemon
+report/         writes the report of a version
 """

@@ -1,4 +1,4 @@
-"""The observers that record each gossip step: the members' weights and absences, and the log."""
+"""The observers that record each gossip step: the members' weights, and the log."""
 
 from __future__ import annotations
 
