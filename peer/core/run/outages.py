@@ -65,17 +65,24 @@ def witnessed(courses: Mapping[PeerId, Course]) -> dict[PeerId, list[Outage]]:
     """Return the outages that count, by the site that reports them.
 
     The model of a side with most rows has gone on without a minority. So a minority's report counts only if the missing
-    site was in a minority too, as when all sites are cut from each other.
+    site has lacked the reporting one in a minority too, as when all sites are cut from each other.
     """
-    cut_off = {mark_of(peer): [one for one in course.outages if one.is_of_minority] for peer, course in courses.items()}
+    of_minorities = [
+        (mark_of(peer), one) for peer, course in courses.items() for one in course.outages if one.is_of_minority
+    ]
+
+    def is_mutual(witness: int, outage: Outage) -> bool:
+        mirrored = (one for site, one in of_minorities if (site, one.site) == (outage.site, witness))
+        return any(max(outage.first, one.first) < min(_end(outage), _end(one)) for one in mirrored)
+
     return {
-        peer: [one for one in course.outages if not one.is_of_minority or _overlaps(one, cut_off.get(one.site, ()))]
+        peer: [one for one in course.outages if not one.is_of_minority or is_mutual(mark_of(peer), one)]
         for peer, course in courses.items()
     }
 
 
-def _overlaps(outage: Outage, others: Iterable[Outage]) -> bool:
-    return any(max(outage.first, one.first) < min(outage.last or 0.0, one.last or 0.0) for one in others)
+def _end(outage: Outage) -> float:
+    return math.inf if outage.last is None else outage.last
 
 
 def interruptions(courses: Mapping[PeerId, Course], positions: Mapping[PeerId, Position]) -> list[Outage]:
@@ -94,7 +101,7 @@ def interruptions(courses: Mapping[PeerId, Course], positions: Mapping[PeerId, P
 def most_important(outages: list[Outage]) -> tuple[Outage, ...]:
     """Return those that fit into a post."""
     if len(outages) > MAX_OUTAGES:
-        outages.sort(key=lambda one: (one.last is None, one.share * ((one.last or math.inf) - one.first)))
+        outages.sort(key=lambda one: (one.last is None, one.share * (_end(one) - one.first)))
     return tuple(outages[-MAX_OUTAGES:])
 
 

@@ -79,8 +79,9 @@ def test_a_minority_marks_its_outages_when_the_others_return():
         (Outage(mark_of("a"), 1 / 3, 4, 19), False),
         (Outage(mark_of("a"), 1 / 3, 3, 5, is_of_minority=True), True),
         (Outage(mark_of("a"), 1 / 3, 1, 3, is_of_minority=True), False),
+        (Outage(mark_of("c"), 2 / 3, 0, 6, is_of_minority=True), False),
     ],
-    ids=["b was stopped", "b had most rows on its side", "all were cut off", "at another time"],
+    ids=["b was stopped", "b had most rows on its side", "all were cut off", "at another time", "from another site"],
 )
 def test_a_minority_is_a_witness_if_the_missing_site_was_in_one_too(of_b, counts):
     of_a = Outage(mark_of("b"), 1 / 3, 4, 19, is_of_minority=True)
