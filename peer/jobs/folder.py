@@ -123,7 +123,7 @@ def trim(folder: Path, job: Job) -> None:
         for stored in store.objects():
             if saved.current is not None and stored.digest == saved.current.model:
                 store.pin(stored.digest, pin_of(saved.current))
-            else:
+            elif stored.digest != saved.joint.model:  # the remark on a lost site names it
                 store.remove(stored.digest)
         store.gc(0)  # the unfinished downloads
 

@@ -142,7 +142,7 @@ class SavedVersions:
         self.newest = log.versions.get(ledger.rolled_back_to, log.newest)  # it may lack sites that `current` serves
         self._is_off = ledger.is_off
         self._banned = ledger.banned
-        self._joint = ledger.joint
+        self.joint = ledger.joint
         self._partners = ledger.partners.sites if ledger.partners.era == log.era else {}
         self._is_rolled_back = log.is_rolled_back or ledger.rolled_back_to > 0
         self._content_folder = state_folder / "content"
@@ -218,7 +218,7 @@ class SavedVersions:
 
     def _notes_on_joint(self, version: Version) -> list[str]:
         """Name the last model of all sites, if only a lost site could have chosen it."""
-        joint = self._joint
+        joint = self.joint
         if version.model not in joint.rivals or not object_file(self._content_folder, joint.model).exists():
             return []
         names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}

@@ -40,7 +40,7 @@ class Outage(msgspec.Struct, frozen=True, array_like=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]  # of all rows, because the site's document may be deleted
     first: Steps
     last: Steps | None = None
-    is_of_minority: bool = False  # the reporting site has lacked most rows, and the missing one has returned
+    is_of_minority: bool = False  # the reporting site has lacked most rows meanwhile
 
 
 class Course(msgspec.Struct, frozen=True, array_like=True):

@@ -27,6 +27,10 @@ class OutageWatch:
         self._since: dict[int, float] = {}  # the first epoch that has lacked each site
         self._of_minority: set[int] = set()  # the sites that have lacked while most rows did
 
+    def note_skip(self, epoch: float) -> None:
+        """Record that the local loop has skipped to `epoch`. It has not trained those epochs without another site."""
+        self._since = dict.fromkeys(self._since, epoch)
+
     def noted(
         self,
         outages: Iterable[Outage],
@@ -52,7 +56,11 @@ class OutageWatch:
         self._of_minority = set(absent) if is_minority else self._of_minority - returned
         lasting = {outage.site for outage in found if outage.last is None}
         new = (site for site, since in sorted(self._since.items()) if site not in lasting and epoch > since + least)
-        return most_important([*found, *(Outage(site, lacking[site], self._since[site]) for site in new)])
+        found += [Outage(site, lacking[site], self._since[site]) for site in new]
+        return most_important([self._marked(one) if one.last is None else one for one in found])
+
+    def _marked(self, outage: Outage) -> Outage:
+        return replace(outage, is_of_minority=outage.site in self._of_minority)
 
 
 def is_past(other: Position, own: Position, *, has_lockstep: bool) -> bool:
@@ -65,18 +73,17 @@ def witnessed(courses: Mapping[PeerId, Course]) -> dict[PeerId, list[Outage]]:
     """Return the outages that count, by the site that reports them.
 
     The model of a side with most rows has gone on without a minority. So a minority's report counts only if the missing
-    site has lacked the reporting one in a minority too, as when all sites are cut from each other.
+    site was in a minority too, as when all sites are cut from each other, or if that site is lost.
     """
-    of_minorities = [
-        (mark_of(peer), one) for peer, course in courses.items() for one in course.outages if one.is_of_minority
-    ]
+    reports = [(mark_of(peer), one) for peer, course in courses.items() for one in course.outages]
 
-    def is_mutual(witness: int, outage: Outage) -> bool:
-        mirrored = (one for site, one in of_minorities if (site, one.site) == (outage.site, witness))
-        return any(max(outage.first, one.first) < min(_end(outage), _end(one)) for one in mirrored)
+    def counts(witness: int, outage: Outage) -> bool:
+        mirrored = (one for site, one in reports if (site, one.site) == (outage.site, witness))
+        meanwhile = [one for one in mirrored if max(outage.first, one.first) < min(_end(outage), _end(one))]
+        return any(one.is_of_minority for one in meanwhile) if meanwhile else outage.last is None
 
     return {
-        peer: [one for one in course.outages if not one.is_of_minority or is_mutual(mark_of(peer), one)]
+        peer: [one for one in course.outages if not one.is_of_minority or counts(mark_of(peer), one)]
         for peer, course in courses.items()
     }
 

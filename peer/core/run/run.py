@@ -27,6 +27,7 @@ class Run:
         self._steering = Steering(course, position if course.is_moving else None)
         self._watch = OutageWatch()
         self._missed_epochs = position.missed_epochs if position else 0.0
+        self._stride = 0.0  # the steps between two reports, for a loop that posts no pace
         self._lacked_rows_at = -math.inf
         self._lost: LostSites | None = None
 
@@ -44,6 +45,7 @@ class Run:
             return
         placed = self._steering.placed
         if placed is None or reported.has_ended or reported.round >= placed.round:
+            self._stride = reported.steps - (self.reported or reported).steps or self._stride
             self.reported, self._steering.placed = reported, None
 
     def directions(self, loops: Loops, loop: LocalLoop, now: float) -> Directions:
@@ -85,10 +87,11 @@ class Run:
         if (skipped := own.missed_epochs - self._missed_epochs) > 0:
             share = loops.shares.get(loops.own_id, 0.0)
             outages = most_important([*outages, Outage(mark_of(loops.own_id), share, max(0.0, epoch - skipped), epoch)])
+            self._watch.note_skip(epoch)
         self._missed_epochs = own.missed_epochs
         past = {peer for peer, one in loops.positions.items() if is_past(one, own, has_lockstep=loops.has_lockstep)}
         ended = {mark_of(peer): loops.shares[peer] for peer in past & loops.shares.keys() - {loops.own_id}}
-        least = NEAR_ROUNDS * own.pace / own.epoch_steps or 1.0
+        least = NEAR_ROUNDS * own.pace / own.epoch_steps or max(1.0, NEAR_ROUNDS * self._stride / own.epoch_steps)
         outages = self._watch.noted(outages, loops.marked(lacking), ended, epoch, least)
         self._steering.course = replace(self.course, outages=outages)
 

@@ -66,8 +66,8 @@ def test_a_site_whose_loop_has_ended_lacks_too():
     assert watched([{}] * 4, ended={1: 0.25}) == (Outage(1, 0.25, 0),)
 
 
-def test_a_minority_marks_its_outages_when_the_others_return():
-    assert watched([{1: 0.75}] * 5) == (Outage(1, 0.75, 0),)
+def test_a_minority_marks_its_outages():
+    assert watched([{1: 0.75}] * 5) == (Outage(1, 0.75, 0, is_of_minority=True),)
     assert watched([{1: 0.75}] * 5 + [{}]) == (Outage(1, 0.75, 0, 5, is_of_minority=True),)
     assert watched([{1: 0.5}] * 5 + [{}]) == (Outage(1, 0.5, 0, 5),)
 
@@ -87,6 +87,13 @@ def test_a_minority_is_a_witness_if_the_missing_site_was_in_one_too(of_b, counts
     of_a = Outage(mark_of("b"), 1 / 3, 4, 19, is_of_minority=True)
     courses = {"a": Course(outages=(of_a,))} | ({"b": Course(outages=(of_b,))} if of_b else {})
     assert witnessed(courses)["a"] == [of_a] * counts
+
+
+def test_a_lasting_outage_of_a_minority_counts_unless_the_larger_side_names_that_minority():
+    of_a = Outage(mark_of("b"), 2 / 3, 4, is_of_minority=True)
+    courses = {"a": Course(outages=(of_a,)), "b": Course()}
+    assert witnessed(courses)["a"] == [of_a]
+    assert witnessed(courses | {"b": Course(outages=(Outage(mark_of("a"), 1 / 3, 4),))})["a"] == []
 
 
 def test_a_full_post_keeps_the_lasting_and_the_largest_outages():
