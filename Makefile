@@ -170,11 +170,11 @@ bench: dev       ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.swarm_state --peers 200 --sample 20 --hours 48 --spreading-s 60
 
 reference: dev ## Write the generated pages of the manual
-	$(BIN)/python -m manual.reference docs/reference
-	$(BIN)/python -m manual.scenarios docs/reference
+	$(BIN)/python -m docs.tools.reference docs/reference
+	$(BIN)/python -m docs.tools.scenarios docs/reference
 
 site: dev        ## Build the manual with search and all references into build/site; a broken link is an error
-	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m mkdocs build --strict --config-file manual/mkdocs.yml
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m mkdocs build --strict --config-file docs/tools/mkdocs.yml
 	@echo "To read it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 docs: reference  ## Also draw the pictures of the README and the manual (minutes; the screenshot needs Chromium)

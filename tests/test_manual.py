@@ -150,7 +150,17 @@ def test_links_of_released_versions_still_work() -> None:
 
 
 def test_messages_and_comments_name_the_present_pages() -> None:
-    folders = ("aggregation", "benchmarks", "deploy", "examples", "manual", "murmuration", "netsim", "peer", "topology")
+    folders = (
+        "aggregation",
+        "benchmarks",
+        "deploy",
+        "docs/tools",
+        "examples",
+        "murmuration",
+        "netsim",
+        "peer",
+        "topology",
+    )
     suffixes = (".py", ".md", ".toml", ".yaml", ".ipynb", ".service", ".sh")
     files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in suffixes]
     texts = [path.read_text(encoding="utf-8") for path in (*files, ROOT / "Dockerfile", ROOT / "Makefile")]

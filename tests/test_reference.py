@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from manual.reference import PAGES as PEER_PAGES
-from manual.reference import write_pages
-from manual.scenarios import PAGES as WORLD_PAGES
+from docs.tools.reference import PAGES as PEER_PAGES
+from docs.tools.reference import write_pages
+from docs.tools.scenarios import PAGES as WORLD_PAGES
 from peer.cli.main import exit_code_of
 
 PAGES = {**PEER_PAGES, **WORLD_PAGES}

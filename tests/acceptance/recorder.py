@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 
-from manual.reference import table_head, table_row
+from docs.tools.reference import table_head, table_row
 from netsim.page_parts import read_part, write_part
 
 COMMAND = "make slow"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import click
 
-from manual.reference import table_head, table_row
+from docs.tools.reference import table_head, table_row
 from peer.cli.main import cli
 
 

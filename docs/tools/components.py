@@ -7,8 +7,8 @@ import textwrap
 from collections.abc import Iterable, Iterator
 
 from aggregation.catalogue import RECIPE, CatalogueEntry, entry_of, recipe_entries
-from manual.reference import table_head, table_row
-from manual.scenarios import KINDS as SCENARIO_KINDS
+from docs.tools.reference import table_head, table_row
+from docs.tools.scenarios import KINDS as SCENARIO_KINDS
 from peer.cli.methods import KINDS
 
 

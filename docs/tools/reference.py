@@ -1,4 +1,4 @@
-"""Generates the reference pages in `docs/` from the declarations in the code: `python -m manual.reference`.
+"""Generates the reference pages in `docs/` from the declarations in the code: `python -m docs.tools.reference`.
 
 A test fails if a committed page is stale.
 """

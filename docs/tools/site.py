@@ -13,11 +13,11 @@ from pathlib import Path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
-from manual.commands import commands_page
-from manual.components import component_pages
+from docs.tools.commands import commands_page
+from docs.tools.components import component_pages
 from murmuration import options
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 PLACES = {"README.md": "index.md", "CHANGELOG.md": "changelog.md", "CONTRIBUTING.md": "contributing.md"}
 LINK = re.compile(r'(\]\(| src="| srcset=")(?!https?:)([^)"\s#]+)')

@@ -1,11 +1,12 @@
 # The manual's site: `make site`. site.py adds the generated pages and the section "Components".
 site_name: Murmuration
-docs_dir: ../docs
-site_dir: ../build/site
+docs_dir: ..
+site_dir: ../../build/site
 use_directory_urls: false
 extra_css: [wide.css]
 hooks: [site.py]
 exclude_docs: |
+  /tools/
   *.py
   __pycache__/
 not_in_nav: /source/
@@ -29,7 +30,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [..]
+          paths: [../..]
           options:
             heading_level: 3
             show_root_heading: true

@@ -1,4 +1,4 @@
-"""Write the reference of scenarios and results from the declarations in the code: `python -m manual.scenarios`.
+"""Write the reference of scenarios and results from the declarations in the code: `python -m docs.tools.scenarios`.
 
 A test fails if a committed page is stale.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from aggregation.catalogue import entry_of
-from manual.reference import (
+from docs.tools.reference import (
     CONVENTIONS,
     HEAD,
     file_tables,
