@@ -70,9 +70,9 @@ def run_on_digits(plan: SwarmPlan, options: DemoOptions, console: Console) -> Re
         seed=options.seed,
         seconds=learning_s,
         centralised=centralised,
-        killed_peer="" if run.outage.killed_at_round is None else run.outage.victim.peer_id,
-        killed_at_round=run.outage.killed_at_round,
-        restarted_at_round=run.outage.restarted_at_round,
+        killed_peer="" if run.kill_one.killed_at_round is None else run.kill_one.victim.peer_id,
+        killed_at_round=run.kill_one.killed_at_round,
+        restarted_at_round=run.kill_one.restarted_at_round,
         peers=tuple(_peer_result(daemon, statuses[daemon.index], each_alone[daemon.index]) for daemon in run.honest),
         attack=options.attack,
         num_attackers=num_attackers,
@@ -110,7 +110,7 @@ def _last_statuses(run: DemoRun, console: Console) -> dict[int, Status]:
 
 def _show(run: DemoRun, statuses: Sequence[Status | None]) -> None:
     rows = [
-        (daemon.peer_id, status, "killed" if run.outage.is_down(daemon) else "starting")
+        (daemon.peer_id, status, "killed" if run.kill_one.is_down(daemon) else "starting")
         for daemon, status in zip(run.swarm.daemons, statuses, strict=True)
     ]
     online = [status for status in statuses if status is not None]
@@ -118,7 +118,7 @@ def _show(run: DemoRun, statuses: Sequence[Status | None]) -> None:
     line = f"{run.display.elapsed_s:5.1f} s: {len(online)} of {len(statuses)} peers up, round {highest}"
     if accuracies := [status.accuracy_mixed for status in online if status.accuracy_mixed is not None]:
         line += f", mean accuracy {100 * sum(accuracies) / len(accuracies):.1f} %"
-    run.display.show(rows, run.outage.note, line)
+    run.display.show(rows, run.kill_one.note, line)
 
 
 def _peer_result(daemon: LocalDaemon, status: Status, alone: float) -> PeerResult:

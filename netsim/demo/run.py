@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from netsim.demo.alone import training_alone
-from netsim.demo.outage import Outage
+from netsim.demo.kill_one import KillOne
 from netsim.demo.results import POLL_S, Display, say
 from netsim.local_swarm import LocalDaemon, LocalSwarm, SwarmError, ends_all_on_second_interrupt
 from peer.config.swarm_file import MembershipSettings, SwarmFile
@@ -88,7 +88,7 @@ class DemoRun:
         self.names = names
         self.honest = swarm.daemons[: options.num_honest(len(names))]
         victim = self.honest[-1]
-        self.outage = Outage(victim, names[victim.index], swarm.swarm.rounds.total)
+        self.kill_one = KillOne(victim, names[victim.index], swarm.swarm.rounds.total)
         self.display = Display(console)
         self.alone_log = options.out / "alone.log"
         self._options = options
@@ -115,10 +115,10 @@ class DemoRun:
             with ThreadPoolExecutor(len(self.names)) as pool:
                 statuses = list(pool.map(LocalDaemon.status, self.swarm.daemons))
             if self._options.kill_one:
-                self.outage.advance(statuses, self._console)
+                self.kill_one.advance(statuses, self._console)
             yield statuses
             for daemon, name, status in zip(self.swarm.daemons, self.names, statuses, strict=True):
-                if not self.outage.is_down(daemon):
+                if not self.kill_one.is_down(daemon):
                     raise_if_stuck(daemon, name, status)
             self.check_alone(waits=False)
             time.sleep(POLL_S)

@@ -23,8 +23,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from netsim.demo.kill_one import SCRIPT_INTERVAL_S
 from netsim.demo.leftovers import ending_leftovers
-from netsim.demo.outage import SCRIPT_INTERVAL_S
 from netsim.demo.outcome import REPORT_FILE, VERSION_LIMIT_S, MissedTargetError, activation_line, common_version
 from netsim.demo.results import STATE_STYLES, say
 from netsim.demo.run import MARKER, DemoOptions, DemoRun, check_members, show_notes
@@ -183,7 +183,7 @@ def run_script(plan: SwarmPlan, options: ScriptOptions, console: Console) -> Non
         _warn_of_shared_files(options)
         raise _failure_of([*failed, *sites]) or error from None
     _show_news(run, sites, console)
-    if options.kill_one and run.outage.killed_at_round is None:
+    if options.kill_one and run.kill_one.killed_at_round is None:
         _warn("The scripts ended too early for --kill-one, so no site was killed.")
     results = ScriptResults(
         swarm=run.swarm.swarm,
@@ -192,8 +192,8 @@ def run_script(plan: SwarmPlan, options: ScriptOptions, console: Console) -> Non
         version=common_version(statuses),
         export=str((options.out / EXPORT).absolute()),
         shared_files=_warn_of_shared_files(options),
-        killed_at_round=run.outage.killed_at_round,
-        restarted_at_round=run.outage.restarted_at_round,
+        killed_at_round=run.kill_one.killed_at_round,
+        restarted_at_round=run.kill_one.restarted_at_round,
     )
     _conclude(results, options, console)
 
@@ -236,20 +236,20 @@ def _is_resting(statuses: Sequence[Status]) -> bool:
 
 
 def _show_news(run: DemoRun, sites: Sequence[ScriptSite], console: Console) -> None:
-    if lines := [line for site in sites for line in site.news(is_down=run.outage.is_down(site.daemon))]:
+    if lines := [line for site in sites for line in site.news(is_down=run.kill_one.is_down(site.daemon))]:
         say(console, "\n".join(lines))
 
 
 def _show_progress(run: DemoRun, sites: Sequence[ScriptSite], statuses: Sequence[Status | None]) -> None:
     elapsed = f"{run.display.elapsed_s:.0f} s"
-    table = Table(title=elapsed, caption=run.outage.note or None, title_justify="left", caption_justify="left")
+    table = Table(title=elapsed, caption=run.kill_one.note or None, title_justify="left", caption_justify="left")
     table.add_column("site", overflow="fold")
     table.add_column("state", min_width=10)
     for name in ("round", "loss", "score", "sent"):
         table.add_column(name, justify="right", min_width=7)
     for site, status in zip(sites, statuses, strict=True):
         if status is None:
-            table.add_row(site.name, "[red]killed" if run.outage.is_down(site.daemon) else "starting")
+            table.add_row(site.name, "[red]killed" if run.kill_one.is_down(site.daemon) else "starting")
             continue
         state = Text(status.state, STATE_STYLES.get(status.state, ""))
         loss = "" if status.loss is None else f"{status.loss:.4g}"

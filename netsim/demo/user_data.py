@@ -239,7 +239,7 @@ def _train(
     start: DemoComparison, alone: SwarmFile, run: DemoRun, options: DataOptions
 ) -> tuple[DemoComparison, BaseException | None]:
     """Run the daemons and the trainers alone. Return the last comparison, and the error or interrupt that ended it."""
-    total, display, outage = start.swarm.rounds.total, run.display, run.outage
+    total, display, kill_one = start.swarm.rounds.total, run.display, run.kill_one
     limit_s = max(MIN_LIMIT_S, ROUND_LIMIT_S * total) + options.kill_one * RESTART_LIMIT_S
     found, stop_s = start, float("inf")
     logs = [daemon.log_path for daemon in run.swarm.daemons]
@@ -247,14 +247,14 @@ def _train(
         display.draw(comparison_table(found, "starting"), f"Starting {len(logs)} daemons ...")
         with display, run.started(alone, start.test):
             for statuses in run.polls():
-                behind = outage.victim.index if outage.is_behind(statuses) else None
+                behind = kill_one.victim.index if kill_one.is_behind(statuses) else None
                 found = compare(start, logs, run.alone_log, behind)
                 if found.rounds >= min(UNTIMED_ROUNDS, total):
                     stop_s = min(stop_s, display.elapsed_s + limit_s)
                 now = f"round {found.rounds} of {total}" if found.rounds else _first_round(logs)
                 now = f"{display.elapsed_s:.0f} s, {now}"
-                states = [_state(statuses[daemon.index], outage.is_down(daemon)) for daemon in run.honest]
-                table = comparison_table(found, f"{now}\n{outage.note}".strip(), states)
+                states = [_state(statuses[daemon.index], kill_one.is_down(daemon)) for daemon in run.honest]
+                table = comparison_table(found, f"{now}\n{kill_one.note}".strip(), states)
                 display.draw(table, f"{now}. {verdict(found)}" if found.rounds else now)
                 if (found.rounds >= total and behind is None) or display.elapsed_s > stop_s:
                     break
@@ -265,7 +265,7 @@ def _train(
                 found = replace(found, version=await_version(run, ends_early=found.rounds < total))
             run.swarm.stop()
             found, ending = _conclude(found, run.honest, run.alone_log, options.out)
-            display.finish(comparison_table(found, outage.note))
+            display.finish(comparison_table(found, kill_one.note))
             return found, ending
     except (KeyboardInterrupt, SwarmError) as error:
         return found, error

@@ -32,7 +32,7 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
     loss: float | None = None
 
 
-class Outage(msgspec.Struct, frozen=True, kw_only=True):
+class FaultSpan(msgspec.Struct, frozen=True, kw_only=True):
     """A time in which `sites` were offline, frozen, or cut off from all others."""
 
     kind: str
@@ -75,7 +75,7 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     metric: str  # the name of the sites' scores; "": the script has no `evaluate`
     sites: tuple[SiteResult, ...]
-    outages: tuple[Outage, ...]
+    outages: tuple[FaultSpan, ...]
     version: VersionRow | None  # None: the method has no common model, or the run has failed
     exported_by: str  # the site; "": there is no export
     warnings: tuple[str, ...]

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from netsim.emulation.backends import Backend
 from netsim.emulation.rehearsal.population import ScriptPopulation
-from netsim.emulation.rehearsal.results import CUT_OFF, FROZEN, OFFLINE, Outage
+from netsim.emulation.rehearsal.results import CUT_OFF, FROZEN, OFFLINE, FaultSpan
 from netsim.emulation.stage import EmulatedWorld, LivePeer
 from netsim.virtual.event_queue import EventQueue
 
@@ -23,7 +23,7 @@ class ScriptWorld(EmulatedWorld):
         self, population: ScriptPopulation, devices: Sequence[LivePeer], backend: Backend, queue: EventQueue
     ) -> None:
         super().__init__(population, devices, backend, queue)
-        self.outages: list[Outage] = []
+        self.outages: list[FaultSpan] = []
         self.last_planned_s = 0.0  # the end of the latest event with a duration
         self._script_population = population
         self._sides = [0] * len(devices)
@@ -68,7 +68,7 @@ class ScriptWorld(EmulatedWorld):
             self.outages[place] = replace(self.outages[place], until_s=now_s, has_ended=key not in present)
         for kind, sites in sorted(present - self._open.keys()):
             self._open[kind, sites] = len(self.outages)
-            self.outages.append(Outage(kind=kind, sites=sites, from_s=now_s, until_s=now_s))
+            self.outages.append(FaultSpan(kind=kind, sites=sites, from_s=now_s, until_s=now_s))
         self._open = {key: place for key, place in self._open.items() if key in present}
 
     def is_offline(self, site: str) -> bool:

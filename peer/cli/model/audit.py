@@ -89,17 +89,17 @@ def _attack(config: TrainConfig, seconds: float) -> tuple[AuditResult, Reconstru
     from peer.stored.audit import audit as attack
 
     with progress(is_shown=sys.stderr.isatty()) as on_step:
-        rehearsal = DryRun(config, on_progress=lambda stage, *_: on_step(stage, 0.0))
-        message = rehearsal.message()
-        samples = rehearsal.samples(message, MAX_SAMPLES)
-        subject = AuditedModel(*rehearsal.model(), is_private=config.disclosure.has_noise)
+        dry_run = DryRun(config, on_progress=lambda stage, *_: on_step(stage, 0.0))
+        message = dry_run.message()
+        samples = dry_run.samples(message, MAX_SAMPLES)
+        subject = AuditedModel(*dry_run.model(), is_private=config.disclosure.has_noise)
         return attack(subject, message, samples, seconds=seconds, on_step=on_step)
 
 
 def _search_records(device: ModelSource, seconds: float) -> RecordTest:
     from peer.config.sites import site_rule
     from peer.store.privacy_ledger import open_ledger
-    from peer.stored.rehearsal import search_messages
+    from peer.stored.dry_rounds import search_messages
 
     if device.swarm.task.name == SCRIPT_TASK:
         return RecordTest(why_not=ONLY_SCRIPT)

@@ -69,7 +69,7 @@ def data(path):
 
 @pytest.fixture(autouse=True)
 def few_rounds(monkeypatch):
-    monkeypatch.setattr("peer.stored.rehearsal.ROUNDS", 2)
+    monkeypatch.setattr("peer.stored.dry_rounds.ROUNDS", 2)
 
 
 @pytest.fixture

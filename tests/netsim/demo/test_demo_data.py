@@ -18,7 +18,7 @@ from rich.console import Console
 
 from netsim.demo import user_data
 from netsim.demo.alone import train_alone
-from netsim.demo.outage import Outage
+from netsim.demo.kill_one import KillOne
 from netsim.demo.outcome import has_learned
 from netsim.demo.samples import DataOptions, divide, given_test, read_samples
 from netsim.demo.user_data import (
@@ -122,7 +122,7 @@ def test_one_daemon_is_killed_restarted_and_awaited(tmp_path: Path, monkeypatch:
     done: list[str] = []
     for action in ("kill", "start"):
         monkeypatch.setattr(LocalDaemon, action, lambda _, action=action: done.append(action))
-    outage, console = Outage(LocalDaemon(1, tmp_path, ""), "zurich", 30), Console(file=io.StringIO())
+    outage, console = KillOne(LocalDaemon(1, tmp_path, ""), "zurich", 30), Console(file=io.StringIO())
     steps = [
         ((11, 9), [], False),
         ((11, 10), ["kill"], True),

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from netsim.demo import outage, script_site
+from netsim.demo import kill_one, script_site
 from netsim.demo.run import MARKER
 from netsim.demo.script import ScriptOptions, local_swarm, plan_script, real_commands
 from netsim.demo.script_site import IDLE_S, ScriptSite
@@ -169,8 +169,8 @@ def test_a_site_returns_soon_if_the_others_make_no_rounds(monkeypatch: pytest.Mo
     done: list[str] = []
     for action in ("kill", "start"):
         monkeypatch.setattr(LocalDaemon, action, lambda _, action=action: done.append(action))
-    away = outage.Outage(LocalDaemon(1, Path(), ""), "south", 0)
+    away = kill_one.KillOne(LocalDaemon(1, Path(), ""), "south", 0)
     for now_s, round, actions in ((0, 2, []), (1, 3, ["kill"]), (2, 3, ["kill"]), (7, 3, ["kill", "start"])):
-        monkeypatch.setattr(outage, "monotonic", lambda now_s=now_s: now_s)
+        monkeypatch.setattr(kill_one, "monotonic", lambda now_s=now_s: now_s)
         away.advance([a_status(round=round), a_status(round=round)], Console(file=io.StringIO()))
         assert done == actions

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from netsim.emulation.rehearsal.report import report_page
 from netsim.emulation.rehearsal.results import (
-    Outage,
+    FaultSpan,
     Results,
     RunResult,
     Sample,
@@ -71,7 +71,7 @@ def test_a_script_without_evaluate_gets_its_training_loss_and_a_note():
 
 
 def test_the_report_shades_outages_and_breaks_the_curves_of_an_offline_site():
-    page = report_page(results(replace(CALM, outages=(Outage(kind="offline", sites=("b",), from_s=1, until_s=3),))))
+    page = report_page(results(replace(CALM, outages=(FaultSpan(kind="offline", sites=("b",), from_s=1, until_s=3),))))
     assert page.count("<rect") == 2, "in the chart of the scores, and in that of the epochs"
     assert page.count('stroke="#') == 2 * 2 * 2, "two stretches of two sites in two charts"
 

@@ -16,8 +16,8 @@ KILLED_IN, AWAY_S = 3, 5.0  # if the number of rounds is unknown, because a scri
 SCRIPT_INTERVAL_S = 1.0  # between two rounds, because a small script would otherwise end before its site reconnects
 
 
-class Outage:
-    """The outage of `victim`, which the user knows as `name`. `note` describes the newest step.
+class KillOne:
+    """Kills and restarts `victim`, which the user knows as `name`. `note` describes the newest step.
 
     `total_rounds` is 0 if it is unknown.
     """

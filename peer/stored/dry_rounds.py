@@ -57,15 +57,15 @@ def search_messages(
         untested = (f"all that {config.algorithm.name!r} adds to the local steps",)
         config = replace(config, protocol="rounds", algorithm=ComponentSpec("gossip"))
     config = replace(config, overlap=False)
-    rehearsal = Rehearsal(config)
+    rounds = DryRounds(config)
     try:
-        found = rehearsal.with_ridges(rehearsal.search(rule, seconds, on_round))
+        found = rounds.with_ridges(rounds.search(rule, seconds, on_round))
     finally:
-        rehearsal.close()
+        rounds.close()
     return replace(found, untested=found.untested + untested)
 
 
-class Rehearsal:
+class DryRounds:
     """Trains, and reads the messages as a neighbour would."""
 
     def __init__(self, config: TrainConfig) -> None:
