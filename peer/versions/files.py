@@ -152,15 +152,22 @@ class VersionFiles:
     async def add_model(
         self, written: OutgoingFile, name: str, round: int, space: bytes, pin: str | None
     ) -> StoredObject:
-        """Store a model that the trainer has written. A pinned one becomes durable only with the next `fetch`."""
+        """Move a model from the trainer into the store. A pinned one becomes durable only with the next `fetch`."""
 
         def describe(outline: Root) -> Root:
             swarm = self._node.membership.config.swarm
             root = msgspec.structs.replace(outline, kind="snapshot", name=name, swarm=swarm, space=space, round=round)
             return sign_root(self._identity, root)
 
-        add = partial(self._store.add_file, written.path, describe, in_place=False, is_final=True)
-        stored: StoredObject = await self._offload(partial(add, chunks=written.chunks, pinned=pin, durable=pin is None))
+        def move() -> StoredObject:
+            add = partial(self._store.add_file, written.path, describe, in_place=False, is_final=True)
+            try:
+                return add(chunks=written.chunks, pinned=pin, durable=pin is None)
+            finally:
+                with as_store_errors(written.path):
+                    written.path.unlink(missing_ok=True)
+
+        stored: StoredObject = await self._offload(move)
         return stored
 
     async def sha256(self, digest: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Versions and the history stay within the store's budget."""
+"""Models reach the store intact. Versions and the history stay within its budget."""
 
 import hashlib
 from contextlib import closing
@@ -11,7 +11,11 @@ from peer.identity import Identity
 from peer.net.transport import inline
 from peer.store.content import ContentStore
 from peer.train.client.requests import OutgoingFile
+from peer.train.client.version_requests import WriteModel
+from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.snapshots import merged_model
 from peer.versions.files import HISTORY, VersionFiles
+from tests.train.samples import digits
 
 MODEL_BYTES = 10_000
 NUM_FITTING = 24  # in the store, so it keeps six versions and three models of the history
@@ -60,3 +64,23 @@ async def test_the_history_is_thinned_between_its_first_and_its_last_model(files
         await files.thin_history()
     first, _, last = (stored.root.round for stored in await files.history())
     assert (first, last) == (1, 10)
+
+
+async def test_two_tasks_that_get_a_model_from_the_trainer_each_store_their_own(files, store, tmp_path):
+    store.grow_to(10**7)
+    trainer, written = new_trainer(digits(tmp_path / "trainer")), {}
+    for value in (1, 2):  # the trainer answers the second task before the first one has stored its file
+        trainer.learner.x.fill_(value)
+        written[value] = trainer.do(WriteModel())
+    for value, file in written.items():
+        stored = await files.add_model(file, HISTORY, value, bytes(32), None)
+        await files.sha256(stored.digest)
+        assert merged_model([stored.path], trainer.learner.space.width).unique().tolist() == [value]
+    assert not any(file.path.exists() for file in written.values())
+
+
+def test_the_next_loop_deletes_a_model_that_a_cancelled_task_has_left(tmp_path):
+    trainer = new_trainer(config := digits(tmp_path))
+    left = trainer.do(WriteModel()).path
+    trainer.reconfigure(config)
+    assert not left.exists()

@@ -10,6 +10,7 @@ Shapes: K messages, D exchanged parameters, W entries of a message (`aggregation
 
 from __future__ import annotations
 
+import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from itertools import product
@@ -422,13 +423,16 @@ VERSION_FILE = "model-for-version"
 
 
 def write_model(folder: Path, x_D: Tensor) -> OutgoingFile:
-    """Write a model into `folder`. The next call replaces the file, but never changes it."""
+    """Write a model into a new file in `folder`, because several tasks of the daemon can request one at once.
+
+    The task that has requested the file deletes it.
+    """
     return write_outgoing(folder, tensor_file({"x": x_D}))
 
 
 def write_outgoing(folder: Path, content: TensorFile) -> OutgoingFile:
     """Write any `content` as `write_model` does."""
-    path = folder / VERSION_FILE
+    path = folder / f"{VERSION_FILE}-{secrets.token_hex(8)}"
     written = atomic_write(path, content.write, durable=False, chunk_bytes=chunk_bytes_for(content.size_bytes))
     return OutgoingFile(path, written.size_bytes, written.chunks)
 

@@ -5,6 +5,7 @@ These files are exact, whichever codec the rounds use. Each model is a vector [D
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,12 +13,12 @@ from pathlib import Path
 from aggregation.stages.bound import LARGEST
 from aggregation.store import Store
 from peer.errors import TrainerError
-from peer.train.client.requests import Handlers, Mixed, OutgoingFile, SnapshotVerdict
+from peer.train.client.requests import Handlers, Mixed, OutgoingFile, SnapshotVerdict, TrainerOpened
 from peer.train.client.version_requests import AdmitModel, MergeModels, RestoreModel, WriteModel
 from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.snapshots import check_file, merged_model, write_model
+from peer.train.trainer.snapshots import VERSION_FILE, check_file, merged_model, write_model
 
 
 class VersionFiles(Part):
@@ -29,6 +30,13 @@ class VersionFiles(Part):
 
     def handlers(self) -> Handlers:
         return {WriteModel: self._write, AdmitModel: self._admit, MergeModels: self._merge, RestoreModel: self._restore}
+
+    def opened(self, opened: TrainerOpened) -> TrainerOpened:
+        """Delete the files that a crash or a cancelled task has left."""
+        for path in self._learner.config.folder.glob(f"{VERSION_FILE}*"):
+            with contextlib.suppress(OSError):
+                path.unlink()
+        return opened
 
     def _write(self, snapshot: Path | None) -> OutgoingFile:
         """Write this site's offer: the model in `snapshot`, or else the local one."""
