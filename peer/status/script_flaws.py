@@ -9,6 +9,8 @@ from peer.quoting import listed
 from peer.status.versions import VersionFlaw
 
 SHORTER_ROUNDS = "mix more often, as with `murmuration swarm set method.local_steps 20`"
+HAS_STATISTICS = "has statistics"  # no flaw of its own; a site adds it to "far worse" if its model has BatchNorm
+CHECK_STATISTICS = 'The model has BatchNorm, so check that the script passes statistics="frozen".'
 
 
 class ScriptFlaw(NamedTuple):
@@ -50,8 +52,7 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
     "far worse": ScriptFlaw(
         "far worse",
         "it is far worse than the site's own model",
-        f"Train longer, or {SHORTER_ROUNDS}. If the model has BatchNorm, check that the script passes "
-        'statistics="frozen". Also check that the sites\' labels agree.',
+        f"Train longer, or {SHORTER_ROUNDS}. Also check that the sites' labels agree.",
         may_be_outage=True,
     ),
     "statistics": ScriptFlaw(
@@ -80,6 +81,11 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
 }
 
 
+def remedy_for(key: str, *, has_statistics: bool) -> str:
+    """Return the remedy for a flaw. `has_statistics`: the model has BatchNorm."""
+    return SCRIPT_FLAWS[key].remedy + f" {CHECK_STATISTICS}" * (has_statistics and key == "far worse")
+
+
 def common_flaw(flaws: Sequence[str]) -> VersionFlaw:
     """Return the flaw of a version if half of the sites have one. `flaws` has a key, or "", for each site."""
     serious: list[VersionFlaw] = [
@@ -93,9 +99,9 @@ def flaw_notes(sites: Sequence[tuple[str, str]], *, had_outage: bool = False) ->
 
     If the run `had_outage`, the flaws that this explains get no remedy of their own.
     """
-    notes = []
+    notes, has_statistics = [], any(key == HAS_STATISTICS for _, key in sites)
     for key, flaw in SCRIPT_FLAWS.items():
         if names := sorted(name for name, found in sites if found == key):
-            remedy = "" if had_outage and flaw.may_be_outage else f" {flaw.remedy}"
+            remedy = "" if had_outage and flaw.may_be_outage else f" {remedy_for(key, has_statistics=has_statistics)}"
             notes.append(f"At {listed(names)}, {flaw.says}.{remedy}")
     return tuple(notes)

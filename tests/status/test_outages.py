@@ -2,7 +2,7 @@
 
 from peer.core.versions.course import Course, Outage, Repeat
 from peer.status.outages import missed_rounds_note, outage_note, repeat_notes
-from peer.status.script_flaws import flaw_notes
+from peer.status.script_flaws import HAS_STATISTICS, flaw_notes
 from tests.wording import mentions
 
 NAMES = {1: "north", 2: "south"}
@@ -37,6 +37,6 @@ def test_the_note_for_a_task_counts_each_round_once_and_names_the_setting_that_a
 
 
 def test_after_an_outage_a_poor_version_gets_no_advice_on_layers():
-    sites = [("north", "far worse")]
+    sites = [("north", "far worse"), ("north", HAS_STATISTICS)]
     assert "BatchNorm" in flaw_notes(sites)[0]
     assert "BatchNorm" not in flaw_notes(sites, had_outage=True)[0]

@@ -8,7 +8,7 @@ from peer.core.versions.position import MAX_NORMS, UsualNorm
 from peer.script.observer.freezing import Norms
 from peer.script.parts.condition import Condition
 from peer.script.process import ScriptProcess
-from peer.train.client.notices import NOT_FROZEN
+from peer.train.client.notices import CANNOT_FREEZE, NOT_FROZEN
 from peer.train.client.requests import SnapshotWritten
 from peer.train.models.frozen_statistics import FREE_ROUNDS
 from peer.train.trainer.part import Part
@@ -26,7 +26,8 @@ class FreezePlan(Part):
     def __init__(self, trainer: Trainer, process: ScriptProcess) -> None:
         self._learner = learner = trainer.learner
         self._process = process
-        self._notice = Condition(NOT_FROZEN, learner.on_notice)
+        has_layers = process.freezer is not None and bool(process.freezer.layers.layers)
+        self._notice = Condition(CANNOT_FREEZE if has_layers else NOT_FROZEN, learner.on_notice)
         saved = learner.state.store[NORMS].view(-1, 2).tolist() if NORMS in learner.state.store else []
         self._norms = tuple(UsualNorm(int(entries), norm) for entries, norm in saved)
 

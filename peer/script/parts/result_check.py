@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from peer.script.parts.condition import Condition
 from peer.script.parts.divergence import Divergence
 from peer.script.steps import ScriptSteps
+from peer.status.script_flaws import HAS_STATISTICS, remedy_for
 from peer.train.client.notices import FAR_WORSE, SWINGS
 from peer.train.client.requests import Handlers, Mixed, SnapshotWritten
 from peer.train.client.version_requests import EvaluateModel, ModelFigures
@@ -40,7 +41,9 @@ class ResultCheck(Part):
         self._steps = cast(ScriptSteps, trainer.steps)
         self._loop = self._steps.loop
         self._swing = Condition(SWINGS, trainer.learner.on_notice)
-        self._far_worse = Condition(FAR_WORSE, trainer.learner.on_notice)
+        self._has_statistics = bool(self._loop.statistics.layers)
+        remedy = remedy_for("far worse", has_statistics=self._has_statistics)
+        self._far_worse = Condition(FAR_WORSE._replace(do=remedy), trainer.learner.on_notice)
         self._own = math.nan  # the newest known score after local steps
         self._peak_loss = 0.0
         self._mixed: deque[float] = deque(maxlen=RECENT)
@@ -73,7 +76,7 @@ class ResultCheck(Part):
         if figures is None or is_brief:
             return ModelFigures(figures)
         flaw = self._flaw(path, math.nan if figures.main is None else figures.main.value)
-        figures = replace(figures, statistics_flaw=self._statistics_flaw)
+        figures = replace(figures, statistics_flaw=self._statistics_flaw(flaw))
         figures = replace(figures, script_flaw=flaw, missed_epochs=self._steps.following.missed_epochs)
         return ModelFigures(self._learner.config.disclosure.redact(figures))
 
@@ -100,12 +103,13 @@ class ResultCheck(Part):
         own = self._trainer.part(VersionFigures).evaluate(path, True, None).figures
         return "far worse" if own and own.main and self._is_far_worse(own.main.value) else "statistics"
 
-    @property
-    def _statistics_flaw(self) -> str:
+    def _statistics_flaw(self, flaw: str) -> str:
         statistics = self._loop.statistics
         if statistics.unmixed:
             return "unmixed statistics"
-        return "unlike statistics" if statistics.offset.is_lasting else ""
+        if statistics.offset.is_lasting:
+            return "unlike statistics"
+        return HAS_STATISTICS if flaw == "far worse" and self._has_statistics else ""
 
     @property
     def _sign(self) -> int:

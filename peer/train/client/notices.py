@@ -51,7 +51,8 @@ LOCAL_AVERAGE = Topic("moving average", "Pass it to murmuration.join as `average
 SECOND_ITERATE = Topic("optimizer", "Use an optimizer without one, such as AdamW with a schedule.")
 UNLIKE_STATISTICS = Topic("statistics", SCRIPT_FLAWS["unlike statistics"].remedy)
 UNMIXED_STATISTICS = Topic("unmixed statistics", SCRIPT_FLAWS["unmixed statistics"].remedy)
-NOT_FROZEN = Topic("frozen statistics", "Remove that argument, or replace BatchNorm by GroupNorm if the model has any.")
+NOT_FROZEN = Topic("frozen statistics", "Remove that argument.")
+CANNOT_FREEZE = Topic(NOT_FROZEN.name, "Remove that argument, or replace BatchNorm by GroupNorm.")
 RISKY_MOMENTUM = Topic(
     "momentum",
     "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",

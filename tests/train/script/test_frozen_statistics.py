@@ -197,6 +197,7 @@ def test_the_argument_without_batch_norm_gets_a_notice(tmp_path, new_freezer):
     one.process.state.step()
     play([one], new_swarm(), 1)
     assert mentions(dict(one.notices)[NOT_FROZEN], "no effect … no BatchNorm")
+    assert "BatchNorm" not in NOT_FROZEN.do
 
 
 def with_frozen_backbone():

@@ -122,6 +122,26 @@ def test_a_long_training_has_a_notice_while_its_model_is_far_worse(tmp_path):
     ]
 
 
+@pytest.mark.parametrize("has_batch_norm", [False, True])
+def test_only_a_model_with_batch_norm_gets_advice_on_it(tmp_path, has_batch_norm):
+    def new_site(score):
+        model = nn.Sequential(nn.Linear(1, 1), *[nn.BatchNorm1d(1)] * has_batch_norm)
+        script = Script(model, 1, score, batch_size=1, higher_is_better=True)
+        return Site(tmp_path / score.__name__, new_swarm(), script, [0.5] * 99)
+
+    sites = []
+
+    def score(_model):
+        return 0.9 if sites and sites[0].trainer.learner.state.trained else 0.3
+
+    sites += [new_site(score), new_site(lambda _: 0.3)]
+    play(sites, new_swarm(), 21)
+    figures = figures_of(sites[0])
+    (note,) = flaw_notes([("north", figures.script_flaw), ("north", figures.statistics_flaw)])
+    (notice,) = (event for event in events(sites[0]) if getattr(event, "name", "") == FAR_WORSE.name)
+    assert ("BatchNorm" in note, "BatchNorm" in notice.do) == (has_batch_norm, has_batch_norm)
+
+
 def test_steps_that_give_nan_are_a_flaw_without_any_score(tmp_path):
     one = site(tmp_path, new_swarm(), loop={"scale": math.inf})
     play([one], new_swarm())
