@@ -28,6 +28,7 @@ from peer.config.protocols import traits_of
 from peer.core.sources import Source
 from peer.core.versions.position import Position, Restart
 from peer.errors import ConfigError, StoreError, TrainerError
+from peer.script.last_model import LastModel
 from peer.script.lifecycle import NEXT, NO_STEP, Event, Lifecycle, Phase
 from peer.script.local_buffers import ConstantBuffers
 from peer.script.observer import interpreter
@@ -87,6 +88,7 @@ class LeaderSession(ScriptSession):
         self._saved: SavedLoop | None = None
         self._buffers: ConstantBuffers | None = None  # from the moment when the checkpoint is loaded
         self._rehearsal: RehearsedLoop | None = None
+        self._last_model: LastModel | None = None  # of a rehearsal, once it is written
         self._channel.progress("joining")
         self._answer()
         if self._life.phase is Phase.STOPPED:
@@ -422,7 +424,10 @@ class LeaderSession(ScriptSession):
         if is_in_loop and not self._steps_in_main_thread and interpreter.has_other_threads():
             return  # one of them may run the loop; Python waits for it before `_at_exit`
         failure = self._note_exit(code, error)
+        if not (code or failure):
+            self._write_last_model()
         if self._life.phase not in NEXT:
+            self._score_last_models()
             return
         if code and not (is_in_loop or failure):
             failure = f"the script {describe_exit(code)}"
@@ -438,6 +443,20 @@ class LeaderSession(ScriptSession):
         else:
             self._end_loop(command, is_current=is_current)
         self._answer()
+        self._score_last_models()
+
+    def _write_last_model(self) -> None:
+        """Several ranks can evaluate only together, and a client's `evaluate` belongs to a round of its app."""
+        can_evaluate = self._script.evaluate and not (self._has_ranks or self._script.is_client)
+        has_finished = self._life.phase in (Phase.LOOP, Phase.LAST_LINES, Phase.RELEASED)
+        if self._rehearsal and can_evaluate and has_finished and not self._rehearsal.last_model.exists():
+            last_model = LastModel(self._script, self._trainer.learner.space, self._rehearsal)
+            self._last_model = last_model if last_model.write() else None
+
+    def _score_last_models(self) -> None:
+        last_model, self._last_model = self._last_model, None
+        if last_model:
+            last_model.score_all()
 
     def _at_exit(self) -> None:
         """Save and end, so that the daemon sees the exit code. A stand-in replaces a script that has finished."""
@@ -445,6 +464,9 @@ class LeaderSession(ScriptSession):
             return
         error = interpreter.uncaught_error()
         failure = self._note_exit(None if error is None else 1, error)
+        if self._life.phase is Phase.RELEASED and not failure:
+            self._write_last_model()
+            self._score_last_models()
         if self._life.phase not in NEXT:
             return
         if not self._life.has_begun_last_lines and (error or failure or self._pending is None):
@@ -496,6 +518,8 @@ class LeaderSession(ScriptSession):
 
     def _note(self, event: Event, failure: str = "") -> None:
         self._life.note(event)
+        if self._rehearsal and self._life.has_begun_last_lines:
+            self._rehearsal.note_last_lines()
         self._failure = self._failure or failure[: protocol.MAX_TEXT]
         self._report()
 

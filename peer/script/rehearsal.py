@@ -2,8 +2,12 @@
 
 The two share a folder beside the trainer's, which real devices do not have:
 
-    cue     the emulation writes it, and the script reads it after each step (`Cue`)
-    steps   the script appends a line of JSON for each step, and for the end of its loop (`StepRecord`)
+    cue          the emulation writes it, and the script reads it after each step (`Cue`)
+    steps        the script appends a line of JSON for each step, and for the end of its loop (`StepRecord`)
+    last-lines   the script makes this empty file when it has its final model
+    last-model   the script's model after its last line (`peer.script.last_model`)
+    to-score/    the emulation adds the last models of all sites
+    scores       the script's score for each of these files, by its name, as JSON
 """
 
 from __future__ import annotations
@@ -15,7 +19,10 @@ from pathlib import Path
 
 import msgspec
 
+from peer.system.atomic import atomic_write
+
 FOLDER, CUE, STEPS = "rehearsal", "cue", "steps"
+LAST_LINES, LAST_MODEL, TO_SCORE, SCORES = "last-lines", "last-model", "to-score", "scores"
 LOOK_S = 0.05
 
 
@@ -43,6 +50,7 @@ class RehearsedLoop:
     """The script's side of `folder`. It calls `heartbeat` while it waits, and passes on its exceptions."""
 
     def __init__(self, folder: Path, heartbeat: Callable[[], None]) -> None:
+        self.last_model = folder / LAST_MODEL
         self._folder = folder
         self._heartbeat = heartbeat
         self._began_s = math.inf  # the present step; a process's first one is not slowed down
@@ -63,6 +71,16 @@ class RehearsedLoop:
     def record(self, step: StepRecord) -> None:
         with (self._folder / STEPS).open("ab") as file:
             file.write(msgspec.json.encode(step) + b"\n")
+
+    def note_last_lines(self) -> None:
+        (self._folder / LAST_LINES).touch()
+
+    def score_last_models(self, score: Callable[[Path], float | None]) -> None:
+        """Wait for the files of all sites, and write their scores."""
+        while not (self._folder / TO_SCORE).exists():
+            time.sleep(LOOK_S)
+        scores = {path.name: score(path) for path in sorted((self._folder / TO_SCORE).iterdir())}
+        atomic_write(self._folder / SCORES, msgspec.json.encode(scores), durable=False)
 
     def _cue(self) -> Cue:
         return msgspec.msgpack.decode((self._folder / CUE).read_bytes(), type=Cue)

@@ -10,6 +10,7 @@ Read `run.py` first. `peer.script.rehearsal` is the part that runs in the script
     stage       the events, applied to the sites, and the outages that they cause
     progress    follows each script's loop, and times events by it
     hold        holds all scripts while sites come back
+    last_models lets each site score the last model of each script
     results     the content of results.json, and the table
     report      the page with the curves
 """

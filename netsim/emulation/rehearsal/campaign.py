@@ -26,8 +26,9 @@ from netsim.emulation.differences import lost_on_loopback
 from netsim.emulation.rehearsal.plans import RunPlan
 from netsim.emulation.rehearsal.population import ScriptPopulation
 from netsim.emulation.rehearsal.report import report_page
-from netsim.emulation.rehearsal.results import Results, RunResult, legend_of, remarks_on, table_of
+from netsim.emulation.rehearsal.results import OFFLINE, Results, RunResult, legend_of, remarks_on, table_of
 from netsim.emulation.rehearsal.run import LOGS, Rehearsal
+from netsim.emulation.rehearsal.site import FINISHED, STARTING
 from netsim.experiments.campaign import file_name
 from netsim.local_swarm import SwarmError, ends_all_on_second_interrupt
 from netsim.scenario.reading import warn_once
@@ -40,6 +41,7 @@ from peer.system.atomic import atomic_write, plain_reason
 RESULTS_FILE = "results.json"
 INTERRUPTED = "the run was interrupted"
 NO_INTERNET = "If a download has failed, run the script once alone to fill its cache. The sites have no Internet."
+STYLES = STATE_STYLES | {OFFLINE: "red", FINISHED: "green"}
 WIDE = 10_000  # columns of a pipe, so that no row is folded
 
 
@@ -132,17 +134,12 @@ def _show_progress(display: Display, run: Rehearsal) -> None:
         table.add_column(name, justify="right", min_width=7)
     places = []
     for site in run.sites:
-        status, epoch = site.device.status, f"{site.progress.epochs:.1f}"
+        status, state, epoch = site.device.status, site.state, f"{site.progress.epochs:.1f}"
+        cells: list[str | Text] = [site.name, Text(state, STYLES.get(state, "")), epoch]
         if site.is_online and status is not None and site.is_ready:
-            state = Text(status.state, STATE_STYLES.get(status.state, ""))
-            table.add_row(
-                site.name, state, epoch, str(status.num_members), format_metric(status.metric, status.accuracy_own)
-            )
-            places.append(f"{site.name} at epoch {epoch}")
-        else:
-            absent = "starting" if site.is_online else "offline"
-            table.add_row(site.name, Text(absent, "" if site.is_online else "red"), epoch)
-            places.append(f"{site.name} {absent}")
+            cells += [str(status.num_members), format_metric(status.metric, status.accuracy_own)]
+        table.add_row(*cells)
+        places.append(f"{site.name} {state if state in (OFFLINE, STARTING, FINISHED) else f'at epoch {epoch}'}")
     cuts = [f"{', '.join(one.sites)} {one.kind}" for one in run.stage.outages if one.is_cut and not one.has_ended]
     table.caption, table.caption_justify = "; ".join(cuts) or None, "left"
     display.draw(table, f"{elapsed:>7}: {'; '.join([', '.join(places), *cuts])}")

@@ -14,7 +14,7 @@ import msgspec
 
 from netsim.scenario.scenario_file import ScheduledEvent
 from peer.config.peer_file import StoreSettings
-from peer.script.rehearsal import CUE, FOLDER, STEPS, Cue, StepRecord
+from peer.script.rehearsal import CUE, FOLDER, LAST_LINES, STEPS, Cue, StepRecord
 from peer.system.atomic import atomic_write
 
 EVERY_STEP = Cue(round=0)
@@ -25,14 +25,14 @@ class SiteProgress:
     """The loop of the script in the device's `folder`. It waits after its first step, until it gets another cue."""
 
     def __init__(self, folder: Path) -> None:
+        self.folder = folder / StoreSettings().folder / FOLDER
         self.last: StepRecord | None = None
         self.num_steps = 0  # that the script has taken, over all its starts
         self._taken = bytearray()  # 1 for each step of the loop that it has taken
         self._read_bytes = 0
-        self._folder = folder / StoreSettings().folder / FOLDER
-        self._folder.parent.mkdir(mode=0o700)
-        self._folder.mkdir()
-        (self._folder / STEPS).touch()
+        self.folder.parent.mkdir(mode=0o700)
+        self.folder.mkdir()
+        (self.folder / STEPS).touch()
         self._cue: Cue | None = None
         self.give(EVERY_STEP)
 
@@ -43,6 +43,10 @@ class SiteProgress:
     @property
     def has_ended(self) -> bool:
         return self.last is not None and self.last.is_end
+
+    @property
+    def has_begun_last_lines(self) -> bool:
+        return (self.folder / LAST_LINES).exists()
 
     @property
     def missed_epochs(self) -> float:
@@ -56,11 +60,11 @@ class SiteProgress:
     def give(self, cue: Cue) -> None:
         if cue != self._cue:
             self._cue = cue
-            atomic_write(self._folder / CUE, msgspec.msgpack.encode(cue), durable=False)
+            atomic_write(self.folder / CUE, msgspec.msgpack.encode(cue), durable=False)
 
     def look(self) -> None:
         """Read the script's new steps."""
-        with (self._folder / STEPS).open("rb") as file:
+        with (self.folder / STEPS).open("rb") as file:
             file.seek(self._read_bytes)
             whole, line_break, _ = file.read().rpartition(b"\n")
         self._read_bytes += len(whole + line_break)

@@ -15,11 +15,12 @@ from netsim.emulation.rehearsal.results import (
     Sample,
     distance_text,
     legend_of,
+    mean_of,
     remarks_on,
     table_of,
 )
 from netsim.emulation.rehearsal.run import LOGS, VERSION_REPORT
-from peer.evaluation.metrics import ACCURACY
+from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.versions.report.charts import XY, SvgChart, span
 from peer.versions.report.html import document, facts_table, table
 
@@ -75,6 +76,8 @@ def _section(number: int, run: RunResult, results: Results) -> str:
         parts.append("<pre>{}</pre>".format(escape("\n".join(run.last_lines))))
     notices = [f"Notice at {site.name}: {one.says} {one.do}" for site in run.sites for one in site.notices]
     parts += map(_paragraph, [" ".join(map(str, run.outages)), *remarks_on(run, results), *notices])
+    if not run.failure and any(site.last_model_scores for site in run.sites):
+        parts.append(_models_table(run))
     if any(site.samples for site in run.sites):
         keys = (
             f'<span class="key" style="background:{colour}"></span><span>{escape(site.name)}</span>'
@@ -89,6 +92,18 @@ def _section(number: int, run: RunResult, results: Results) -> str:
     }
     links = (f'<a href="{escape(run.folder)}/{file}">{name}</a>' for name, file in files.items() if file)
     return "\n".join([*parts, f"<p>Files: {', '.join(links)}</p>"])
+
+
+def _models_table(run: RunResult) -> str:
+    """Return each site's score of the export and of each script's last model."""
+    models: dict[str, Sequence[float | None]] = {"export": [site.score for site in run.sites]}
+    models |= {f"last model of {site.name}": site.last_model_scores for site in run.sites if site.last_model_scores}
+    rows = [
+        [escape(name), *(format_metric(run.metric, score) for score in (*scores, mean_of(scores)))]
+        for name, scores in models.items()
+    ]
+    head = ["model", *(f"at {escape(site.name)}" for site in run.sites), "mean"]
+    return table(head, rows, range(1, len(head)))
 
 
 def _charts(run: RunResult, results: Results) -> Iterator[str]:

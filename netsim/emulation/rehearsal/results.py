@@ -20,6 +20,10 @@ NO_EVALUATE = (
     "The script has no `evaluate`, so the figures are each site's last training loss. That does not measure the"
     " export. Pass `evaluate` to murmuration.join."
 )
+MEANS = (
+    "The last two columns are means over all sites, for the export and for the model that each script ends with."
+    " A mean needs the scores of all sites."
+)
 OTHER_LENGTH = 0.5  # epochs by which a loop must differ from the undisturbed one for a remark
 
 
@@ -64,6 +68,7 @@ class SiteResult(msgspec.Struct, frozen=True, kw_only=True):
     version: str  # the hash of the version that it would export; "": it has none
     notices: tuple[Notice, ...]
     samples: tuple[Sample, ...]
+    last_model_scores: tuple[float | None, ...] = ()  # of its script's last model, by each site's `evaluate` in turn
 
 
 class RunResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,9 +118,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
         if calm is None or calm is run:
             return None
         pairs = zip(map(run.figure_of, run.sites), map(calm.figure_of, calm.sites), strict=True)
-        changes = [None if own is None or other is None else own - other for own, other in pairs]
-        known = [change for change in changes if change is not None]
-        return statistics.fmean(known) if len(known) == len(changes) else None
+        return mean_of([None if own is None or other is None else own - other for own, other in pairs])
 
 
 class Table(NamedTuple):
@@ -137,11 +140,29 @@ def table_of(results: Results) -> Table:
             f"{run.seconds:.0f} s",
             _by_site([(site.name, site.missed_epochs) for site in run.sites]),
             _by_site([(site.name, site.repeated_epochs) for site in run.sites]),
+            *_means_of(run, results.metric),
         ]
         for run in results.runs
     ]
-    head = ["variant", *names, "distance", "time", "missed epochs", "repeated epochs"]
+    head = ["variant", *names, "distance", "time", "missed epochs", "repeated epochs", "export", "last models"]
     return Table(head, rows, range(1, len(names) + 3))
+
+
+def _means_of(run: RunResult, metric: str) -> tuple[str, str]:
+    """Return the sites' mean score of the export, and that of each script's last model."""
+    if run.failure:
+        return "-", "-"
+    sites: dict[str, list[str]] = {}
+    for site in run.sites:
+        sites.setdefault(format_metric(metric, mean_of(site.last_model_scores)), []).append(site.name)
+    known = [text if len(sites) == 1 else f"{text} at {listed(names)}" for text, names in sites.items() if text != "-"]
+    return format_metric(metric, mean_of([site.score for site in run.sites])), ", ".join(known) or "-"
+
+
+def mean_of(figures: Sequence[float | None]) -> float | None:
+    """Return None if a site's figure is missing, because the others would hide a model's loss on its data."""
+    known = [figure for figure in figures if figure is not None]
+    return statistics.fmean(known) if known and len(known) == len(figures) else None
 
 
 def legend_of(results: Results) -> str:
@@ -150,7 +171,7 @@ def legend_of(results: Results) -> str:
         return "No run has ended with a model."
     if results.metric == LOSS:
         return NO_EVALUATE
-    figures = f"Each site has measured the export with its own `evaluate` ({results.metric})."
+    figures = f"Each site has measured the export with its own `evaluate` ({results.metric}). {MEANS}"
     if not any(results.undisturbed(run.seed) for run in results.runs):
         return figures
     return (

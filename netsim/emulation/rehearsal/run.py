@@ -18,6 +18,7 @@ from netsim.demo.script import EXPORT, PROGRESS_BYTES, export_quietly
 from netsim.emulation.backends import Backend
 from netsim.emulation.population import make_folders
 from netsim.emulation.rehearsal.hold import Hold
+from netsim.emulation.rehearsal.last_models import LastModels
 from netsim.emulation.rehearsal.plans import RunPlan
 from netsim.emulation.rehearsal.population import ScriptPopulation
 from netsim.emulation.rehearsal.progress import EVERY_STEP, ProgressTimeline
@@ -57,6 +58,7 @@ class Rehearsal:
         population.fill(folders, num_first)
         self._timeline = ProgressTimeline(plan.sites, [site.progress for site in self.sites], lengths)
         self._hold = Hold(self.sites, self.stage)
+        self._last_models = LastModels(self.sites)
         self._began_s: float | None = None
         self._last_change: tuple[object, float] = None, time.monotonic()
 
@@ -75,6 +77,7 @@ class Rehearsal:
                 list(pool.map(RehearsedSite.look, self.sites))
                 self._check_sites()
                 self._advance()
+                self._last_models.update()
                 watch(self)
                 if self._is_over():
                     return
@@ -89,7 +92,9 @@ class Rehearsal:
         """Stop the sites, and write their logs to the new `folder`. Export the model, unless there is a `failure`."""
         exporter = None if failure else next(site for site in self.sites if site.is_online)
         result = self._result(folder, exporter, failure)
+        self._last_models.end_waits()
         stop_all([site.device for site in self.sites])
+        result = replace(result, sites=self._last_models.added_to(result.sites))
         for site in self.sites:
             kept = folder / LOGS / site.name
             kept.mkdir(parents=True)
@@ -179,7 +184,8 @@ class Rehearsal:
         known = [status for status in statuses if status is not None]
         state = [(status.round, status.bytes_in // PROGRESS_BYTES) for status in known]
         is_working = any(status.trainer.state in ("starting", "busy") for status in known)
-        runs_last_lines = any(site.progress.has_ended and site.version and not site.rests for site in self.sites)
+        busy = [site for site in self.sites if not (site.rests or self._last_models.is_waiting(site))]
+        runs_last_lines = any(site.progress.has_ended and site.version for site in busy)
         is_waiting |= any(status.wait_reason == Wait.LOST_SITES for status in known)  # that wait has its own limit
         if state != self._last_change[0] or is_working or runs_last_lines or is_waiting:
             self._last_change = state, now_s

@@ -6,11 +6,12 @@ import math
 
 from netsim.demo.script_site import ScriptSite
 from netsim.emulation.rehearsal.progress import SiteProgress
-from netsim.emulation.rehearsal.results import Sample, SiteResult
+from netsim.emulation.rehearsal.results import OFFLINE, Sample, SiteResult
 from netsim.emulation.stage import LivePeer
 from peer.status.versions import VersionRow
 
 MAX_SAMPLES = 1000
+STARTING, FINISHED = "starting", "finished"
 
 
 class RehearsedSite:
@@ -46,9 +47,23 @@ class RehearsedSite:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the script has reached its loop since its last start."""
+        """Whether the script has reached its loop since its last start, or needs no further start."""
         status = self.device.status
-        return status is not None and (status.trainer.state in ("ready", "busy") or self.script.has_finished)
+        return status is not None and (status.trainer.state in ("ready", "busy") or self._has_final_model)
+
+    @property
+    def _has_final_model(self) -> bool:
+        return self.progress.has_begun_last_lines or self.script.has_finished
+
+    @property
+    def state(self) -> str:
+        """The word for the screen. After the script's loop, the daemon's state may be that of a stand-in."""
+        status = self.device.status
+        if not self.is_online:
+            return OFFLINE
+        if self._has_final_model:
+            return FINISHED
+        return status.state if status is not None and self.is_ready else STARTING
 
     def look(self) -> None:
         """Read the news of the daemon and the script."""

@@ -35,6 +35,7 @@ with murmuration.join(model, samples=80, batch_size=20, evaluate=error, higher_i
             loss = (model(rows)[:, 0] - rows.sum(1) * int(sys.argv[1])).square().mean()
             model.weight.data -= 0.05 * torch.autograd.grad(loss, model.weight)[0]
             swarm.step(loss)
+model.weight.data.fill_(3 + int(sys.argv[1]))  # as a script that loads its best checkpoint
 """
 SCENARIO = """
 name = "cut"
@@ -65,6 +66,8 @@ def test_a_script_is_cut_off_between_two_epochs_and_each_site_measures_the_expor
     for target, site in enumerate(run["sites"]):
         assert site["score"] == pytest.approx(float((weight - target).square().mean()), rel=1e-3)
         assert f"{site['score']:.3g}" in output
+    assert [site["last_model_scores"] for site in run["sites"]] == [[9, 4], [16, 9]]
+    assert "6.5 at 0, 12.5 at 1" in output
     logs = (tmp_path / "runs/cut/cut/daemons").glob("*/daemon.log")
     alone = [line["round"] for log in logs for line in round_lines(log) if not line["num_heard"]]
     assert min(alone) >= 2, "the cut comes in round 3, when the other site may still be in round 2"

@@ -1,5 +1,6 @@
 """The table, the remarks and the report of a rehearsal."""
 
+import pytest
 from msgspec.structs import replace
 
 from netsim.emulation.rehearsal.report import report_page
@@ -40,10 +41,26 @@ CALM = run("undisturbed", site("a", 0.9), site("b", 0.8))
 def test_a_row_compares_the_export_with_the_undisturbed_one():
     cut = run("cut", site("a", 0.91, repeated_epochs=0.52), site("b", 0.5, missed_epochs=4.0))
     head, rows, _ = table_of(results(CALM, cut))
-    assert head == ["variant", "a", "b", "distance", "time", "missed epochs", "repeated epochs"]
-    assert rows[0] == ["undisturbed", "90.0 %", "80.0 %", "-", "12 s", "-", "-"]
-    assert rows[1] == ["cut", "91.0 %", "50.0 %", "-14.5 points", "12 s", "4 at b", "0.5 at a"]
+    assert head[:7] == ["variant", "a", "b", "distance", "time", "missed epochs", "repeated epochs"]
+    assert rows[0][:7] == ["undisturbed", "90.0 %", "80.0 %", "-", "12 s", "-", "-"]
+    assert rows[1][:7] == ["cut", "91.0 %", "50.0 %", "-14.5 points", "12 s", "4 at b", "0.5 at a"]
     assert not list(remarks_on(cut, results(CALM, cut)))
+
+
+@pytest.mark.parametrize(
+    ("of_a", "of_b", "cell"),
+    [
+        ((0.9, 0.8), (0.9, 0.8), "85.0 %"),
+        ((0.98, 0.02), (0.0, 0.9), "50.0 % at a, 45.0 % at b"),
+        ((0.98, None), (0.0, 0.9), "45.0 % at b"),
+        ((), (), "-"),
+    ],
+)
+def test_a_last_model_gets_the_mean_of_all_sites_beside_that_of_the_export(of_a, of_b, cell):
+    one = results(run("cut", site("a", 0.9, last_model_scores=of_a), site("b", 0.8, last_model_scores=of_b)))
+    head, (row,), _ = table_of(one)
+    assert (head[7:], row[7:]) == (["export", "last models"], ["85.0 %", cell])
+    assert ("last model of b" in report_page(one)) == bool(of_b)
 
 
 def test_a_site_without_a_score_gives_no_distance_because_the_others_would_hide_its_loss():

@@ -10,7 +10,7 @@ from netsim.emulation.rehearsal.plans import plan_runs
 from netsim.emulation.rehearsal.population import ScriptPopulation
 from netsim.emulation.rehearsal.run import Rehearsal
 from netsim.local_swarm import SwarmError
-from peer.script.rehearsal import CUE, Cue, StepRecord, rehearsed_loop
+from peer.script.rehearsal import CUE, TO_SCORE, Cue, StepRecord, rehearsed_loop
 from peer.status.device import TrainerStatus
 from tests.control.a_status import a_status
 from tests.netsim.emulation.test_stage import Daemon
@@ -24,8 +24,12 @@ class Pretended(Daemon):
     def status(self):
         return a_status(trainer=TrainerStatus(state=self.trainer), num_neighbours_linked=2) if self.runs else None
 
+    @property
+    def loop(self):
+        return rehearsed_loop(self.folder / "state" / "snapshots", None)
+
     def takes(self, step):
-        rehearsed_loop(self.folder / "state" / "snapshots", None).record(StepRecord(step, step / 4, 0))
+        self.loop.record(StepRecord(step, step / 4, 0))
 
     @property
     def cue(self):
@@ -80,6 +84,37 @@ def test_the_others_wait_at_the_end_of_an_outage_until_its_site_is_ready(rehears
     steps = story()
     with pytest.raises(StopIteration):
         run.play(lambda _: next(steps))
+
+
+def test_a_site_in_its_last_lines_is_finished_although_a_stand_in_is_starting(rehearsal):
+    site = rehearsal("").sites[0]
+    site.device.start()
+    site.device.daemon.trainer = "starting"
+    site.look()
+    assert site.state == "starting"
+    site.device.daemon.loop.note_last_lines()
+    assert (site.state, site.is_ready) == ("finished", True)
+
+
+def test_each_site_scores_the_last_models_when_all_scripts_have_ended(rehearsal, tmp_path):
+    run = rehearsal("")
+    a, b = (site.device.daemon.loop for site in run.sites)
+
+    def story():
+        a.last_model.write_text("1")
+        yield
+        assert not a.last_model.with_name(TO_SCORE).exists()
+        b.last_model.write_text("2")
+        yield
+        assert all(loop.last_model.with_name(TO_SCORE).exists() for loop in (a, b))
+        a.score_last_models(lambda path: float(path.read_text()))
+        b.score_last_models(lambda path: 10 * float(path.read_text()))
+
+    steps = story()
+    with pytest.raises(StopIteration):
+        run.play(lambda _: next(steps))
+    result = run.conclude(tmp_path / "own", "there is no export")
+    assert [site.last_model_scores for site in result.sites] == [(1, 10), (2, 20)]
 
 
 def test_a_last_loss_of_zero_replaces_the_earlier_one(rehearsal, monkeypatch):
