@@ -155,7 +155,9 @@ def _means_of(run: RunResult, metric: str) -> tuple[str, str]:
     sites: dict[str, list[str]] = {}
     for site in run.sites:
         sites.setdefault(format_metric(metric, mean_of(site.last_model_scores)), []).append(site.name)
-    known = [text if len(sites) == 1 else f"{text} at {listed(names)}" for text, names in sites.items() if text != "-"]
+    known = [
+        text if len(sites) == 1 else f"{text} from {listed(names)}" for text, names in sites.items() if text != "-"
+    ]
     return format_metric(metric, mean_of([site.score for site in run.sites])), ", ".join(known) or "-"
 
 

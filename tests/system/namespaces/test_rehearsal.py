@@ -67,7 +67,7 @@ def test_a_script_is_cut_off_between_two_epochs_and_each_site_measures_the_expor
         assert site["score"] == pytest.approx(float((weight - target).square().mean()), rel=1e-3)
         assert f"{site['score']:.3g}" in output
     assert [site["last_model_scores"] for site in run["sites"]] == [[9, 4], [16, 9]]
-    assert "6.5 at 0, 12.5 at 1" in output
+    assert "6.5 from 0, 12.5 from 1" in output
     logs = (tmp_path / "runs/cut/cut/daemons").glob("*/daemon.log")
     alone = [line["round"] for log in logs for line in round_lines(log) if not line["num_heard"]]
     assert min(alone) >= 2, "the cut comes in round 3, when the other site may still be in round 2"
