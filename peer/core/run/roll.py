@@ -57,7 +57,6 @@ class MixSites(NamedTuple):
     online: Set[PeerId]
     mixed: Set[PeerId]
     unlinked: Set[PeerId] = frozenset()  # neighbours
-    late: Set[PeerId] = frozenset()  # the mix has only an older model of them
 
 
 class Absence(NamedTuple):
@@ -101,7 +100,7 @@ class Roll:
         self._enter(Column.ONLINE, mix.online, round)
         self._enter(Column.LINKED, (self.sites_in(Column.LINKED) | mix.online) - mix.unlinked, round)
         self._enter(Column.MIXED, mixed, round)
-        self._enter(Column.TRAINED, self._trainers(mixed - mix.late, round), round)
+        self._enter(Column.TRAINED, self._trainers(mixed, round), round)
         self.round, self.num_passed = round, len(mix.rounds)
 
     def note_steps(self, site: PeerId, round: int, steps: int) -> None:

@@ -31,14 +31,15 @@ class RollCall:
             if slot.manifest.round == ready.gossip_step:
                 sites.roll.note_steps(slot.peer, round, slot.manifest.steps)
         rounds, unlinked = range(round, max(round + 1, next_round)), set(core.neighbours) - core.linked()
-        online, mixed = sites.others() | {own_id}, core.attendance.mates | {own_id}
-        sites.roll.note_mix(MixSites(own_id, rounds, online, mixed, unlinked, _late(core, ready) | unlinked))
+        online, mixed = sites.others() | {own_id}, (core.attendance.mates - unlinked - _late(core, ready)) | {own_id}
+        sites.roll.note_mix(MixSites(own_id, rounds, online, mixed, unlinked))
         if sites.before_mix is not None:
             await sites.before_mix(round)
         return ready
 
 
 def _late(core: ExchangeCore, ready: RoundReady) -> Set[PeerId]:
+    """Return the sites without a model of this round. An older one has neither their steps nor their score."""
     if core.config.quorum < 1:  # late models are usual
         return set()
     if isinstance(core, HopCore) and core.has_hops:

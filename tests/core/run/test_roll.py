@@ -52,13 +52,6 @@ def test_steps_count_in_rounds_without_an_exchange():
     assert writer.roll.sites_in(Column.TRAINED) == set("AB")
 
 
-def test_a_late_model_has_no_new_steps():
-    roll = roll_of("AB AB")
-    roll.note_steps("A", 2, 3)
-    roll.note_mix(MixSites("A", range(2, 3), set("AB"), set("AB"), late={"B"}))
-    assert (roll.sites_in(Column.MIXED), roll.begins_gap(2)) == (set("AB"), True)
-
-
 @pytest.mark.parametrize(("steps", "trainers"), [(2, "AZ"), (1, "")])
 def test_a_distant_site_trains_while_a_near_one_does(steps, trainers):
     roll = roll_of("A")

@@ -7,9 +7,11 @@ import pytest
 import trio
 from safetensors.torch import load_file
 
+from peer.core.scores import SwarmScore
 from peer.store.content_folder import object_file
 from peer.store.dag import root_cid
 from peer.versions.posts import JOINT, PostBoard
+from tests.doubles.thread_script import ThreadProcess
 from tests.node import script_worlds, worlds
 from tests.node.script_worlds import EPOCHS, FAST_S, LOST, Event, plan_of, until
 from tests.wording import mentions
@@ -95,3 +97,27 @@ def test_the_remark_names_a_cut_between_all_sites():
 
     result, _ = played(plan_of(1, (20, 20, 20), [], rounds__repeats=0.0), cut)
     assert mentions(result.status, "training has lacked device-0, device-1, device-2 in the epochs 3 to 18")
+
+
+def test_a_score_is_marked_unless_all_sites_have_given_it_to_one_model():
+    """Each site's score is its share of the model, so the mean of both for one model is a half."""
+    scores, send = [], ThreadProcess.send
+
+    def note(process, command):
+        scores.append(getattr(command, "score", SwarmScore()))
+        send(process, command)
+
+    async def cut(sites):
+        await until(lambda: sites[0].epoch >= 2, sites)
+        sites[0].script.on_score_question(None)
+        await until(lambda: sites[0].epoch >= 6, sites)
+        sites[0].network.cut(sites[0].name, sites[1].name)
+        await until(lambda: sites[0].epoch >= 12, sites)
+        sites[0].network.mend(sites[0].name, sites[1].name)
+
+    with patch.object(ThreadProcess, "send", note):
+        played(plan_of(1, (20, 20), [], has_scores=True, rounds__repeats=0.0, rounds__max_wait_s=0.0), cut)
+    marked, others = ([one.value for one in scores if one.value and one.lacks_site is mark] for mark in (True, False))
+    assert max(marked) > 0.55
+    assert others == pytest.approx([0.5] * len(others), abs=1e-4)
+    assert others
