@@ -17,7 +17,6 @@ try:
     import codecs
     import contextlib
     import difflib
-    import importlib
     import importlib.abc
     import importlib.metadata
     import importlib.util
@@ -32,6 +31,7 @@ try:
 
     import click
 
+    from peer.cli.lazy_group import LazyGroup
     from peer.errors import PACKAGES, ConfigError, MurmurationError, first_error, not_installed
     from peer.quoting import PlainTerminal, without_controls
     from peer.release import VERSION
@@ -118,8 +118,8 @@ SHOW_NAMES = ("swarm", "invite", "join", "move", "init", "restore", "predict", "
 """Commands that print names from data or from other devices, and that need no control codes themselves."""
 
 
-class LazyGroup(click.Group):
-    """A group that knows its commands by name and imports one only to run it."""
+class MainGroup(LazyGroup):
+    """Adds the commands of entry points, the sections of the help, and better errors."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta["words"] = tuple(args)  # an error may repeat them with a correction
@@ -135,17 +135,13 @@ class LazyGroup(click.Group):
             error.args = (with_folder(error, ctx),)
             raise
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  # click's signature
-        return sorted({*COMMANDS, *_entry_points()})
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return sorted({*super().list_commands(ctx), *_entry_points()})
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002  # as above
-        if cmd_name in COMMANDS:
-            module, _, attribute = COMMANDS[cmd_name][0].partition(":")
-            command = getattr(importlib.import_module(module), attribute)
-        elif cmd_name in (points := _entry_points()):
-            command = _load(points[cmd_name])
-        else:
-            return None
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name in COMMANDS or cmd_name not in (points := _entry_points()):
+            return super().get_command(ctx, cmd_name)
+        command = _load(points[cmd_name])
         assert isinstance(command, click.Command), f"{cmd_name} is not a click command"
         return command
 
@@ -175,7 +171,9 @@ class LazyGroup(click.Group):
                 formatter.write_dl([(name.ljust(width), summaries[name]) for name in names])
 
 
-@click.group(cls=LazyGroup, invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=MainGroup, known=COMMANDS, invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]}
+)
 @click.version_option(VERSION, message="murmuration %(version)s")
 @click.pass_context
 def cli(ctx: click.Context) -> None:

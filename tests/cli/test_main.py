@@ -135,7 +135,7 @@ def test_advice_to_run_names_the_device(
 def test_a_latin_1_terminal_gets_plain_characters() -> None:
     text = ascii("é η ≤ Δ‖x₁‖ ő 鳥")
     program = f"from peer.cli.main import *; cli.command('run')(lambda: print({text}))"
-    program += "; LazyGroup.get_command = click.Group.get_command; main(['run'])"
+    program += "; MainGroup.get_command = click.Group.get_command; main(['run'])"
     done = subprocess.run(
         [sys.executable, "-c", program],
         capture_output=True,
@@ -183,7 +183,7 @@ def raising(error: BaseException) -> click.Command:
 def test_our_errors_are_one_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, line: str
 ) -> None:
-    monkeypatch.setattr(cli_main.LazyGroup, "get_command", lambda *_: raising(error))
+    monkeypatch.setattr(cli_main.MainGroup, "get_command", lambda *_: raising(error))
     assert exit_code_of(["run"]) == code
     assert capsys.readouterr().err.lstrip("\n") == line  # click ends the line on which ^C stands
 
@@ -192,7 +192,7 @@ def test_our_errors_are_one_line(
     "error", [ZeroDivisionError(), ExceptionGroup("mixed", [ConfigError("ours"), ZeroDivisionError()])]
 )
 def test_a_bug_is_a_traceback(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
-    monkeypatch.setattr(cli_main.LazyGroup, "get_command", lambda *_: raising(error))
+    monkeypatch.setattr(cli_main.MainGroup, "get_command", lambda *_: raising(error))
     with pytest.raises(type(error)):
         exit_code_of(["run"])
 
@@ -240,6 +240,6 @@ def test_trio_groups_are_looked_into(capsys: pytest.CaptureFixture[str], monkeyp
     def verb() -> None:
         trio.run(daemon)
 
-    monkeypatch.setattr(cli_main.LazyGroup, "get_command", lambda *_: verb)
+    monkeypatch.setattr(cli_main.MainGroup, "get_command", lambda *_: verb)
     assert exit_code_of(["run"]) == 2
     assert capsys.readouterr().err == "murmuration: control.http: port in use\n"
