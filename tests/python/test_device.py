@@ -88,21 +88,19 @@ def test_predictions_keep_the_index_and_the_type_of_classes(classes: list[str], 
 
 
 @pytest.mark.parametrize(
-    ("command", "typed"),
+    ("command", "typed", "of_the_method"),
     [
-        (new, CreateOptions),
-        (join, JoinOptions),
-        (ticket, InviteOptions),
-        (export, ExportOptions),
-        (submit, SubmitOptions),
+        (new, CreateOptions, {"data", "test", "yes", "run", "until_done", "template"}),
+        (join, JoinOptions, {"data", "yes", "no_run", "until_done"}),
+        (ticket, InviteOptions, {"uses", "qr"}),
+        (export, ExportOptions, {"output", "version"}),
+        (submit, SubmitOptions, {"yes", "json"}),
     ],
 )
-def test_each_option_is_a_typed_keyword(command: click.Command, typed: type) -> None:
+def test_each_option_is_a_typed_keyword(command: click.Command, typed: type, of_the_method: set[str]) -> None:
     options = {name[2:].replace("-", "_") for one in command.params for name in one.opts if name.startswith("--")}
-    options -= {"data", "test", "uses", "output", "version", "yes", "run", "no_run", "until_done", "template", "qr"}
-    options -= {"json"}
     of_task = {"target", "classes", "model"} if command in (new, submit) else set()
-    assert {name.rstrip("_") for name in typed.__annotations__} - of_task - {"test"} == options
+    assert {name.rstrip("_") for name in typed.__annotations__} == (options - of_the_method) | of_task
 
 
 def ready(members: int, number: int = 1) -> VersionStatus:
