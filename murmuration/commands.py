@@ -36,7 +36,7 @@ def run_command(
 ) -> str:
     """Run a command with the input `given`, print its lines as they come, and return them. Raises its error.
 
-    With a file for the `result`, standard output goes there, and the lines are those of standard error.
+    If `result` is a file, it gets the standard output, and the lines are those of standard error.
     """
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     if result is not None:

@@ -33,8 +33,8 @@ class Jobs:
     ) -> JobRow:
         """Send a job to the sites, as a founder's `murmuration job submit -y` does.
 
-        `script` is a command, in which `{data}` is each site's own path. Its files come from the folder `cwd`, by
-        default the current one. `options` are those of the command, and other keywords are parameters of the task.
+        `script` is a command, with `{data}` for each site's own path. Its files are in the folder `cwd`, by default
+        the current one. `options` are those of the command, and other keywords are parameters of the task.
         """
         from peer.cli.job.submit import submit
 

@@ -15,7 +15,7 @@ from peer.jobs.records import JobFolders, JobRecord, KnownJob
 from peer.net.transport import Offload
 from peer.status.jobs import JobRow
 
-ID_DIGITS = 6  # that tell jobs of one name apart
+ID_DIGITS = 6  # they distinguish jobs of one name
 
 Change = Callable[[JobRecord], JobRecord]
 

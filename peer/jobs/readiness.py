@@ -35,7 +35,7 @@ print(json.dumps([found, importlib.util.find_spec(sys.argv[1]) is not None]))
 
 
 class Obstacle(NamedTuple):
-    """What a job lacks. All members get `reason`. `advice` stays at the site, because it can quote records."""
+    """The cause of a wait. All members get `reason`. `advice` stays at the site, because it can quote records."""
 
     reason: str
     advice: str = ""

@@ -1,4 +1,4 @@
-"""What a site knows and has decided about each job. The daemon writes it, and commands read it without a daemon.
+"""A site's records of its jobs and decisions. The daemon writes them, and commands read them without a daemon.
 
 DIR/jobs/NAME/              the job's own device (`peer.jobs.folder`)
 DIR/job-record.jsonl        a line for each approval, start and end

@@ -77,7 +77,7 @@ class JobService:
         self._scheduler = Scheduler()
         self._run: JobRun | None = None
         self._unreadable: set[bytes] = set()
-        self._decided: dict[bytes, object] = {}  # what each job's last automatic decision depended on
+        self._decided: dict[bytes, object] = {}  # the inputs of each job's last automatic decision
         self._working: set[bytes] = set()
         self._retries: dict[bytes, tuple[int, float]] = {}  # the failures of a job's work, and its next try
         self._stepping = trio.Lock()

@@ -1,6 +1,6 @@
 """Takes one job through its stages at this site: its files, the approval, the check, the run and the result.
 
-Each step may be repeated after a crash. It changes a record only if the job is still in the stage at which it began.
+Each step may be repeated after a crash. It changes a record only if the job's stage is still the same.
 """
 
 from __future__ import annotations

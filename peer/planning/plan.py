@@ -154,7 +154,7 @@ def plan_swarm(request: SwarmRequest, *, tries: bool = True) -> SwarmPlan:
 
 
 def plan_for_jobs(request: SwarmRequest) -> SwarmPlan:
-    """Return the plan of a swarm that has no task of its own, and runs jobs."""
+    """Return the plan of a swarm that runs jobs instead of one task."""
     task = ChosenTask(ComponentSpec("jobs"), data=request.data)
     swarm = SwarmFile(name=request.name or "jobs", task=task.piece, jobs=True)
     return SwarmPlan(_starting_with(swarm, request.start_members), task, is_settled=True)

@@ -59,7 +59,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # of its folder in DIR/jobs; a job whose name was taken has "@" and the start of its id
     id: str  # hex
     state: JobState = "waiting"
-    detail: str = ""  # what it waits for, or why it is no success
+    detail: str = ""  # why it waits, or why it is no success
     submitter: str = ""  # its name
     submitted_s: float = 0.0  # Unix time
     program: str = ""  # such as "train.py" or "table"

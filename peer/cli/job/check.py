@@ -1,4 +1,4 @@
-"""The hidden command by which a daemon checks an approved job's task against its site, as `join` does for a swarm."""
+"""A hidden command for daemons. It checks an approved job's task against the site, as `join` does for a swarm."""
 
 from __future__ import annotations
 

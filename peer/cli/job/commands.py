@@ -59,7 +59,7 @@ def list_(folder: Path, as_json: bool) -> None:
 @folder_argument
 @json_option
 def show(name: str, folder: Path, as_json: bool) -> None:
-    """Show each site's state of the job NAME, what it waits for, and why it has failed."""
+    """Show each site's state of the job NAME, with the cause of a wait or a failure."""
     site = Site(folder)
     row = with_local_error(site.named(name), site.own)
     if as_json:

@@ -364,5 +364,5 @@ def _show_next_steps(site: Site, row: JobRow) -> None:
     if row.has_ended:
         show_lines(iter([("state", row.state_line)]))
     click.echo("\nNext:")
-    click.echo(f"  {command_for(f'job show {row.name}', site.folder)}    what each site waits for")
+    click.echo(f"  {command_for(f'job show {row.name}', site.folder)}    each site's state")
     click.echo(f"  {command_for(f'job wait {row.name}', site.folder)}")

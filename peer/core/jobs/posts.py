@@ -1,4 +1,4 @@
-"""The posts from which all members compute the queue. Each member writes only its own ones.
+"""All members compute the queue from these posts. Each member writes only its own posts.
 
     a founder     a `JobEntry` for each job that it has submitted, until all concerned members have the outcome
     each member   one `SitePost`, and a `JobPost` for each entry
@@ -46,7 +46,7 @@ class JobEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SitePost(msgspec.Struct, frozen=True, array_like=True):
-    """What a member can do, and what it does now."""
+    """A member's abilities, and its current job."""
 
     trains: bool = False
     has_data: bool = False
@@ -93,5 +93,5 @@ class JobPost(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     result: JobResult | None = None
     duration_s: Count = 0  # from its first start at this site to its end
     cancels: bool = False  # this counts only from a founder
-    reason: Name = ""  # what an approved job lacks, or why the site's limits decline it
+    reason: Name = ""  # why an approved job waits, or why the site's limits decline it
     failure: JobFailure | None = None

@@ -4,8 +4,8 @@ A site is *available* for a job if it is online, not paused, ready for it, and n
 while enough sites run its job, and for `PATIENCE_S` afterwards. Each site applies the same rules:
 
 1. A busy site keeps its job.
-2. Otherwise it joins the oldest job with which an online site is busy.
-3. Otherwise it takes the oldest job for which enough sites are available.
+2. Otherwise it joins the oldest job that keeps an online site busy.
+3. Otherwise it takes the oldest job that has enough available sites.
 4. Otherwise it keeps the job that it has, in case the missing sites return.
 
 So two sites that have begun different jobs agree as soon as they have the same posts. A job that has lost a site makes
