@@ -62,6 +62,7 @@ class JobDescriber:
             state=state,
             submitter=before.submitter if job.author in self._view.gone else self._name_of(job.author),
             needs_approval=job.post_of(self._view.own).stage == "unapproved",
+            trains_here=state == "training" and self._view.own in self._view.runners(job),
             duration_s=max(durations) or before.duration_s,
             sites=tuple(sorted(sites, key=lambda site: site.name)),
         )

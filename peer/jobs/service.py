@@ -365,7 +365,7 @@ def _without_entry(record: JobRecord) -> JobRecord:
     """The queue does not wait for a member that has no part in a job, so that member may never learn the outcome."""
     if record.row.has_ended:
         return record
-    row = replace(record.row, state="cancelled", detail=LEFT_QUEUE, needs_approval=False)
+    row = replace(record.row, state="cancelled", detail=LEFT_QUEUE, needs_approval=False, trains_here=False)
     return replace(record, row=row, is_removed=not row.gets_model)
 
 

@@ -70,6 +70,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     is_own: bool = False  # this device has submitted it
     gets_model: bool = False  # this device is a site or the submitter
     needs_approval: bool = False  # at this device
+    trains_here: bool = False  # a job can train on at other sites after it has stopped here
     started_s: float | None = None  # Unix time of its first start at this device
     duration_s: float | None = None  # once it has ended
     metric: str = ""
@@ -81,10 +82,6 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_ended(self) -> bool:
         return self.state not in ("waiting", "training")
-
-    @property
-    def trains_here(self) -> bool:
-        return self.state == "training" and self.started_s is not None
 
     @property
     def state_line(self) -> str:

@@ -18,6 +18,6 @@ JOBS = (
     a_job("narrow", "--width", "8", state="done", metric="accuracy", score=0.912, duration_s=22.0),
     a_job("marked", "--note", MARKUP, state="done", metric="<b>loss", score=0.25, duration_s=300.0),
     a_job("broken", "--width", "13", state="failed", detail=f"{MARKUP}: ValueError at train.py:5"),
-    a_job("wide", "--width", "64", state="training", started_s=0.0),
+    a_job("wide", "--width", "64", state="training", trains_here=True, started_s=0.0),
     a_job("unapproved", "--width", "16", detail="for an approval at south"),
 )

@@ -13,6 +13,7 @@ from peer.errors import ConfigError, NetError
 from peer.jobs.code import CodeFile
 from peer.jobs.job import Attachment
 from peer.jobs.records import JobFolders
+from peer.status.jobs import queue_line
 from peer.store.content_folder import object_file
 from peer.store.pause import Pause
 from peer.versions.ledger import SavedVersions
@@ -112,6 +113,17 @@ async def test_a_site_says_that_it_stops_while_its_job_saves(tmp_path, autojump_
         world.nursery.start_soon(north.stop)
         await trio.testing.wait_all_tasks_blocked()
         assert north.daemon.reporting.status().state == "stopping"
+
+
+async def test_a_site_does_not_claim_a_job_that_only_others_still_run(tmp_path, autojump_clock):
+    async with sites_in(tmp_path, "founders", "founders") as world:
+        north, south = world.sites
+        job = await north.submit("long", "200", "fails", "south", min_sites=1)
+        await until(lambda: south.has_run(job) and south.record(job).post.stage == "failed" and north.epochs)
+        await trio.sleep(5)
+        lines = [queue_line(site.daemon.workload.rows()) for site in world.sites]
+        assert lines == ["this site runs job long", "other sites run job long"]
+        assert south.daemon.reporting.status().state == "waiting"
 
 
 async def test_a_site_that_builds_another_model_fails(tmp_path, autojump_clock):
