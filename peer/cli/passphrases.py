@@ -54,10 +54,12 @@ def _given() -> str | None:
         return from_environment
     folder = os.environ.get("CREDENTIALS_DIRECTORY")
     credential = Path(folder, CREDENTIAL) if folder else None
-    if credential is None or not credential.exists():
+    if credential is None:
         return None
     try:
         return text_of(credential.read_bytes()).rstrip("\n")
+    except FileNotFoundError:
+        return None
     except OSError as error:
         raise IdentityError(f"{credential}: cannot be read: {error.strerror}") from error
     except NotTextError as error:

@@ -151,6 +151,9 @@ def test_a_systemd_credential(key: Path, tmp_path: Path, monkeypatch: pytest.Mon
     (tmp_path / CREDENTIAL).write_bytes(b"\xff")
     with pytest.raises(IdentityError, match=f"{CREDENTIAL}:1: not UTF-8 text"):
         passphrase_for(key)
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path / ("x" * 300)))  # root is never denied a folder
+    with pytest.raises(IdentityError, match="cannot be read"):
+        passphrase_for(key)
 
 
 def test_a_terminal_is_asked(key: Path, monkeypatch: pytest.MonkeyPatch) -> None:
