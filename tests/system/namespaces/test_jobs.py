@@ -6,7 +6,6 @@ The founder's router forwards a port. The two other routers are symmetric, so th
 
 import contextlib
 import csv
-import itertools
 import json
 import math
 import shutil
@@ -25,6 +24,7 @@ from netsim.namespaces.lab import lab
 from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import entered
 from peer.config.reading import read_swarm_file
+from peer.config.template import change_setting
 from tests.forked_commands import fork_setups
 from tests.manual import ROOT
 from tests.processes.devices import LISTEN, TICKET, Devices
@@ -91,19 +91,21 @@ class Sites:
 
     def start(self):
         outside = f"{self.network.outside(FOUNDER)}:{PLAN.port}"
-        port = ("--listen", f"/ip4/0.0.0.0/tcp/{PLAN.port}", "--announce", outside)
-        self._start(FOUNDER, "swarm", "new", str(self.folder / FOUNDER), "--jobs", "--run", *port)
-        self.devices.printed(FOUNDER, TICKET)
+        self._start(FOUNDER, "swarm", "new", self.folder / FOUNDER, "--jobs", "--announce", outside)
         ticket = output_of(self.devices, "invite", self.folder / FOUNDER, "--uses", 2).strip()
         for site in OTHERS:
-            self._start(site, "join", ticket, str(self.folder / site), "--approval", "founders")
-        self.devices.until(lambda: all(self.devices.status(self.folder / site) for site in SITES))
+            self._start(site, "join", ticket, self.folder / site, "--approval", "founders", "--no-run")
         self.devices.until(self.has_a_relayed_pair)
         self.first_ports = self.ports()
 
     def _start(self, site, *words):
+        """A site has no QUIC and no port mapping, because their retries open UDP sockets at any time."""
+        options = ("--listen", f"/ip4/0.0.0.0/tcp/{PLAN.port}", "--data", self.tables[site], *self.node_config(site))
         with entered(self.network.space(site).name):
-            self.devices.starts(site, *words, "--data", self.tables[site], *self.node_config(site), "-y")
+            output_of(self.devices, *words, *options, "-y")
+            change_setting(self.folder / site / "peer.toml", "reach", "portmap", False)
+            self.devices.starts(site, "run", str(self.folder / site))
+        self.devices.until(lambda: self.devices.status(self.folder / site))
 
     def has_a_relayed_pair(self):
         def paths(site):
@@ -122,18 +124,14 @@ class Sites:
         """Run a job, and return its folder at each site."""
         output_of(self.devices, "job", "submit", self.folder / FOUNDER, "--name", name, "-y", *words)
         self.devices.starts(name, "job", "wait", name, str(self.folder / FOUNDER))
-        waiting, further_ports = self.devices.processes.pop(name), []
+        waiting, ports = self.devices.processes.pop(name), set()
         try:
-            self.devices.until(
-                lambda: further_ports.append(self.ports() - self.first_ports) or waiting.poll() is not None
-            )
+            self.devices.until(lambda: ports.update(self.ports()) or waiting.poll() is not None)
         finally:
             waiting.kill()
             waiting.wait()
         assert waiting.returncode == 0, self.devices.log(name)
-        for (site, protocol, address), looks in Counter(itertools.chain(*further_ports)).items():
-            is_query = protocol == "udp" and looks < len(further_ports) / 2  # a site repeats its queries in the LAN
-            assert is_query, f"{site} listens on {address}"
+        assert ports == self.first_ports
         for site in OTHERS:  # this only reads
             output_of(self.devices, "job", "wait", name, self.folder / site)
         assert self.has_a_relayed_pair()
