@@ -77,7 +77,7 @@ class JobService:
         self._scheduler = Scheduler()
         self._run: JobRun | None = None
         self._unreadable: set[bytes] = set()
-        self._decided: dict[bytes, object] = {}  # what each job's last automatic decision depended on
+        self._decided: dict[bytes, object] = {}  # the inputs of each job's last automatic decision
         self._working: set[bytes] = set()
         self._retries: dict[bytes, tuple[int, float]] = {}  # the failures of a job's work, and its next try
         self._stepping = trio.Lock()
@@ -365,7 +365,7 @@ def _without_entry(record: JobRecord) -> JobRecord:
     """The queue does not wait for a member that has no part in a job, so that member may never learn the outcome."""
     if record.row.has_ended:
         return record
-    row = replace(record.row, state="cancelled", detail=LEFT_QUEUE, needs_approval=False)
+    row = replace(record.row, state="cancelled", detail=LEFT_QUEUE, needs_approval=False, trains_here=False)
     return replace(record, row=row, is_removed=not row.gets_model)
 
 
