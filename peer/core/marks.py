@@ -1,4 +1,4 @@
-"""Short hashes that stand for contents and members in posts."""
+"""Short hashes of contents and members, for posts."""
 
 from __future__ import annotations
 

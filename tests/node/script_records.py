@@ -53,7 +53,7 @@ def drawn(seed):
         Event(kinds[1], (rng.randrange(1, len(rows)),), rng.randint(11, 13), last),
     ]
     settings = rng.choice([{}, {}, {"rounds__repeats": 0.0}, {"method__edition": 1}, {"method__edition": 0}])
-    recipe = rng.choice(["hops"] * 8 + ["modest", "a2cid2"])
+    recipe = rng.choice(["hops"] * 8 + ["a2cid2"] * 2)  # rounds of MoDeST can take no virtual time
     if recipe != "hops":  # they go on exchanging while they wait, so an outage would take minutes
         events = []
     return plan_of(seed, rows, events, recipe=recipe, has_scores=rng.random() < 0.7, **settings)

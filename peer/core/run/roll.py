@@ -7,7 +7,7 @@ One call before each mix updates it. All else is a query:
     gap          which sites have trained before, and lack in the newest rounds?
     trains       does a site's loop still run? It does while the number of steps in its manifests grows.
 
-For each site, a column has the rounds in which that site has entered and left it, in turns.
+A column lists two kinds of rounds for each site, alternately: when the site has entered it, and when it has left.
 """
 
 from __future__ import annotations
