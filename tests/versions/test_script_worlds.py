@@ -101,7 +101,7 @@ class World:
             return
         mix, self.num_mixes = self.num_mixes, self.num_mixes + 1
         for name in survey.training:
-            self.roll.note_steps(name, mix, self.sites[name].steps)
+            self.roll.steps.note(name, mix, self.sites[name].steps)
         self.roll.note_mix(MixSites("A", range(mix, mix + 1), survey.training.keys(), survey.training.keys()))
         if self.roll.begins_gap(mix):
             self.joint = JointModel(self.log.generation, b"data", self.round, JOINT)

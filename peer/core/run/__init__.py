@@ -5,7 +5,8 @@ run.py       gives that table the facts that follow from the members' posts, and
 roll.py      the record of the rounds in which each site was online, was mixed and had steps
 rules.py     the rules of each edition
 steering.py  how the local script answers a call, and when it calls the others
-loops.py     one member's view of all loops: which are over, and which call the swarm follows
+stages.py    whether a member's loop is over
+loops.py     one member's view of all loops: which call the swarm follows
 closing.py   the rounds without steps after the local loop, and the wait for lost sites
 outages.py   the epochs in which the model has lacked a site
 position.py  the post about the position of a loop, and the directions for a script

@@ -18,7 +18,7 @@ from collections.abc import Sequence, Set
 from typing import NamedTuple
 
 from peer.core.messages import PeerId
-from peer.core.run.loops import Loops, LoopStage
+from peer.core.run.loops import Loops
 from peer.core.run.roll import FIFTH
 
 CONSENSUS_DISTANCE = 1e-3  # mean of ||v - x|| / ||x|| over the neighbours
@@ -31,7 +31,7 @@ class Sender(NamedTuple):
     """A neighbour whose model the next mix needs."""
 
     gossip_step: int
-    trains: bool | None  # as in `Roll.trains`
+    trains: bool | None  # as in `StepCounts.trains`
 
 
 class ClosingRounds:
@@ -120,7 +120,7 @@ class LostSites:
         absent = loops.shares.keys() - loops.online if loops.lacking is None else loops.lacking
         self._lost |= absent
         absent = absent | (self._lost & loops.positions.keys() & loops.shares.keys())
-        awaited = {peer for peer in absent - loops.failing if loops.stage_of(peer) is LoopStage.RUNNING}
+        awaited = {peer for peer in absent - loops.failing if not loops.is_over(peer)}
         share = math.fsum(loops.marked(awaited).values())
         limit_s = loops.last_wait_s * (LONG_WAIT if share >= MOST_ROWS else 1)
         return LostWait(awaited, limit_s) if share >= FIFTH and now < self._began_at + limit_s else None

@@ -9,16 +9,16 @@ The swarm follows the newest call that is *backed*. Without one, it follows the 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from functools import cached_property
 
 from peer.core.marks import mark_of
 from peer.core.messages import PeerId
-from peer.core.run.course import Call, Course
-from peer.core.run.position import COMMON_PASS, Position, swarm_position
+from peer.core.run.course import Call
+from peer.core.run.position import COMMON_PASS, Position, median_position
 from peer.core.run.roll import FIFTH
+from peer.core.run.stages import LoopStage, PostedLoops
 
 HALF = 0.5 - 1e-9
 NEAR_ROUNDS = 2  # no script restarts for so few
@@ -37,26 +37,15 @@ def slack(line: Position, steps: float) -> float:
     return max(NEAR_ROUNDS * line.pace, FAR * max(line.length, steps))
 
 
-class LoopStage(Enum):
-    """Whether a member's loop is over."""
-
-    RUNNING = auto()
-    ENDED = auto()  # but it can still go back
-    FINISHED = auto()  # it has its final model
-
-
 @dataclass(frozen=True, kw_only=True)
-class Loops:
+class Loops(PostedLoops):
     """`shares` has all sites of the run, online or not. With `forgotten`, their sum is 1."""
 
     own_id: PeerId
     shares: Mapping[PeerId, float]
-    positions: Mapping[PeerId, Position]
-    courses: Mapping[PeerId, Course]
     online: Set[PeerId]  # with a trainer that does not keep failing
     starting: Set[PeerId] = frozenset()
     failing: Set[PeerId] = frozenset()
-    done: Set[PeerId] = frozenset()  # their sites have the stage "done"
     forgotten: Mapping[int, float] = field(default_factory=dict)  # the shares of lost sites without a document, by mark
     lacking: Set[PeerId] | None = None  # in the local mixes; None before the first one
     late: Set[PeerId] = frozenset()  # the last mix has had only their older models
@@ -71,15 +60,6 @@ class Loops:
     def marked(self, sites: Iterable[PeerId]) -> dict[int, float]:
         """Return the shares of these sites and of the forgotten ones, by mark."""
         return {**{mark_of(peer): self.shares[peer] for peer in sites}, **self.forgotten}
-
-    def course_of(self, peer: PeerId) -> Course:
-        return self.courses.get(peer, Course())
-
-    def stage_of(self, peer: PeerId) -> LoopStage:
-        """Return whether a member's loop is over, by all its posts."""
-        if self.course_of(peer).is_finished or peer in self.done:
-            return LoopStage.FINISHED
-        return LoopStage.ENDED if self.positions.get(peer, Position()).has_ended else LoopStage.RUNNING
 
     def followers(self, call: Call | None) -> set[PeerId]:
         """Return the online sites whose positions follow a call."""
@@ -138,18 +118,24 @@ class Loops:
         A site may be unable to go back quite as far as the callers. So all take the latest such position while the
         call settles, and callers that have kept training make up for the difference.
         """
-        followers = self.followers(call)
-        others = [self.positions[peer] for peer in sorted(followers - {self.own_id}) if peer in self.positions]
-        own = [self.positions[self.own_id]] if self.own_id in followers & self.positions.keys() else []
+        followers = sorted(self.followers(call) & self.positions.keys(), key=lambda peer: (peer == self.own_id, peer))
+        others = [peer for peer in followers if peer != self.own_id]
         if call is None:
-            return swarm_position(others)
-        running = [one for one in (*others, *own) if not one.has_ended]
+            return self._median_of(others)
+        running = self._running(followers)
         if is_settling and running:
             running.sort(key=lambda one: one.at(call.round).steps_for(COMMON_PASS))
             earliest = running[0].at(call.round)
             near = [one for one in running if _lead(one.at(call.round), earliest) <= slack(one, one.steps)]
             return near[-1]
-        return swarm_position(others or own)
+        return self._median_of(others or followers)
+
+    def _running(self, sites: Iterable[PeerId]) -> list[Position]:
+        return [self.positions[peer] for peer in sites if not self.is_over(peer)]
+
+    def _median_of(self, sites: Sequence[PeerId]) -> Position | None:
+        """Loops that are over count only if all are."""
+        return median_position(self._running(sites) or [self.positions[peer] for peer in sites])
 
 
 def _lead(one: Position, other: Position) -> float:

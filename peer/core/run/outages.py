@@ -13,6 +13,7 @@ from peer.core.run.course import MAX_OUTAGES, Course, Outage
 from peer.core.run.loops import FAR, is_far
 from peer.core.run.position import Position
 from peer.core.run.roll import FIFTH
+from peer.core.run.stages import PostedLoops
 
 LAST_PART = 1 / 3  # of a run; the model forgets a site that has missed most of it
 MINORITY = 0.5 + 1e-9  # a side that lacks more of the rows may be the one that was absent
@@ -63,10 +64,9 @@ class OutageWatch:
         return replace(outage, is_of_minority=outage.site in self._of_minority)
 
 
-def is_past(other: Position, own: Position, *, has_lockstep: bool) -> bool:
-    """Return whether another loop has ended, or waits far ahead of the local one (`peer.core.lockstep`)."""
-    waits = has_lockstep and other.follows and other.follows_rows
-    return other.has_ended or (waits and is_far(other.steps_for(own.pass_steps) - own.steps, own))
+def waits_ahead(other: Position, own: Position) -> bool:
+    """Return whether a loop in lockstep waits far ahead of the local one (`peer.core.lockstep`)."""
+    return other.follows and other.follows_rows and is_far(other.steps_for(own.pass_steps) - own.steps, own)
 
 
 def witnessed(courses: Mapping[PeerId, Course]) -> dict[PeerId, list[Outage]]:
@@ -92,13 +92,13 @@ def _end(outage: Outage) -> float:
     return math.inf if outage.last is None else outage.last
 
 
-def interruptions(courses: Mapping[PeerId, Course], positions: Mapping[PeerId, Position]) -> list[Outage]:
+def interruptions(loops: PostedLoops) -> list[Outage]:
     """Return the members' outages, except those that begin at the end of a shorter loop."""
-    ends = {mark_of(peer): one for peer, one in positions.items() if one.has_ended}
-    outages = witnessed(courses)
+    ends = {mark_of(peer): one for peer, one in loops.positions.items() if loops.is_over(peer)}
+    outages = witnessed(loops.courses)
     return [
         outage
-        for peer, line in positions.items()
+        for peer, line in loops.positions.items()
         for outage in outages.get(peer, ())
         if outage.site not in ends
         or is_far(ends[outage.site].steps_for(line.pass_steps) - outage.first * line.epoch_steps, line)

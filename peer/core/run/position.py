@@ -132,10 +132,9 @@ class Directions(msgspec.Struct, frozen=True):
     typical_epoch: int = 0  # in steps; 0: each site's epoch is a pass over its rows
 
 
-def swarm_position(posts: Iterable[Position]) -> Position | None:
-    """Return the median of the other members' posts. Loops that have ended count only if all have."""
+def median_position(posts: Iterable[Position]) -> Position | None:
+    """Return the median of these posts, in the round of the newest one."""
     found = list(posts)
-    found = [one for one in found if not one.has_ended] or found
     latest = max((one.round for one in found), default=0)
     found.sort(key=lambda one: (one.at(latest).steps_for(COMMON_PASS), one.round))
     return found[len(found) // 2] if found else None

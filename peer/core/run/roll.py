@@ -5,7 +5,6 @@ One call before each mix updates it. All else is a query:
     absence      when has a site left, and when was it mixed again?
     last_return  when has a fifth of the rows come back?
     gap          which sites have trained before, and lack in the newest rounds?
-    trains       does a site's loop still run? It does while the number of steps in its manifests grows.
 
 A column lists two kinds of rounds for each site, alternately: when the site has entered it, and when it has left.
 """
@@ -22,12 +21,12 @@ from typing import NamedTuple
 import msgspec
 
 from peer.core.messages import Count, PeerId
+from peer.core.run.stages import StepCounts
 
 FIFTH = 0.2 - 1e-9  # of all rows; five equal sites must each have it, in spite of rounding
 TOGETHER = 5  # rounds; the links to another side come up one by one
 RELEARNING = 25  # rounds; a running mean of eight then has under 4 % of the models without a site
 MAX_CHANGES = 32  # of one site in one column; the number is even
-MAX_COUNTS = 4  # of one site's steps; a neighbour may be a round ahead of the local mix
 
 ShareOf = Callable[[Set[PeerId]], float]
 """Returns the share of some sites in all rows."""
@@ -80,8 +79,8 @@ class Roll:
     def __init__(self, saved: SavedRoll = SavedRoll()) -> None:  # noqa: B008  # frozen
         self.round = saved.round  # of the newest mix
         self.num_passed = 0  # the rounds of that mix; 0 before the first one
+        self.steps = StepCounts[PeerId]()  # the caller notes those of a mix before the mix
         self._changes = {column: dict(saved.changes.get(column, {})) for column in Column}
-        self._counts: dict[PeerId, dict[int, int]] = {}  # the steps of each site, by round
         self._expected: dict[PeerId, int] = {}  # the round since which each site is known
 
     @property
@@ -103,11 +102,6 @@ class Roll:
         self._enter(Column.TRAINED, self._trainers(mixed, round), round)
         self.round, self.num_passed = round, len(mix.rounds)
 
-    def note_steps(self, site: PeerId, round: int, steps: int) -> None:
-        """Record the number of steps in a site's manifest."""
-        counts = {earlier: one for earlier, one in self._counts.get(site, {}).items() if earlier != round}
-        self._counts[site] = dict(sorted([*list(counts.items())[1 - MAX_COUNTS :], (round, steps)]))
-
     def note_members(self, sites: Iterable[PeerId], gone: Iterable[PeerId]) -> None:
         """Record the `sites` that have data, online or not. Forget those that are banned or have left."""
         if self.num_passed:
@@ -122,31 +116,17 @@ class Roll:
 
     # Steps ------------------------------------------------------------------------------------------------------------
 
-    def trains(self, site: PeerId, *, until: float = math.inf, max_gap: float = math.inf) -> bool | None:
-        """Return whether a site had steps in its newest round up to `until`, or None if that is unknown.
-
-        It is unknown without an earlier manifest within `max_gap` rounds. It is also unknown if the steps have grown
-        over several rounds, because the loop may have ended in one of them.
-        """
-        match self._counts_until(site, until):
-            case [*_, (earlier, before), (round, steps)] if round - earlier <= max_gap:
-                return False if steps == before else True if round == earlier + 1 else None
-        return None
-
-    def _counts_until(self, site: PeerId, round: float) -> list[tuple[int, int]]:
-        return [count for count in self._counts.get(site, {}).items() if count[0] <= round]
-
     def _trainers(self, present: Set[PeerId], round: int) -> Set[PeerId]:
         """A distant site sends no manifest. It counts as training while a near one does."""
-        near = present & self._counts.keys()
+        near = present & self.steps.sites
         trainers = {site for site in near if self._has_steps(site, round)}
         return trainers | (present - near) if trainers else set()
 
     def _has_steps(self, site: PeerId, round: int) -> bool:
         """Steps count only if the site has taken them since its return, because it may have finished alone."""
-        if (trains := self.trains(site, until=round)) is not None:
+        if (trains := self.steps.trains(site, until=round)) is not None:
             return trains
-        match self._counts_until(site, round):
+        match self.steps.until(site, round):
             case [(0, steps)]:
                 return steps > 0
             case [*_, (earlier, _), _]:

@@ -11,8 +11,8 @@ from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.run.closing import LostSites
 from peer.core.run.course import Course, Outage
-from peer.core.run.loops import NEAR_ROUNDS, Loops, LoopStage
-from peer.core.run.outages import OutageWatch, is_past, most_important
+from peer.core.run.loops import NEAR_ROUNDS, Loops
+from peer.core.run.outages import OutageWatch, most_important, waits_ahead
 from peer.core.run.phases import Fact, Situation, fact_if
 from peer.core.run.position import Directions, Position, typical_epoch
 from peer.core.run.roll import FIFTH
@@ -27,7 +27,7 @@ class Run:
         self._steering = Steering(course, position if course.is_moving else None)
         self._watch = OutageWatch()
         self._missed_epochs = position.missed_epochs if position else 0.0
-        self._stride = 0.0  # the steps between two reports, for a loop that posts no pace
+        self._ended_in: dict[PeerId, int] = {}  # the local round in which each other loop has ended
         self._lacked_rows_at = -math.inf
         self._lost: LostSites | None = None
 
@@ -45,7 +45,6 @@ class Run:
             return
         placed = self._steering.placed
         if placed is None or reported.has_ended or reported.round >= placed.round:
-            self._stride = reported.steps - (self.reported or reported).steps or self._stride
             self.reported, self._steering.placed = reported, None
 
     def directions(self, loops: Loops, loop: LocalLoop, now: float) -> Directions:
@@ -63,7 +62,7 @@ class Run:
         if Fact.LOOP_HAS_ENDED not in local:
             self._lost = None
             return situation
-        all_have_ended = all(loops.stage_of(peer) is not LoopStage.RUNNING for peer in loops.online)
+        all_have_ended = all(map(loops.is_over, loops.online))
         situation = situation._replace(facts=situation.facts | fact_if(Fact.ALL_HAVE_ENDED, all_have_ended))
         if Fact.MODELS_DIFFER in local or self.course.is_finished:
             return situation
@@ -89,11 +88,26 @@ class Run:
             outages = most_important([*outages, Outage(mark_of(loops.own_id), share, max(0.0, epoch - skipped), epoch)])
             self._watch.note_skip(epoch)
         self._missed_epochs = own.missed_epochs
-        past = {peer for peer, one in loops.positions.items() if is_past(one, own, has_lockstep=loops.has_lockstep)}
-        ended = {mark_of(peer): loops.shares[peer] for peer in past & loops.shares.keys() - {loops.own_id}}
-        least = NEAR_ROUNDS * own.pace / own.epoch_steps or max(1.0, NEAR_ROUNDS * self._stride / own.epoch_steps)
+        ended = {mark_of(peer): loops.shares[peer] for peer in self._past(loops, own)}
+        least = NEAR_ROUNDS * own.pace / own.epoch_steps or 1.0
         outages = self._watch.noted(outages, loops.marked(lacking), ended, epoch, least)
         self._steering.course = replace(self.course, outages=outages)
+
+    def _past(self, loops: Loops, own: Position) -> set[PeerId]:
+        """Return the other sites that take no steps in the local round, although they may be online.
+
+        A loop lacks only in the rounds after that of its end. In lockstep, each site counts its own rounds, so that is
+        the local round in which the end becomes known.
+        """
+        others = {peer: one for peer, one in loops.positions.items() if peer in loops.shares.keys() - {loops.own_id}}
+        self._ended_in = {
+            peer: self._ended_in.get(peer, own.round if loops.has_lockstep else one.round)
+            for peer, one in others.items()
+            if loops.is_over(peer)
+        }
+        running = others.keys() - self._ended_in.keys()
+        waiting = {peer for peer in running if loops.has_lockstep and waits_ahead(others[peer], own)}
+        return waiting | {peer for peer, round in self._ended_in.items() if round < own.round}
 
     def _keeps_waypoint(self, loops: Loops, now: float) -> bool | None:
         """It stays for a while after a return, because the call of those sites is still under way."""

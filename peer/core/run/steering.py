@@ -21,9 +21,10 @@ from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.rounds.attendance import CatchUp
 from peer.core.run.course import MAX_CALLERS, MAX_REPEATS, Call, Course, Repeat
-from peer.core.run.loops import NEAR_ROUNDS, Loops, LoopStage, is_far, slack
+from peer.core.run.loops import NEAR_ROUNDS, Loops, is_far, slack
 from peer.core.run.phases import Fact, Situation, fact_if
 from peer.core.run.position import MAX_STEPS, Position, Restart
+from peer.core.run.stages import LoopStage
 
 CALL_S = 10.0  # the call of a site that has returned arrives within this time
 ANSWER_S = 60.0  # an online site has read a call by then
@@ -150,7 +151,7 @@ class Steering:
             return None
         if self.course.is_moving and self.placed is not None:
             return _placed(self.placed, loops, loop.round, self.placed.steps, line)
-        if own is not None and own.has_ended:
+        if loops.is_over(loops.own_id):
             return None
         return _placed(_own_position(loops, loop, line), loops, loop.round, loop.steps, line)
 
@@ -183,7 +184,8 @@ class Steering:
         placed = _placed(own, loops, round, goal, line)
         is_near = loop.steps - goal <= NEAR_ROUNDS * placed.pace
         if is_near and not was_returning:
-            self._follow(call, None if own.has_ended else replace(placed, steps=max(goal, loop.steps)), loop, now)
+            kept = None if loops.is_over(loops.own_id) else replace(placed, steps=max(goal, loop.steps))
+            self._follow(call, kept, loop, now)
             return
         steps = _reachable(placed, loop)
         if is_near:

@@ -26,10 +26,10 @@ class RollCall:
         core, sites, own_id = exchange.core, exchange.sites, exchange.node.membership.own_id
         round, next_round = map(core.schedule.round_of, (ready.gossip_step, ready.next_gossip_step))
         if self._progress.trained is not None:
-            sites.roll.note_steps(own_id, round, self._progress.trained.steps)
+            sites.roll.steps.note(own_id, round, self._progress.trained.steps)
         for slot in ready.slots:
             if slot.manifest.round == ready.gossip_step:
-                sites.roll.note_steps(slot.peer, round, slot.manifest.steps)
+                sites.roll.steps.note(slot.peer, round, slot.manifest.steps)
         rounds, unlinked = range(round, max(round + 1, next_round)), set(core.neighbours) - core.linked()
         online, mixed = sites.others() | {own_id}, (core.attendance.mates - unlinked - _late(core, ready)) | {own_id}
         sites.roll.note_mix(MixSites(own_id, rounds, online, mixed, unlinked))

@@ -93,7 +93,7 @@ class ScriptGate(Observer):
         core, sites = exchange.core, exchange.sites
         for peer in core.neighbours:
             if (manifest := core.last_checked(peer)) is not None:
-                sites.roll.note_steps(peer, manifest.round // core.config.gossip_steps, manifest.steps)
+                sites.roll.steps.note(peer, manifest.round // core.config.gossip_steps, manifest.steps)
         if self._run.has_loop_ended:
             near = sites.others() if self._closing.has_partners else core.neighbours
             self._has_trainers = any(sender.trains for sender in _senders(exchange, near))
@@ -102,4 +102,4 @@ class ScriptGate(Observer):
 def _senders(exchange: RoundExchange, peers: Iterable[PeerId]) -> list[Sender]:
     core, roll = exchange.core, exchange.sites.roll
     max_gap = core.config.max_age_rounds + 1
-    return [Sender(core.gossip_step_of(peer), roll.trains(peer, max_gap=max_gap)) for peer in peers]
+    return [Sender(core.gossip_step_of(peer), roll.steps.trains(peer, max_gap=max_gap)) for peer in peers]

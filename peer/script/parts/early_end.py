@@ -17,7 +17,7 @@ So each site knows whether any script still trains, which also decides when its 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import cast
 
 import torch
@@ -28,6 +28,7 @@ from aggregation.stages.best_model import restart_mean
 from aggregation.stages.pieces import Piece
 from aggregation.store import Store
 from peer.core.messages import MAX_RATE, Manifest
+from peer.core.run.stages import StepCounts
 from peer.script.steps import ScriptSteps
 from peer.train.client.requests import SnapshotWritten
 from peer.train.trainer.part import MixInput, Part
@@ -43,7 +44,7 @@ class EarlyEnd(Part):
     def __init__(self, trainer: Trainer) -> None:
         self._learner = learner = trainer.learner
         self._steps = cast(ScriptSteps, trainer.steps)
-        self._neighbours = NeighbourSteps()
+        self._counts = StepCounts[bytes]()  # of the sites in the newest mix
         self._had_steps = True  # in the newest round
         self._num_quiet = learner.turns.count  # rounds since a neighbour has trained and this script has not
         self._num_ended = 0  # rounds in a row in which a neighbour had no steps
@@ -62,10 +63,18 @@ class EarlyEnd(Part):
         self._met = met if config.pairs_from and mix.has_more_hops else []
         is_complete = not mix.has_more_hops if config.pairs_from else not any(slot.is_sum for slot in mix.slots)
         if mix.gossip_step % config.gossip_steps == 0 and is_complete:
-            self._neighbours.note(met)
-            self._num_ended = self._num_ended + 1 if self._neighbours.some_have_ended else 0
-            self._steps.length.some_have_ended = self._num_ended >= self._learner.turns.count
-            self._num_quiet = 0 if self._neighbours.some_train and not self._had_steps else self._num_quiet + 1
+            self._note_steps(met)
+
+    def _note_steps(self, manifests: Sequence[Manifest]) -> None:
+        counts = self._counts
+        counts.keep({one.author for one in manifests})
+        for one in manifests:
+            counts.note(one.author, one.round, one.steps)
+        some_have_ended = any(counts.trains(site) is False for site in counts.sites)
+        self._num_ended = self._num_ended + 1 if some_have_ended else 0
+        self._steps.length.some_have_ended = self._num_ended >= self._learner.turns.count
+        some_train = any(map(counts.keeps_pace, counts.sites))
+        self._num_quiet = 0 if some_train and not self._had_steps else self._num_quiet + 1
 
     def _met_in_round(self) -> list[Manifest]:
         """A version may end a round between two hops."""
@@ -119,22 +128,3 @@ def apply_bounds(store: Store, parameters: Sequence[slice], strength: float = 1.
     for span in parameters:
         x, bound, side = (store[name][0, span] for name in ("x", BOUND, SIDE))
         x.copy_(torch.where((bound - x) * side > 0, x.lerp(bound, strength), x))
-
-
-class NeighbourSteps:
-    """Finds out from the manifests of two mixes whether the neighbours' scripts still train."""
-
-    def __init__(self) -> None:
-        self.some_train = False  # at least half of the steps of their round before, so not just a loop's last few
-        self.some_have_ended = False
-        self._seen: dict[bytes, Manifest] = {}
-        self._steps: dict[bytes, int] = {}  # of each neighbour's newest round
-
-    def note(self, manifests: Iterable[Manifest]) -> None:
-        before = self._seen
-        self._seen = {one.author: one for one in manifests}
-        pairs = [(before[author], one) for author, one in self._seen.items() if author in before]
-        steps_before = self._steps
-        self._steps = {new.author: new.steps - old.steps for old, new in pairs}
-        self.some_train = any(2 * steps > steps_before.get(author, 0) for author, steps in self._steps.items())
-        self.some_have_ended = any(new.steps == old.steps and new.round > old.round for old, new in pairs)

@@ -19,8 +19,9 @@ from peer.core.rounds.attendance import Attendance
 from peer.core.run.course import Course
 from peer.core.run.loops import Loops
 from peer.core.run.phases import Fact
-from peer.core.run.position import Directions, Position
+from peer.core.run.position import Directions
 from peer.core.run.run import Run
+from peer.core.run.stages import PostedLoops
 from peer.core.run.steering import LocalLoop
 from peer.core.versions.runs import are_in_one_run, run_of
 from peer.core.versions.survey import Survey
@@ -34,24 +35,19 @@ from peer.versions.posts import PostBoard
 log = structlog.get_logger()
 
 
-def positions_in_run(survey: Survey, own_id: PeerId, *, has_versions: bool) -> dict[PeerId, Position]:
-    """Return the positions that can be compared with the local one, which is among them."""
-    return {
-        peer: posts.position
-        for peer, posts in survey.posts.items()
-        if posts.position and are_in_one_run(survey, own_id, peer)
-        if posts.position.attempt == run_of(survey, peer).attempt or not has_versions
-    }
-
-
-def courses_in_run(survey: Survey, own_id: PeerId, *, has_versions: bool) -> dict[PeerId, Course]:
-    """Return the courses of the same attempts."""
-    return {
-        peer: posts.course
-        for peer, posts in survey.posts.items()
-        if posts.course and are_in_one_run(survey, own_id, peer)
-        if posts.course.attempt == run_of(survey, peer).attempt or not has_versions
-    }
+def posted_loops(survey: Survey, own_id: PeerId, *, has_versions: bool) -> PostedLoops:
+    """Return the posts that can be compared with the local ones, which are among them."""
+    positions, courses = {}, {}
+    for peer, posts in survey.posts.items():
+        if not are_in_one_run(survey, own_id, peer):
+            continue
+        attempt = run_of(survey, peer).attempt
+        if posts.position and (posts.position.attempt == attempt or not has_versions):
+            positions[peer] = posts.position
+        if posts.course and (posts.course.attempt == attempt or not has_versions):
+            courses[peer] = posts.course
+    done = {peer for peer, site in survey.sites.items() if site.stage == "done"}
+    return PostedLoops(positions=positions, courses=courses, done=done - {own_id})
 
 
 class ScriptGuide:
@@ -128,8 +124,8 @@ class ScriptGuide:
 
     def _loops(self) -> Loops:
         survey, own_id, rounds = self._board.survey(), self._board.own_id, self.swarm.rounds
-        positions = positions_in_run(survey, own_id, has_versions=rounds.versions)
-        positions.pop(own_id, None)
+        posted = posted_loops(survey, own_id, has_versions=rounds.versions)
+        positions = {peer: one for peer, one in posted.positions.items() if peer != own_id}
         rows = {**self.learning.sites.rows(), **{peer: site.rows for peer, site in survey.sites.items()}}
         rows = dict.fromkeys([own_id, *positions], 0) | rows
         sites = [peer for peer in rows if peer not in survey.gone and are_in_one_run(survey, own_id, peer)]
@@ -141,8 +137,8 @@ class ScriptGuide:
             shares=self._shares({peer: rows[peer] or self.learning.sites.rows_of(peer) for peer in sites}, forgotten),
             forgotten=forgotten,
             positions=positions | ({own_id: self.run.reported} if self.run.reported else {}),
-            courses=courses_in_run(survey, own_id, has_versions=rounds.versions),
-            done={peer for peer, site in survey.sites.items() if site.stage == "done"},
+            courses=posted.courses,
+            done=posted.done,
             online=online,
             starting=self._node.starting,
             failing=failing,

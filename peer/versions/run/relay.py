@@ -11,7 +11,8 @@ from peer.core.rounds.influence import WeightLossCause
 from peer.core.run.course import Course
 from peer.core.run.outages import interruptions
 from peer.core.run.phases import Fact
-from peer.core.run.position import Directions, Position
+from peer.core.run.position import Directions
+from peer.core.run.stages import PostedLoops
 from peer.core.sources import Source
 from peer.core.versions.runs import needs_run
 from peer.learning.shell import LearningLoop
@@ -22,8 +23,8 @@ from peer.status.outages import outage_note, repeat_notes
 from peer.train.client.notices import FAR_WORSE
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.posts import COURSE, LOOK_S, POSITION, PostBoard
-from peer.versions.run.guide import ScriptGuide, courses_in_run, positions_in_run
-from peer.versions.run.trained import TrainedComparison
+from peer.versions.run.guide import ScriptGuide, posted_loops
+from peer.versions.run.trained import OtherLoop, TrainedComparison
 
 
 class PositionRelay:
@@ -71,22 +72,20 @@ class PositionRelay:
         """Update the notice about sites that train other parameters. An offline site's post may be old."""
         if self._loop is None or not self._shows_size or (own := self._loop[0].position) is None:
             return
-        survey = self._board.survey()
+        online, own_id, loops = self._board.survey().online, self._board.own_id, self._posted()
         others = {
-            self._name(peer): position
-            for peer, position in self._of_run().items()
-            if peer != self._board.own_id and (peer in survey.online or position.has_ended)
+            self._name(peer): OtherLoop(position.trained, loops.is_over(peer))
+            for peer, position in loops.positions.items()
+            if peer != own_id and (peer in online or loops.is_over(peer))
         }
         self._comparison.update(own, others, trio.current_time())
 
     async def name_outages(self) -> None:
         """Give the notices that an outage explains the remark on it, in place of their remedy."""
-        survey, own_id = self._board.survey(), self._board.own_id
         own = self._guide.run.position if self._guide else None
         epochs = own.steps / own.epoch_steps if own else 0.0
-        courses = courses_in_run(survey, own_id, has_versions=self._has_versions)
-        outages = [one for one in interruptions(courses, self._of_run()) if one.first < epochs]
-        lasting = [one for one in outages if one.site == mark_of(own_id) and one.last is None]
+        outages = [one for one in interruptions(self._posted()) if one.first < epochs]
+        lasting = [one for one in outages if one.site == mark_of(self._board.own_id) and one.last is None]
         causes = {FAR_WORSE.name: outages, TOPICS[WeightLossCause.ENDED]: lasting}
         names = self._names_by_mark() if outages else {}
         notes = {topic: outage_note(found, epochs, names) for topic, found in causes.items()}
@@ -94,13 +93,11 @@ class PositionRelay:
 
     def missed_epochs(self) -> dict[PeerId, float]:
         """Return the members that have missed any epochs of this run."""
-        return {peer: one.missed_epochs for peer, one in self._of_run().items() if one.missed_epochs}
+        return {peer: one.missed_epochs for peer, one in self._posted().positions.items() if one.missed_epochs}
 
     def repeat_notes(self) -> list[str]:
         """Return the sentences about the epochs that members have repeated in this run."""
-        survey = self._board.survey()
-        courses = courses_in_run(survey, self._board.own_id, has_versions=self._has_versions)
-        repeating = {self._name(peer): course for peer, course in courses.items() if course.repeats}
+        repeating = {self._name(peer): course for peer, course in self._posted().courses.items() if course.repeats}
         return repeat_notes(repeating, self._names_by_mark()) if repeating else []
 
     def _open_guide(self) -> ScriptGuide | None:
@@ -132,8 +129,8 @@ class PositionRelay:
     def _has_versions(self) -> bool:
         return self._board.settings.present.rounds.versions
 
-    def _of_run(self) -> dict[PeerId, Position]:
-        return positions_in_run(self._board.survey(), self._board.own_id, has_versions=self._has_versions)
+    def _posted(self) -> PostedLoops:
+        return posted_loops(self._board.survey(), self._board.own_id, has_versions=self._has_versions)
 
     def _names_by_mark(self) -> dict[int, str]:
         return {mark_of(peer): self._name(peer) for peer in self._board.survey().posts}

@@ -19,7 +19,7 @@ class RollWriter:
         mixed, _, slow = rest.partition("/")
         for site in mixed:
             self.steps[site.upper()] += site.isupper()
-            self.roll.note_steps(site.upper(), self.round, self.steps[site.upper()])
+            self.roll.steps.note(site.upper(), self.round, self.steps[site.upper()])
         rounds = range(self.round, self.round + passes)
         self.roll.note_mix(MixSites("A", rounds, {*mixed.upper(), *slow, *unlinked}, set(mixed.upper()), set(unlinked)))
         self.round = rounds.stop

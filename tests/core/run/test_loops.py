@@ -15,6 +15,12 @@ AHEAD = Position(ROUND, 800.0, pace=10.0, pass_steps=10, epoch_steps=10, length=
 BEHIND = replace(AHEAD, steps=200.0)
 
 
+def swarm_position(posts):
+    """Return the position that a device follows if the others have these posts, and no site calls."""
+    positions = {f"site {number}": one for number, one in enumerate(posts)}
+    return Loops(own_id="me", shares={}, positions=positions, courses={}, online=positions.keys()).line_of(None)
+
+
 def called_by(callers, *, sites="abcde", has_kept=False, line=BEHIND, ahead=AHEAD, course=None, **fields):
     """Return the loops of equal sites, and the call of those at `line`. The others are `ahead`, and have `course`."""
     call = Call(ROUND, frozenset(map(mark_of, callers)), has_kept)
@@ -97,3 +103,8 @@ def test_a_call_settles_at_the_latest_near_position():
     loops, call = called_by("abc")
     positions = {**loops.positions, "b": replace(BEHIND, steps=250.0), "c": AHEAD}
     assert dataclasses.replace(loops, positions=positions).line_of(call, is_settling=True).steps == 250
+
+
+def test_an_ended_loop_counts_only_if_all_have_ended():
+    ended = replace(AHEAD, has_ended=True)
+    assert (swarm_position([BEHIND, ended, ended]), swarm_position([ended])) == (BEHIND, ended)

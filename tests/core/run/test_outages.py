@@ -9,11 +9,12 @@ from peer.core.run.outages import (
     OutageWatch,
     are_harmful,
     interruptions,
-    is_past,
     most_important,
     spans_by_site,
+    waits_ahead,
     witnessed,
 )
+from peer.core.run.stages import PostedLoops
 from tests.core.run.test_loops import AHEAD, BEHIND
 
 
@@ -46,16 +47,15 @@ def test_an_outage_lasts_from_the_first_missed_round_until_the_return():
 def test_the_end_of_a_shorter_loop_is_no_interruption(ended, is_interruption):
     outage = Outage(mark_of("b"), 0.5, 41.0)
     positions = {"a": AHEAD, "b": replace(AHEAD, **{"has_ended": True} | ended)}
-    assert interruptions({"a": Course(outages=(outage,))}, positions) == [outage] * is_interruption
+    loops = PostedLoops(positions=positions, courses={"a": Course(outages=(outage,))})
+    assert interruptions(loops) == [outage] * is_interruption
 
 
-def test_a_loop_that_waits_far_ahead_is_past_the_local_epoch():
-    assert is_past(AHEAD, BEHIND, has_lockstep=True)
-    assert not is_past(AHEAD, BEHIND, has_lockstep=False), "it keeps training"
-    assert not is_past(BEHIND, BEHIND, has_lockstep=True)
-    assert not is_past(replace(AHEAD, follows=False), BEHIND, has_lockstep=True)
-    assert not is_past(replace(AHEAD, follows_rows=False), BEHIND, has_lockstep=True)
-    assert is_past(replace(BEHIND, has_ended=True), BEHIND, has_lockstep=False)
+def test_a_loop_that_follows_the_rows_waits_far_ahead():
+    assert waits_ahead(AHEAD, BEHIND)
+    assert not waits_ahead(BEHIND, BEHIND)
+    assert not waits_ahead(replace(AHEAD, follows=False), BEHIND)
+    assert not waits_ahead(replace(AHEAD, follows_rows=False), BEHIND)
 
 
 def test_a_short_gap_is_no_outage():

@@ -3,13 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from peer.core.run.position import swarm_position
-from tests.core.run.test_loops import AHEAD, BEHIND, ROUND
-
-
-def test_an_ended_loop_counts_only_if_all_have_ended():
-    ended = replace(AHEAD, has_ended=True)
-    assert (swarm_position([BEHIND, ended, ended]), swarm_position([ended])) == (BEHIND, ended)
+from tests.core.run.test_loops import AHEAD, ROUND
 
 
 @pytest.mark.parametrize(("steps", "length", "is_over"), [(900, 1000, True), (800, 1000, False), (900, 0, False)])

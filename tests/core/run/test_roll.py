@@ -55,7 +55,7 @@ def test_steps_count_in_rounds_without_an_exchange():
 @pytest.mark.parametrize(("steps", "trainers"), [(2, "AZ"), (1, "")])
 def test_a_distant_site_trains_while_a_near_one_does(steps, trainers):
     roll = roll_of("A")
-    roll.note_steps("A", 1, steps)
+    roll.steps.note("A", 1, steps)
     roll.note_mix(MixSites("A", range(1, 2), set("AZ"), set("AZ")))
     assert roll.sites_in(Column.TRAINED) == set(trainers)
 
@@ -119,8 +119,8 @@ def test_the_record_of_a_site_is_bounded():
 def test_a_loop_runs_while_its_steps_grow(counts, trains):
     roll = Roll()
     for round, steps in counts:
-        roll.note_steps("A", round, steps)
-    assert roll.trains("A", max_gap=2) is trains
+        roll.steps.note("A", round, steps)
+    assert roll.steps.trains("A", max_gap=2) is trains
 
 
 @pytest.mark.parametrize(

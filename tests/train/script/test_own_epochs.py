@@ -8,12 +8,13 @@ import pytest
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.sites import SiteRule
 from aggregation.stages.pieces import Turns
-from peer.core.run.position import Directions, swarm_position, typical_epoch
+from peer.core.run.position import Directions, typical_epoch
 from peer.script.following import Following
 from peer.script.round_length import RoundLength
 from peer.script.script import Script
 from peer.script.session import ScriptSession
 from peer.script.state import LoopState
+from tests.core.run.test_loops import swarm_position
 from tests.train.script.test_position import METHOD
 
 EPOCHS, LONGEST_ROUND, RULE = 20, 6, SiteRule("mix")

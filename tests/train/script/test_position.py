@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.sites import Weighting
 from aggregation.stages.pieces import Turns
-from peer.core.run.position import Directions, Position, swarm_position
+from peer.core.run.position import Directions, Position
 from peer.errors import TrainerError
 from peer.script.following import Following
 from peer.script.lifecycle import Event, Lifecycle, Phase
@@ -24,6 +24,7 @@ from peer.script.state import LoopState
 from peer.status.versions import VersionStatus
 from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM
 from peer.train.client.outcome import ScriptEndRecord
+from tests.core.run.test_loops import swarm_position
 from tests.train.script.sites import new_swarm
 
 EPOCHS, TYPICAL = 8, 9

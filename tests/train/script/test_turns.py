@@ -19,7 +19,7 @@ from peer.script.state import LoopState
 from peer.script.trained import TrainedWatch
 from peer.status.notices import Notices
 from peer.train.client.notices import NO_LONGER_TRAINED
-from peer.versions.run.trained import TrainedComparison
+from peer.versions.run.trained import OtherLoop, TrainedComparison
 
 LOADER = DataLoader(range(20), batch_size=4)
 EACH_STEP, IDLE = Cadence(per_step=1), Cadence()
@@ -211,7 +211,7 @@ def test_a_notice_names_the_parameters_whose_optimizer_a_restart_has_lost():
 def test_a_notice_names_a_site_that_keeps_training_other_parameters(later, is_named):
     notices, whole, head = Notices(), Trained(562, 1), Trained(34, 2)
     comparison = TrainedComparison(notices)
-    others = {"north": Position(trained=whole), "south": Position(trained=head, has_ended=later.ends[1])}
+    others = {"north": OtherLoop(whole, is_over=False), "south": OtherLoop(head, is_over=later.ends[1])}
     comparison.update(Position(trained=whole), others, 0.0)
     comparison.update(Position(later.rounds, trained=whole, has_ended=later.ends[0]), others, later.seconds)
     assert [one.says.split(": ")[-1] for one in notices.all()] == ["562 here, 34 at south."] * is_named
