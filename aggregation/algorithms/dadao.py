@@ -103,11 +103,14 @@ class Dadao(Algorithm):
     point permanently. If peers leave, the others still solve the problem of the original set, unless all of them
     restart (`on_view`: x̃ = x, y = ỹ = z = z̃ = 0). In the middle of training, their z is far from its limit, and the
     shift can ruin the model. So daemons and simulations with versions call `on_churn`, which is ours.
+    A peer is in one exchange at a time. Overlapping ones would each correct a difference that the other has already
+    removed, and the momentum β̃ makes that error grow.
     Channel: q, PAIR. Cost: O(B·D) per event, memory 5 D besides x, and one vector each way per exchange.
     Source: [Nabli & Oyallon 2023, DADAO: Decoupled Accelerated Decentralized Asynchronous Optimization].
     """
 
-    traits = frozenset({Trait.FITS_GRAPH, Trait.PACED})  # no site may scale its loss, which would lower its μ
+    # No site may scale its loss, which would lower its μ.
+    traits = frozenset({Trait.FITS_GRAPH, Trait.PACED, Trait.EXCLUSIVE})
 
     class Config(Parameters, frozen=True):
         mu: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)]

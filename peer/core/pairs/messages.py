@@ -79,7 +79,7 @@ class PairConfig:
     """Settings of pairwise exchanges."""
 
     timeout_s: float = 30.0  # for an unanswered proposal, which must exceed the time of both transfers
-    is_exclusive: bool = False  # allow only one exchange at a time, for rules that are nonlinear in the copies
+    is_exclusive: bool = False  # allow only one exchange at a time, for rules that outdated copies would break
     max_answers: int = 1  # concurrent exchanges as responder (averaging diverges from 3 in total)
     max_doubts: int = 64  # accepted exchanges with an unknown outcome, each of which keeps two copies
     max_unconfirmed: int = 1024  # committed exchanges without Done

@@ -14,8 +14,8 @@ linear, antisymmetric rules (pair averaging, A²CiD², DADAO's edge events), the
 overlapping exchanges conserve the sum of all states.
 
 They can still diverge. A device that averages one copy with m others moves by m/2 of the differences, which is unstable
-from m = 3. So by default a device runs one exchange as initiator and one as responder. Nonlinear rules set
-`is_exclusive`, which allows one in total. NoLoCo would otherwise count its progress twice.
+from m = 3. So by default a device runs one exchange as initiator and one as responder. Some rules set `is_exclusive`,
+which allows one in total. NoLoCo would otherwise count its progress twice, and DADAO's momentum would diverge.
 
 *Decision.* The initiator commits when it receives Accept, and repeats Commit until it receives CommitAck. An exchange
 without a commit record is aborted (presumed abort [Mohan, Lindsay & Obermarck 1986]), so earlier failures need no

@@ -339,3 +339,24 @@ def test_with_versions_dadao_finds_the_optimum_of_the_peers_that_are_left(tmp_pa
     assert len(left) == 3
     optimum = sum(left) / 3 if has_versions else 2.0
     assert played.learning.models(played.online()).flatten().tolist() == pytest.approx([optimum] * 3, abs=0.1)
+
+
+@pytest.mark.parametrize("seed", [3, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 4, 5, 6, 7, 8))])
+def test_dadao_does_not_diverge_if_an_exchange_takes_over_two_rounds(tmp_path, seed):
+    """The constants are those of a table. With overlapping exchanges, models end far beyond all sites' optima."""
+    (tmp_path / "task.py").write_text(MEAN_TASK)
+    for peer, value in enumerate((0, 1, 4)):
+        (tmp_path / f"site-{peer}").write_text(str(value))
+    told = scenario(
+        3,
+        task={"name": "file", "file": str(tmp_path / "task.py")},
+        data={"path": str(tmp_path / "site-*"), "test": str(tmp_path / "site-0"), "how": "groups"},
+        protocol={"name": "pairs"},
+        method={"algorithm": {"name": "dadao", "mu": 0.01, "smoothness": 15.0}, "local_steps": 1},
+        links={"latency_s": {"name": "constant", "value": 0.1}},
+        world={"step_s": {"name": "constant", "value": 0.25}},
+        rounds={"total": 80},
+    )
+    played = World(told, seed, lambda world: learning_of(world, seed))
+    played.play()
+    assert all(0 < model < 4 for model in played.learning.models(range(3)).flatten().tolist())
