@@ -82,10 +82,15 @@ class Roll:
         self.steps = StepCounts[PeerId]()  # the caller notes those of a mix before the mix
         self._changes = {column: dict(saved.changes.get(column, {})) for column in Column}
         self._expected: dict[PeerId, int] = {}  # the round since which each site is known
+        self._starters: Set[PeerId] = frozenset()
 
     @property
     def saved(self) -> SavedRoll:
         return SavedRoll(self.round, {column: dict(sites) for column, sites in self._changes.items()})
+
+    def note_start(self, online: Set[PeerId]) -> None:
+        """Record the sites with which the first round begins. A cut may hide them before its mix."""
+        self._starters = online
 
     def note_mix(self, mix: MixSites) -> None:
         """Record the next mix. It replaces earlier ones of its round, and those that a crash has undone."""
@@ -159,7 +164,7 @@ class Roll:
         return {site for site, changes in self._changes[Column.TRAINED].items() if changes[0] <= round}
 
     def lacks_site(self, since: int) -> bool:
-        """Return whether a mix from the round `since` on has lacked a site that had trained."""
+        """Return whether a mix from the round `since` on has lacked a site that had trained or begun to."""
         return any(one.end is None or one.end > since for one in self._absences_of_trainers())
 
     def relearns_site(self, since: int) -> bool:
@@ -168,7 +173,8 @@ class Roll:
         return any(relearning(rounds).stop > since for rounds in missed)
 
     def _absences_of_trainers(self) -> list[Absence]:
-        return [one for one in self.absences(self._trained_by(math.inf), Column.MIXED).values() if not one.is_new]
+        absences = self.absences({*self._trained_by(math.inf), *self._starters}, Column.MIXED)
+        return [one for site, one in absences.items() if not one.is_new or site in self._starters]
 
     # Returns ----------------------------------------------------------------------------------------------------------
 

@@ -160,6 +160,7 @@ class RoundLearning:
         self.sites.weighting(self.progress.samples, exchange.core.offered_rows())  # also if no round is left
         if not opened.resumed:
             await wait_for_learners(self._node, self.sites, self._options.start_members, self.progress)
+        self.sites.roll.note_start(self.sites.others())
         return exchange
 
     async def _gossip_step(self, exchange: RoundExchange, isolation: IsolationDetector) -> None:

@@ -151,6 +151,19 @@ def test_a_known_site_is_absent_until_its_first_mix():
 
 
 @pytest.mark.parametrize(
+    ("rounds", "lacks", "relearns"),
+    [("AB AB AB AB", False, False), ("A A A A", True, False), ("A A A A AB AB AB", False, True)],
+)
+def test_a_site_that_is_cut_off_before_the_first_mix_lacks_too(rounds, lacks, relearns):
+    writer = RollWriter()
+    writer.roll.note_start({"B"})
+    for word in rounds.split():
+        writer.mix(word).note_members("ABC", ())
+    since = writer.roll.round - 1
+    assert (writer.roll.lacks_site(since), writer.roll.relearns_site(since)) == (lacks, relearns)
+
+
+@pytest.mark.parametrize(
     ("rounds", "missed"),
     [
         ("ABCD A A AB ABC ABCD", range(1, 4)),
