@@ -22,25 +22,10 @@ ON_THIS_DEVICE = (
 
 _COMMAND = re.compile(rf"(?:(?<=`)|(?<=; ))murmuration (?:{'|'.join(ON_THIS_DEVICE)})(?=`|; murmuration )")
 _SOURCE = re.compile(r"(?<=--from )DIR\b")
-_FOR_JOBS = {
-    rf"murmuration swarm set ({_WORD}) ({_WORD})(?: FOUNDER_DIR)?": r"murmuration job submit --set \1=\2 ...",
-    r"murmuration swarm new NEW_DIR --from DIR[^`]*": "murmuration job submit --from JOB ...",
-    r"[A-Z][^.]*--new-run[^.]*\.": "To train again with all sites, submit the job again.",
-}
-"""A job never changes or restarts, so such advice names a new job instead."""
-
-
-def for_job(text: str) -> str:
-    """Return `text` with the advice that suits a job."""
-    for pattern, replacement in _FOR_JOBS.items():
-        text = re.sub(pattern, replacement, text)
-    return text
 
 
 def for_device(text: str, folder: Path) -> str:
     """Return `text` with `folder` in each command that is meant for this device."""
-    if folder.resolve().parent.name == "jobs" and (folder.resolve().parents[1] / "peer.toml").is_file():
-        text = for_job(text)
     name = escape_unprintable(shlex.quote(str(folder)))
     text = _SOURCE.sub(lambda _: name, text)
     if folder == Path():

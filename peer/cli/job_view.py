@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import click
 from msgspec.structs import replace
 
-from peer.cli.advice import for_job
 from peer.cli.formatting import UNKNOWN, seconds
 from peer.quoting import escape_unprintable
 from peer.status.jobs import FailureRow, JobRow, JobSiteRow, differing_arguments
@@ -74,7 +73,7 @@ def detail_lines(row: JobRow) -> Iterator[tuple[str, str]]:
     yield "state", row.state_line
     yield "time", "" if _time_of(row) == UNKNOWN else _time_of(row)
     if row.version is not None:
-        notes = row.version.unlearned_note + for_job(row.version.advice)
+        notes = row.version.unlearned_note + row.version.advice
         yield "version", f"{row.version.outcome}: {row.version.facts}.{notes}"
     yield "sites", f"{len(row.sites)}; it needs {'all' if row.min_sites == len(row.sites) else row.min_sites}"
     width = max((len(site.name) for site in row.sites), default=0)

@@ -25,6 +25,7 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.control.client import NoDaemonError
 from peer.errors import ConfigError, MurmurationError
 from peer.quoting import escape_unprintable
+from peer.status.job_advice import for_job
 from peer.system.platforms import stop_signals
 
 if TYPE_CHECKING:
@@ -147,7 +148,7 @@ def message_for(error: MurmurationError, folder: Path, peer: PeerFile) -> str:
         return f"The job {name_of(folder)} does not run now. Its state: {show}"
     if _is_not_running(error, peer):
         return f"{name_of(folder)} is not running. Start it: {start_command(folder, peer)}"
-    return with_commands(str(error), folder, peer)
+    return with_commands(str(error) if peer.jobs.site is None else for_job(str(error)), folder, peer)
 
 
 def _is_not_running(error: MurmurationError, peer: PeerFile) -> bool:

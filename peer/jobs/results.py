@@ -56,7 +56,7 @@ class Result(NamedTuple):
 def saved_versions(state: Path) -> SavedVersions:
     """Return the versions in a job's state folder."""
     ledger = read_ledger(state)
-    return SavedVersions(state, ledger.log(PeerId("")), ledger)
+    return SavedVersions(state, ledger.log(PeerId("")), ledger, is_job=True)
 
 
 def version_row(state: Path) -> VersionRow | None:

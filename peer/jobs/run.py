@@ -24,8 +24,9 @@ from peer.jobs.job import Job
 from peer.jobs.policy import JobPolicy
 from peer.jobs.readiness import python_of
 from peer.jobs.transport import SharedTransport
-from peer.monitoring.logs import logging_also_to
+from peer.monitoring.logs import logging_as_job
 from peer.planning.checks import check_components
+from peer.status.job_advice import for_job
 from peer.store.content_folder import memory_folder
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.script_executor import ScriptExecutor
@@ -82,7 +83,7 @@ class JobRun:
         )
         parts.node.expect([peer for peer in self.job.sites if peer != parts.identity.peer_id])
         try:
-            with logging_also_to(self._folder / STATE / LOG, job=self._folder.name):
+            with logging_as_job(self._folder.name, self._folder / STATE / LOG):
                 end = await self._run_daemon(transport)
         except Exception as group:  # boundary: a bug must end only this job
             error = first_error(group)
@@ -95,7 +96,7 @@ class JobRun:
         if end.result == "success":
             return RunReport(has_result=self._ending.is_agreed)
         output = tuple(self._executor.output.kept) if self._executor else ()
-        return RunReport(end.says or "the job has failed", output, self._ending.is_agreed)
+        return RunReport(for_job(end.says) or "the job has failed", output, self._ending.is_agreed)
 
     async def _run_daemon(self, transport: SharedTransport) -> RunEnd:
         site, swarm = self._site, self.job.swarm

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -100,9 +101,13 @@ class SharedTransport:
             handler.cancel()
 
     def set_handler(self, protocol: str, handler: StreamHandler) -> None:
+        context = contextvars.copy_context()
+
         async def serve(inbound: Stream) -> None:
             if not (self._admits(inbound.peer) and self.protocol_filter(inbound.peer, protocol)):
                 return  # the site's transport resets the stream
+            for variable, value in context.items():  # the site has started this task, but its log is the job's
+                variable.set(value)
             stream, scope = self._shared(inbound), trio.CancelScope()
             self._handlers.add(scope)
             try:

@@ -52,6 +52,7 @@ from peer.state.schema import CONTRIBUTION_PREFIX, read
 from peer.state.shared_state import SharedState
 from peer.status.device import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, WeightRow
 from peer.status.history import finite
+from peer.status.job_advice import for_job
 from peer.status.jobs import JobRow
 from peer.status.members import PeerList, PeerRow
 from peer.status.picture import SwarmGraph
@@ -364,7 +365,7 @@ class StatusReporter:
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
         site_gain = None if self._site_gain is None else self._site_gain.newest
         members_apart = max(self._common.num_apart, self.is_apart)
-        return Status(
+        status = Status(
             peer=self._peer_id,
             name=self._peer.identity.name,
             swarm=self._swarm.name,
@@ -434,6 +435,7 @@ class StatusReporter:
             is_job=self._peer.jobs.site is not None,
             http=self.http,
         )
+        return for_job(status) if status.is_job else status
 
     def _accuracy_mixed(self, progress: LearningProgress) -> float | None:
         """Return the model's accuracy after the last exchange."""

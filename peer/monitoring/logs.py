@@ -27,6 +27,7 @@ from peer.config.peer_file import LogSettings
 from peer.errors import UnavailableError
 from peer.monitoring.log_events import SENTENCES
 from peer.quoting import escape_unprintable
+from peer.status.job_advice import for_job
 from peer.system.atomic import plain_reason
 
 MAX_FIELD_CHARACTERS = 2000
@@ -35,7 +36,7 @@ OLD_FILES = 2
 FIRST_ROUNDS = 10  # these are all logged, because the user may be watching
 ROUNDS = ("round", "round_without_exchange")
 
-_copy: ContextVar[TextIO | None] = ContextVar("copy of the log", default=None)
+_job_log: ContextVar[TextIO | None] = ContextVar("log of the job", default=None)
 
 log = structlog.get_logger()
 
@@ -56,6 +57,7 @@ def configure_logs(
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
         _with_sentence,
+        _with_job_advice,
         _short_fields,
         _write_copy,
         *([partial(_copy_output, on_output)] if on_output is not None else []),
@@ -72,18 +74,25 @@ def configure_logs(
 
 
 @contextlib.contextmanager
-def logging_also_to(path: Path, **fields: str) -> Iterator[None]:
-    """Add `fields` to the events of this task and its children, and copy them to a file. Raises `ConfigError`."""
-    with _rotating(path) as stream, structlog.contextvars.bound_contextvars(**fields):
-        token = _copy.set(stream)
+def logging_as_job(name: str, path: Path) -> Iterator[None]:
+    """Give the events of this task and its children a job's name and advice, and copy them to the file `path`.
+
+    Raises `ConfigError`.
+    """
+    with _rotating(path) as stream, structlog.contextvars.bound_contextvars(job=name):
+        token = _job_log.set(stream)
         try:
             yield
         finally:
-            _copy.reset(token)
+            _job_log.reset(token)
+
+
+def _with_job_advice(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    return event if _job_log.get() is None else {key: for_job(value) for key, value in event.items()}
 
 
 def _write_copy(logger: WrappedLogger, method: str, event: EventDict) -> EventDict:
-    if (stream := _copy.get()) is not None and not stream.closed:
+    if (stream := _job_log.get()) is not None and not stream.closed:
         line: Any = dict(event)
         for processor in _json():
             line = processor(logger, method, line)

@@ -20,6 +20,7 @@ from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Versio
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
+from peer.status.job_advice import for_job
 from peer.status.outages import joint_note, missed_rounds_note, outage_note, repeat_notes
 from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import (
@@ -136,11 +137,12 @@ def read_ledger(state_folder: Path) -> Ledger:
 class SavedVersions:
     """The versions in `log` on the device with `state_folder`. `log` is that of `ledger`."""
 
-    def __init__(self, state_folder: Path, log: VersionLog, ledger: Ledger) -> None:
+    def __init__(self, state_folder: Path, log: VersionLog, ledger: Ledger, *, is_job: bool = False) -> None:
         self.log = log
         self.current = log.versions.get(ledger.rolled_back_to, log.default)
         self.newest = log.versions.get(ledger.rolled_back_to, log.newest)  # it may lack sites that `current` serves
         self._is_off = ledger.is_off
+        self._is_job = is_job
         self._banned = ledger.banned
         self.joint = ledger.joint
         self._partners = ledger.partners.sites if ledger.partners.era == log.era else {}
@@ -150,7 +152,7 @@ class SavedVersions:
     @classmethod
     def of(cls, peer: PeerFile) -> SavedVersions:
         ledger = read_ledger(peer.store.folder)
-        return cls(peer.store.folder, ledger.log(PeerId("")), ledger)
+        return cls(peer.store.folder, ledger.log(PeerId("")), ledger, is_job=peer.jobs.site is not None)
 
     @property
     def default(self) -> Version | None:
@@ -212,9 +214,9 @@ class SavedVersions:
             remark = outage_note(outages, epochs, names)
         notes = flaw_notes(flaws, had_outage=bool(remark))
         is_poor = self.flaw(version) or notes != flaw_notes(flaws)
-        if not (remark and (is_poor or are_harmful(outages, rounds or epochs))):
-            return notes
-        return (*notes, remark, *self._notes_on_joint(version))
+        if remark and (is_poor or are_harmful(outages, rounds or epochs)):
+            notes = (*notes, remark, *self._notes_on_joint(version))
+        return for_job(notes) if self._is_job else notes
 
     def _notes_on_joint(self, version: Version) -> list[str]:
         """Name the last model of all sites, if only a lost site could have chosen it."""

@@ -11,7 +11,7 @@ import pytest
 
 from peer.cli.advice import for_device
 from peer.cli.main import cli
-from peer.status.script_flaws import SHORTER_ROUNDS
+from peer.status.job_advice import for_job
 from tests.messages import PACKAGES, ROOT, messages_in
 
 
@@ -37,24 +37,6 @@ def test_advice_for_another_device_and_for_the_current_folder_stays() -> None:
     assert for_device("`murmuration doctor`", Path()) == "`murmuration doctor`"
 
 
-@pytest.mark.parametrize(
-    ("text", "for_a_job"),
-    [
-        (SHORTER_ROUNDS, "mix more often, as with `murmuration job submit --set method.local_steps=20 ...`"),
-        ("`murmuration swarm set rounds.total N FOUNDER_DIR`", "`murmuration job submit --set rounds.total=N ...`"),
-        ("`murmuration swarm new NEW_DIR --from DIR --newest-edition`", "`murmuration job submit --from JOB ...`"),
-        (
-            "West has missed 1.5 epochs. Stop all, and type `murmuration run DIR --new-run -- COMMAND`. Then wait.",
-            "West has missed 1.5 epochs. To train again with all sites, submit the job again. Then wait.",
-        ),
-    ],
-)
-def test_advice_for_a_job_names_a_new_job(text: str, for_a_job: str, tmp_path: Path) -> None:
-    assert "job submit" not in for_device(text, tmp_path / "jobs" / "wide")
-    (tmp_path / "peer.toml").touch()
-    assert for_device(text, tmp_path / "jobs" / "wide") == for_a_job
-
-
 def fault_in(words: list[str]) -> str:
     """Return the first unknown command or option of a command line, or an argument that it lacks."""
     command: click.Command | None = cli
@@ -75,6 +57,7 @@ def test_each_advised_command_exists_with_its_options() -> None:
     files = [file for package in PACKAGES for file in (ROOT / package).rglob("*.py")]
     sources = [source for file in files if "`murmuration " in (source := file.read_text())]
     texts = [message.text for source in sources for message in messages_in(source)]
+    texts += [for_job(text) for text in texts]
     commands = {command for text in texts for command in re.findall(r"`murmuration ([a-z][^`]*)`", text)}
     assert len(commands) > 30
     faults = {command: fault for command in commands if (fault := fault_in(shlex.split(command)))}

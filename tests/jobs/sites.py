@@ -26,7 +26,9 @@ from peer.config.swarm_file import MembershipSettings, canonical, swarm_id
 from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.control import calls
 from peer.core.admission.ticket import read_ticket
+from peer.core.layouts import NEW_SWARM
 from peer.daemon import Daemon
+from peer.identity import create_key_file, seal
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import CodeFile, pack
 from peer.jobs.job import Attachment, Job
@@ -89,9 +91,12 @@ class Site:
         process.pause(LOADING_S)
         if behaviour == "fails" and is_hit:
             raise PlannedError(f"{SECRET} has no date")
+        if behaviour == "advises" and is_hit:
+            raise PlannedError(NEW_SWARM)
         model = torch.nn.Linear(len(NAMES) + (behaviour == "differs" and is_hit), 1, bias=False)
         counts = torch.nn.init.zeros_(model.weight).detach()
-        with process.join(model, 20, batch_size=10, epoch_steps=2) as swarm:
+        stated = {"evaluate": self.share_in, "higher_is_better": True} if behaviour == "scores" else {}
+        with process.join(model, 20, batch_size=10, epoch_steps=2, **stated) as swarm:
             for self.epochs[job.name] in swarm.epochs(int(epochs)):
                 for _ in swarm.batches(range(2)):
                     process.pause(EPOCH_S / 2)
@@ -99,6 +104,11 @@ class Site:
                     swarm.step(0.0)
         if behaviour == "fails-at-the-end" and is_hit:
             raise PlannedError(f"{SECRET} cannot be saved")
+
+    def share_in(self, model):
+        """Return this site's share of the steps in a model. As a score, it prefers a model without the other sites."""
+        (counts,) = model.weight.detach()
+        return float(counts[NAMES.index(self.name)] / counts.sum().clamp(min=1e-9))
 
     async def create(self, approval, *, trains=True):
         founder = self.world.sites[0]
@@ -113,6 +123,7 @@ class Site:
         self.folder.mkdir()
         (self.folder / "peer.toml").write_text(peer_toml(settings))
         (self.folder / "swarm.toml").write_text(swarm_toml(self.world.swarm))
+        create_key_file(self.peer.identity.key, seal(self.identity.seed, self.identity.public_key, None))
         JobBudget(self.peer.store.folder).open()
         card = MembershipCard(door_key=b"d" * 32) if self is founder else await self._admitted(founder)
         write_card(self.peer.swarm.card, card)
@@ -203,11 +214,15 @@ class Site:
         row = self.row(job)
         return row and row.state
 
+    def job_status(self):
+        """Return the status of the job that runs here, if one does."""
+        run = self.daemon and self.daemon.workload._run
+        return run and run._daemon and run._daemon.reporting.status()
+
     def described(self, job):
         """Return what a failed test needs to show."""
-        run = self.daemon and self.daemon.workload._run
-        status = run and run._daemon and run._daemon.reporting.status()
-        training = status and (run.job.name, status.state, status.waiting_for, status.round, version_line(status))
+        status = self.job_status()
+        training = status and (status.swarm, status.state, status.waiting_for, status.round, version_line(status))
         return f"{self.name}: {self.row(job) and (self.row(job).state_line, self.record(job).post)}; {training}"
 
     def has_run(self, job):

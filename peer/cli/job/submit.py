@@ -38,7 +38,7 @@ from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile, canonical, swarm_id
 from peer.control.calls import JOB_SITES, SUBMIT, SubmitRequest
 from peer.core.messages import PeerId
-from peer.errors import ConfigError
+from peer.errors import ConfigError, MurmurationError
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code, CodeFile, pack
 from peer.jobs.job import DATA, Attachment, Job, check_job_name, needs_data, read_job
@@ -47,6 +47,7 @@ from peer.planning.chosen_task import is_file
 from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.planning.trial import wants_trial
 from peer.quoting import escape_unprintable, listed, short_id
+from peer.status.job_advice import for_job
 from peer.status.jobs import JobRow, SiteList, SiteRow
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
@@ -103,7 +104,11 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
         if min_sites and min_sites > len(sites):
             raise ConfigError(f"--min-sites {min_sites}: the job has only {listed([one.name for one in sites])}")
         code = _script_code(site, call, include)
-        plan = _plan(site, call, dataclasses.replace(request, start_members=min_sites or len(sites)), sites)
+        try:
+            plan = _plan(site, call, dataclasses.replace(request, start_members=min_sites or len(sites)), sites)
+        except MurmurationError as error:
+            error.args = (for_job(str(error)),)
+            raise
         job, files = _described(site, call, plan, code or _task_code(plan), sites, origin)
         _confirm(site, job, code or _task_code(plan), sites, asks=not call.yes)
         with site.folders.in_outbox(job, files) as outbox:
@@ -291,7 +296,7 @@ def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[S
     request, plan = ask_and_draft(call, request, trains=bool(call.data or call.script or call.flower))
     ask_for_consent(call, plan)
     tries = site.peer.train.enabled and wants_trial(plan.task)
-    plan = after_trial(plan, site.peer.train.device) if tries else plan.fitted(None)
+    plan = after_trial(plan, site.peer.train.device, is_job=True) if tries else plan.fitted(None)
     leader = min(sites, key=lambda one: (one.peer != site.own, not one.is_online, one.peer))
     plan = plan.founded_by(leader.peer, request)
     if not (plan.swarm.rounds.versions or plan.swarm.rounds.total):

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import click
 
-from peer.cli.advice import for_job
 from peer.cli.job_folders import check_has_model
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.status_view import status_of
@@ -64,8 +63,7 @@ class ModelSource(NamedTuple):
             return stored._replace(notes=(*saved.notes_on_newest_model(), *stored.notes))
         version, path = found
         stored = load_model(self.peer, self.swarm, GivenSnapshot(path, version.round, version))
-        notes = (*saved.notes(version), *stored.notes)
-        return stored._replace(notes=notes if self.peer.jobs.site is None else tuple(map(for_job, notes)))
+        return stored._replace(notes=(*saved.notes(version), *stored.notes))
 
     def _load_other(self) -> StoredModel:
         from peer.learning.trainer_setup import round_of_secret_mean
