@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import io
+import json
+import logging
 import re
 from functools import cache
 
 import pytest
+import trio
 
 from peer.config.column_map import command_to_add
+from peer.config.peer_file import LogSettings
+from peer.jobs.transport import SharedTransport
+from peer.monitoring.logs import configure_logs, logging_as_job
 from peer.status.device import Notice
 from peer.status.job_advice import REWORDINGS, for_job
+from peer.status.notices import Notices
 from peer.status.outages import MORE_ROUNDS, NEW_RUN
 from peer.status.script_flaws import SHORTER_ROUNDS
 from peer.train.client.notices import FROZEN
+from tests.admission.house import person
 from tests.control.a_status import a_status
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.messages import ROOT, messages_in
 
 FOR_SWARMS = re.compile(r"swarm set|--new-run|swarm new NEW")
@@ -79,3 +89,27 @@ def test_a_struct_keeps_all_but_its_advice() -> None:
         return a_status(notices=(Notice(topic="personal layers", says="They are frozen.", do=do),))
 
     assert for_job(status(FROZEN.do)) == status(for_job(FROZEN.do)) != status(FROZEN.do)
+
+
+async def test_the_handler_of_a_stream_logs_as_its_job(tmp_path, autojump_clock, monkeypatch) -> None:
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])
+    configure_logs(LogSettings(), io.StringIO())
+    network, handled = MemoryNetwork(lambda _one, _other: 0.01), trio.Event()
+    north, south = (network.transport(name, person(name).peer_id) for name in ("north", "south"))
+    here, there = (SharedTransport(site, None, "job/wide", lambda _peer: True) for site in (north, south))
+
+    async def handle(_stream) -> None:
+        Notices().say(FROZEN.name, "They are frozen.", FROZEN.do)
+        handled.set()
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(north.run)
+        await nursery.start(south.run)
+        await south.dial(f"/memory/north/p2p/{north.peer_id}")
+        nursery.start_soon(there.open_stream, north.peer_id, "/ask")  # this task is outside the job
+        with logging_as_job("wide", tmp_path / "log"):
+            here.set_handler("/ask", handle)
+            await handled.wait()
+        nursery.cancel_scope.cancel()
+    notice = json.loads((tmp_path / "log").read_text())
+    assert (notice["job"], notice["do"]) == ("wide", for_job(FROZEN.do))
