@@ -96,12 +96,12 @@ class Run:
     def _past(self, loops: Loops, own: Position) -> set[PeerId]:
         """Return the other sites that take no steps in the local round, although they may be online.
 
-        A loop lacks only in the rounds after that of its end. In lockstep, each site counts its own rounds, so that is
-        the local round in which the end becomes known.
+        A loop lacks only in the rounds after that of its end. At the latest, that is the local round in which the end
+        becomes known. In lockstep, each site counts its own rounds, so the posted round says nothing.
         """
         others = {peer: one for peer, one in loops.positions.items() if peer in loops.shares.keys() - {loops.own_id}}
         self._ended_in = {
-            peer: self._ended_in.get(peer, own.round if loops.has_lockstep else one.round)
+            peer: self._ended_in.get(peer, own.round if loops.has_lockstep else min(own.round, one.round))
             for peer, one in others.items()
             if loops.is_over(peer)
         }
