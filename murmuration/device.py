@@ -290,7 +290,7 @@ class Device:
         """
         with self._model_source(version) as source:
             stored = source.load_fitted()
-        _note_origin(stored)
+        _note_origin(stored, self.folder)
         return stored.model.cpu()
 
     def predict(self, data: Data, version: int | None = None) -> DataFrame:
@@ -308,7 +308,7 @@ class Device:
             each_class = source.gives_each_class
             batches = answers_to(stored, str(path), source.batch_size, max_tokens=MAX_TOKENS, each_class=each_class)
             answers = predictions_of(batches, stored.task.classes, data)
-        _note_origin(stored)
+        _note_origin(stored, self.folder)
         answers.attrs["version"] = stored.version and stored.version.number
         return answers
 
@@ -328,7 +328,7 @@ class Device:
             data = with_targets(data, y, self._target_column(y))
         with as_file(data, "data", _task_of(self.folder)) as path, self._model_source(number) as source:
             stored, results = evaluated(source, path, self.folder)
-        _note_origin(stored)
+        _note_origin(stored, self.folder)
         return frame_of(results, EvaluationResult, without=("classes", "sums", "ranked", "histograms"))
 
     def export(self, output: Folder, version: int | None = None, **options: Unpack[ExportOptions]) -> None:
@@ -394,10 +394,10 @@ def _task_in(options: Mapping[str, Any]) -> str:
     return _task_of(old[0] if isinstance(old, list | tuple) else old)
 
 
-def _note_origin(stored: StoredModel) -> None:
+def _note_origin(stored: StoredModel, folder: Path) -> None:
     """Name the model on standard error, unless it is a version without notes. Other sites may have another model."""
     if stored.version is None or stored.notes:
-        show_origin(stored)
+        show_origin(stored, folder)
 
 
 def _status_unless_busy(peer: PeerFile) -> Status | None:

@@ -21,13 +21,13 @@ ON_THIS_DEVICE = (
 """Commands that lack only their folder. Advice for another device names a folder itself, such as FOUNDER_DIR."""
 
 _COMMAND = re.compile(rf"(?:(?<=`)|(?<=; ))murmuration (?:{'|'.join(ON_THIS_DEVICE)})(?=`|; murmuration )")
-_SOURCE = re.compile(r"(?<=--from )DIR\b")
+_PLACEHOLDER = re.compile(r"(?<=--from )DIR\b|(?<=`murmuration export )DIR(?:/jobs/NAME)?(?= --cid )")
 
 
 def for_device(text: str, folder: Path) -> str:
     """Return `text` with `folder` in each command that is meant for this device."""
     name = escape_unprintable(shlex.quote(str(folder)))
-    text = _SOURCE.sub(lambda _: name, text)
+    text = _PLACEHOLDER.sub(lambda _: name, text)
     if folder == Path():
         return text
     return _COMMAND.sub(lambda command: f"{command[0]} {name}", text)

@@ -82,7 +82,7 @@ def show_resting_job(record: JobRecord, folder: Path, peer: PeerFile, *, as_json
     if as_json:
         echo_json(status)
         return
-    show_lines(detail_lines(with_local_error(record, status.peer)))
+    show_lines(detail_lines(with_local_error(record, status.peer), folder))
     show_lines(iter([("all jobs", command_for("job list", site_of(folder)))]))
 
 

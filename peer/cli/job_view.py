@@ -5,11 +5,13 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import replace
 
+from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, seconds
 from peer.quoting import escape_unprintable
 from peer.status.jobs import FailureRow, JobRow, JobSiteRow, differing_arguments
@@ -67,13 +69,13 @@ def heading_lines(row: JobRow) -> Iterator[tuple[str, str]]:
     yield "starts", row.start_from and f"from the model of job {row.start_from}"
 
 
-def detail_lines(row: JobRow) -> Iterator[tuple[str, str]]:
+def detail_lines(row: JobRow, folder: Path) -> Iterator[tuple[str, str]]:
     """Yield a job's state, and that of each site."""
     yield from heading_lines(row)
     yield "state", row.state_line
     yield "time", "" if _time_of(row) == UNKNOWN else _time_of(row)
     if row.version is not None:
-        notes = row.version.unlearned_note + row.version.advice
+        notes = row.version.unlearned_note + for_device(row.version.advice, folder)
         yield "version", f"{row.version.outcome}: {row.version.facts}.{notes}"
     yield "sites", f"{len(row.sites)}; it needs {'all' if row.min_sites == len(row.sites) else row.min_sites}"
     width = max((len(site.name) for site in row.sites), default=0)

@@ -11,6 +11,7 @@ from peer.quoting import listed
 
 UNKNOWN = "a lost site"
 NEW_RUN = "To train again with all sites, stop them, and start each with `murmuration run DIR --new-run -- COMMAND`."
+JOINT_MODEL_NOTE = "It is the last model that all sites have trained, so it lacks all later rounds."
 MORE_ROUNDS = "To train again, bring all sites online. A founder then adds rounds: `murmuration swarm set {} NUMBER`."
 
 

@@ -100,6 +100,11 @@ class KeptJoint(msgspec.Struct, frozen=True, array_like=True):
     rivals: tuple[bytes, ...] = ()
     metric: str = ""
     scores: dict[PeerId, float] = {}
+    round: Count | None = None  # the model's file has the round of the merge instead
+
+    @property
+    def cid(self) -> str:
+        return root_cid(self.model) if self.model else ""
 
 
 @decoded_in_threads
@@ -225,7 +230,7 @@ class SavedVersions:
             return []
         names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}
         scores = {names[peer]: score for peer, score in joint.scores.items() if peer in names}
-        return [joint_note(joint.metric, scores, root_cid(joint.model))]
+        return [joint_note(joint.metric, scores, joint.cid)]
 
     def notes_on_bans(self, version: Version) -> list[str]:
         """Name the banned members that have taught a version, and the bans that no version has followed yet."""

@@ -20,6 +20,7 @@ from tests.messages import PACKAGES, ROOT, messages_in
     [
         ("`murmuration doctor` shows it", "`murmuration doctor 'my clinic'` shows it"),
         ("`murmuration swarm new NEW_DIR --from DIR`", "`murmuration swarm new NEW_DIR --from 'my clinic'`"),
+        ("`murmuration export DIR --cid bafy -o joint`", "`murmuration export 'my clinic' --cid bafy -o joint`"),
         (
             "`murmuration swarm set topology '{name = 1}'; murmuration swarm set seed 5`",
             "`murmuration swarm set topology '{name = 1}' 'my clinic'; murmuration swarm set seed 5 'my clinic'`",

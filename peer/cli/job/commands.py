@@ -61,11 +61,12 @@ def list_(folder: Path, as_json: bool) -> None:
 def show(name: str, folder: Path, as_json: bool) -> None:
     """Show each site's state of the job NAME, with the cause of a wait or a failure."""
     site = Site(folder)
-    row = with_local_error(site.named(name), site.own)
+    record = site.named(name)
+    row = with_local_error(record, site.own)
     if as_json:
         echo_json(row)
     else:
-        show_lines(detail_lines(row))
+        show_lines(detail_lines(row, site.folder_of(record)))
     if not row.has_ended:
         site.note_if_stopped()
 

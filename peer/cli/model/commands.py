@@ -121,7 +121,7 @@ def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool,
     own = device.peer.data.path
     if data is not None and own is not None and Path(data).resolve() == own.resolve():
         click.echo(f"warning The model has trained on most of {data}. Without DATA, held-out rows are used.", err=True)
-    show_origin(stored)
+    show_origin(stored, folder)
     for one in found:
         if as_json:
             echo_json(one)
@@ -181,7 +181,7 @@ def predict(
                 answers = with_ids(answers, path, id_column)
             (write_json if as_json else write_table)(answers, out)
     out.flush()
-    show_origin(stored)
+    show_origin(stored, folder)
 
 
 @contextlib.contextmanager

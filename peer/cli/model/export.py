@@ -73,7 +73,7 @@ def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite:
             else:
                 path.mkdir()
                 ready = _write_folder(device, stored, path, form, merge=merge)
-    show_origin(stored, with_round=False)
+    show_origin(stored, folder, with_round=False)
     if ready.notice:
         click.echo(ready.notice, err=True)
     if stored.statistics == "local":

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import click
 
+from peer.cli.advice import for_device
 from peer.cli.job_folders import check_has_model
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.status_view import status_of
@@ -29,6 +30,7 @@ from peer.evaluation.exports import PROVENANCE_FILE
 from peer.planning.checks import check_components
 from peer.quoting import escape_unprintable
 from peer.status.content import CidRequest
+from peer.status.outages import JOINT_MODEL_NOTE
 from peer.status.versions import HASH_DIGITS
 from peer.train.failures import as_trainer_error, describe_error
 from peer.train.team.task_files import MIN_PREFIX, TaskFile, check_file, check_packages, task_files, untrusted_file
@@ -55,9 +57,14 @@ class ModelSource(NamedTuple):
         from peer.stored.model import GivenSnapshot, load_model
         from peer.versions.ledger import SavedVersions
 
-        if self.cid or self.snapshot or self.version == "newest":
+        if self.snapshot or self.version == "newest":
             return self._load_other()
         saved = SavedVersions.of(self.peer)
+        if self.cid:
+            stored = self._load_other()
+            if self.cid != saved.joint.cid:
+                return stored
+            return stored._replace(round=saved.joint.round, notes=(JOINT_MODEL_NOTE, *stored.notes))
         if (found := version_file(self.peer, self.version)) is None:
             stored = self._load_other()
             return stored._replace(notes=(*saved.notes_on_newest_model(), *stored.notes))
@@ -277,7 +284,7 @@ def running_user_code() -> Iterator[None]:
         raise as_trainer_error(error) from error
 
 
-def show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
+def show_origin(stored: StoredModel, folder: Path, *, with_round: bool = True) -> None:
     """Show on standard error which model is used."""
     if (version := stored.version) is not None:
         digits = version.sha256.hex()[:HASH_DIGITS]
@@ -287,6 +294,6 @@ def show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
     elif with_round and stored.round is not None:
         click.echo(f"model of round {stored.round}", err=True)
     for note in stored.notes:
-        click.echo(escape_unprintable(note), err=True)
+        click.echo(escape_unprintable(for_device(note, folder)), err=True)
     if stored.awaits_merge:
         click.echo("this is the local model, because the secret merge of all models has not ended here", err=True)

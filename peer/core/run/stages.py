@@ -18,7 +18,7 @@ from peer.core.run.position import Position
 
 MAX_COUNTS = 4  # of one site's steps; a neighbour may be a round ahead of the local mix
 
-Site = TypeVar("Site", PeerId, bytes)  # a trainer knows only the key of a manifest's author
+Site = TypeVar("Site", bound=PeerId | bytes)  # a trainer knows only the key of a manifest's author
 
 
 class LoopStage(Enum):

@@ -93,7 +93,9 @@ class JointKeeper:
         choice, saved = self._board.own.open_choice, self._files.ledger.joint
         if choice is None:
             return KeptJoint()
-        kept = saved if saved.model == choice.models[-1] else KeptJoint(choice.models[-1], choice.models[:-1])
+        kept, posted = saved, self._board.own.joint
+        if kept.model != choice.models[-1]:
+            kept = KeptJoint(choice.models[-1], choice.models[:-1], round=posted.round if posted else None)
         for peer, signed in self._board.survey().evaluations(kept.model).items():
             if (figure := figures_in(signed.figures).main) is not None:
                 kept = replace(kept, metric=figure.metric, scores={**kept.scores, peer: figure.value})

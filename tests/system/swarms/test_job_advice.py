@@ -67,7 +67,9 @@ async def test_a_finished_job_that_has_lost_a_site_advises_a_new_job_and_exports
         assert not list(state.glob("snapshots/checkpoint-*"))
         assert len(list(state.glob("content/objects/*.data"))) == 2  # the version and the joint model
         (command,) = re.findall(r"`murmuration (export [^`]*)`", printed("job", "show", "wide", site))
-        printed(*shlex.split(command.replace("DIR", site).replace("NAME", "wide")))
+        assert f"`murmuration {command}`" in printed("export", f"{site}/jobs/wide", "-o", "model")
+        assert f"`murmuration {command}`" in printed("status", f"{site}/jobs/wide")
+        assert mentions(printed(*shlex.split(command)), "round 4 … last model that all sites have trained")
         (joint,) = load_file("joint-model/model.safetensors").values()
         assert (joint[0, :3] / joint.sum()).tolist() == pytest.approx([1 / 3] * 3)
     (version,) = load_file("model/model.safetensors").values()
