@@ -27,7 +27,8 @@ class Run:
         self._steering = Steering(course, position if course.is_moving else None)
         self._watch = OutageWatch()
         self._missed_epochs = position.missed_epochs if position else 0.0
-        self._ended_in: dict[PeerId, int] = {}  # the local round in which each other loop has ended
+        self._over: Set[PeerId] = frozenset()  # the sites whose loops were over at the last look
+        self._over_before_report = self._over
         self._lacked_rows_at = -math.inf
         self._lost: LostSites | None = None
 
@@ -46,6 +47,7 @@ class Run:
         placed = self._steering.placed
         if placed is None or reported.has_ended or reported.round >= placed.round:
             self.reported, self._steering.placed = reported, None
+            self._over_before_report = self._over
 
     def directions(self, loops: Loops, loop: LocalLoop, now: float) -> Directions:
         """Return the directions for the script's next request. Call this also after each new post."""
@@ -73,6 +75,7 @@ class Run:
 
     def _steer(self, loops: Loops, loop: LocalLoop, now: float) -> Situation:
         situation = self._steering.situation(loops, loop, now)
+        self._over = set(filter(loops.is_over, loops.positions))
         if loops.lacking is not None and self._steering.placed is None:
             self._note_outages(loops, loops.lacking)
             self._lacked_rows_at = now if _lacks_fifth(loops, loops.lacking) else self._lacked_rows_at
@@ -88,26 +91,24 @@ class Run:
             outages = most_important([*outages, Outage(mark_of(loops.own_id), share, max(0.0, epoch - skipped), epoch)])
             self._watch.note_skip(epoch)
         self._missed_epochs = own.missed_epochs
-        ended = {mark_of(peer): loops.shares[peer] for peer in self._past(loops, own)}
+        others = loops.positions.keys() & loops.shares.keys() - {loops.own_id}
+        ended = {mark_of(peer): loops.shares[peer] for peer in others if self._is_past(loops, peer, own)}
         least = NEAR_ROUNDS * own.pace / own.epoch_steps or 1.0
         outages = self._watch.noted(outages, loops.marked(lacking), ended, epoch, least)
         self._steering.course = replace(self.course, outages=outages)
 
-    def _past(self, loops: Loops, own: Position) -> set[PeerId]:
-        """Return the other sites that take no steps in the local round, although they may be online.
+    def _is_past(self, loops: Loops, peer: PeerId, own: Position) -> bool:
+        """Return whether another site takes no steps in the local round, although it may be online.
 
-        A loop lacks only in the rounds after that of its end. At the latest, that is the local round in which the end
-        becomes known. In lockstep, each site counts its own rounds, so the posted round says nothing.
+        A loop that ends during this round does not lack in it. The posted round shows that, unless the sites count
+        their rounds apart, as in lockstep or during a cut. Then its end must have been known when this round began.
         """
-        others = {peer: one for peer, one in loops.positions.items() if peer in loops.shares.keys() - {loops.own_id}}
-        self._ended_in = {
-            peer: self._ended_in.get(peer, own.round if loops.has_lockstep else min(own.round, one.round))
-            for peer, one in others.items()
-            if loops.is_over(peer)
-        }
-        running = others.keys() - self._ended_in.keys()
-        waiting = {peer for peer in running if loops.has_lockstep and waits_ahead(others[peer], own)}
-        return waiting | {peer for peer, round in self._ended_in.items() if round < own.round}
+        other = loops.positions[peer]
+        if not loops.is_over(peer):
+            return loops.has_lockstep and waits_ahead(other, own)
+        if loops.has_lockstep or other.round > own.round:
+            return peer in self._over_before_report
+        return other.round < own.round
 
     def _keeps_waypoint(self, loops: Loops, now: float) -> bool | None:
         """It stays for a while after a return, because the call of those sites is still under way."""

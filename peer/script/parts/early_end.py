@@ -66,14 +66,16 @@ class EarlyEnd(Part):
             self._note_steps(met)
 
     def _note_steps(self, manifests: Sequence[Manifest]) -> None:
+        """The manifest of a late site says nothing about this round, if the last mix has had it too."""
         counts = self._counts
         counts.keep({one.author for one in manifests})
+        new = {one.author for one in manifests if (one.round, one.steps) not in counts.until(one.author)}
         for one in manifests:
             counts.note(one.author, one.round, one.steps)
-        some_have_ended = any(counts.trains(site) is False for site in counts.sites)
+        some_have_ended = any(counts.trains(site) is False for site in new)
         self._num_ended = self._num_ended + 1 if some_have_ended else 0
         self._steps.length.some_have_ended = self._num_ended >= self._learner.turns.count
-        some_train = any(map(counts.keeps_pace, counts.sites))
+        some_train = any(map(counts.keeps_pace, new))
         self._num_quiet = 0 if some_train and not self._had_steps else self._num_quiet + 1
 
     def _met_in_round(self) -> list[Manifest]:
