@@ -226,11 +226,55 @@ def _is_best(args: Any, state: Any, score: float) -> bool:
     return state.best_metric is None or sign * score > sign * state.best_metric
 
 
+class _CheckpointGuard:
+    """Keeps a score that lacks a site from choosing the best checkpoint of Lightning's `ModelCheckpoint`."""
+
+    def __init__(self) -> None:
+        self.score_lacks_site = False  # the last one that was logged
+        self._changes = ExitStack()
+        self._unranked: list[Any] = []  # the callbacks that may save in spite of that
+
+    def begin(self, trainer: Any) -> None:
+        self.end()
+        for saving in trainer.checkpoint_callbacks if self.score_lacks_site else ():
+            if getattr(saving, "monitor", None) != SCORE:
+                continue
+            if saving.best_model_score is not None and math.isfinite(saving.best_model_score):
+                self._changes.enter_context(_with_attributes(saving, save_top_k=0))
+            else:  # the script needs a checkpoint, also if the outage never ends
+                self._unranked.append(saving)
+
+    def correct(self, checkpoint: dict[str, Any]) -> None:
+        """Correct the scores in a new checkpoint too, because a script may resume from it."""
+        for saving in self._unranked:
+            checkpoint["callbacks"][saving.state_key] = _with_worst_scores(saving)
+
+    def end(self) -> None:
+        self._changes.close()
+        for saving in self._unranked:
+            saving.load_state_dict(_with_worst_scores(saving))
+        self._unranked.clear()
+
+
+def _with_worst_scores(saving: Any) -> dict[str, Any]:
+    """Return the state of a `ModelCheckpoint`, with scores that any later one beats. Lightning does so for NaN."""
+    state: dict[str, Any] = saving.state_dict()
+    if saving.best_model_score is None:
+        return state
+    worst = saving.best_model_score.new_tensor(-math.inf if saving.mode == "max" else math.inf)
+    scores = dict.fromkeys(saving.best_k_models, worst)
+    return state | {"best_model_score": worst, "kth_value": worst, "best_k_models": scores}
+
+
 class LightningSwarm(SwarmCallback):
     """The hooks of `lightning.Callback`."""
 
     _averages: Sequence[object] = ()
     _steps_before: int | None = None  # at the start of this batch
+
+    def __init__(self, options: CallbackOptions) -> None:
+        super().__init__(options)
+        self._checkpoints = _CheckpointGuard()
 
     def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
         trainer.fit_loop.setup_data()
@@ -306,13 +350,16 @@ class LightningSwarm(SwarmCallback):
                 never = math.inf if stopping.mode == "max" else -math.inf  # no score improves by so much
                 patient = _with_attributes(stopping, min_delta=never, wait_count=-2, stopping_threshold=None)
                 self._shared.enter_context(patient)
-        for saving in trainer.checkpoint_callbacks:
-            has_best = getattr(saving, "monitor", None) == SCORE and saving.best_model_path
-            if has_best and not session.may_rank(lambda _: True):
-                self._shared.enter_context(_with_attributes(saving, save_top_k=0))
+        self._checkpoints.score_lacks_site = not session.may_rank(lambda _: True)
+        self._checkpoints.begin(trainer)
 
-    def on_save_checkpoint(self, *_: Any) -> None:
+    def _show_local(self) -> None:
+        self._checkpoints.end()
+        super()._show_local()
+
+    def on_save_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
         self._show_shared()  # the checkpoint has the model's own tensors, which change in place
+        self._checkpoints.correct(checkpoint)
 
     def on_train_batch_start(self, trainer: Any, module: nn.Module, *_: Any) -> None:
         self._show_local()
@@ -321,8 +368,11 @@ class LightningSwarm(SwarmCallback):
         self._steps_before = trainer.global_step
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
-        if trainer.global_step == self._steps_before:  # gradients are still being accumulated
-            return
+        if trainer.global_step != self._steps_before:  # otherwise gradients are still being accumulated
+            self._count_step(trainer, module, outputs)
+        self._checkpoints.begin(trainer)  # checkpoints by steps or by time use the last logged score
+
+    def _count_step(self, trainer: Any, module: Any, outputs: Any) -> None:
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         scale = trainer.accumulate_grad_batches if module.automatic_optimization else 1  # Lightning has divided by it
         if not self._step(math.nan if loss is None else loss * scale):

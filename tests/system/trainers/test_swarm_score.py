@@ -1,6 +1,10 @@
 """`swarm.score` in real processes: the first read, several ranks, the callbacks, and the errors."""
 
+import json
+import math
+
 import pytest
+import torch
 import trio
 
 from peer.core.messages import Plateau
@@ -63,6 +67,28 @@ async def test_a_trainer_stops_early_by_the_score_of_all_sites(tmp_path, monkeyp
             await device.rounds(number, number + 1)
         assert await device.last_line() == f"final {steps} 0.5"
         await device.aclose()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options", [{}, {"save_weights_only": True}, {"every_n_train_steps": 2}], ids=["epochs", "weights", "steps"]
+)
+async def test_lightning_replaces_the_checkpoints_of_an_early_outage(tmp_path, monkeypatch, options):
+    monkeypatch.setenv("LIBRARY", "lightning")
+    monkeypatch.setenv("CHECKPOINTS", json.dumps(options))
+    device, outage = Device(tmp_path / "a", "monitoring.py"), [SwarmScore(0, 0.9, lacks_site=True)] * 3
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        for number, score in enumerate([*outage, SwarmScore(0, 0.5), *[SwarmScore(0, 0.25)] * 3]):
+            device.score = lambda score=score: score
+            await device.rounds(number, number + 1)
+            if number == len(outage) - 1 and not options:  # a script that resumes from this file gets its scores
+                (file,) = (tmp_path / "out").iterdir()
+                states = torch.load(file)["callbacks"].values()
+                assert [one["kth_value"] for one in states if "kth_value" in one] == [-math.inf]
+        assert await device.last_line() == "final 25 0.5"
+        await device.aclose()
+    assert len(list((tmp_path / "out").iterdir())) == 1
 
 
 @pytest.mark.parametrize(

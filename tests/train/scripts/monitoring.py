@@ -1,6 +1,7 @@
 # ruff: noqa: T201  printing is what a team's code does
 """The trainer of `LIBRARY` stops early by the metric swarm_score. An epoch has five steps."""
 
+import json
 import os
 
 import torch
@@ -54,7 +55,8 @@ def with_lightning():
             return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "monitor": "swarm_score"}}
 
     stopping = lightning.pytorch.callbacks.EarlyStopping("swarm_score", patience=2, mode="max")
-    saving = lightning.pytorch.callbacks.ModelCheckpoint(os.environ["OUT"], monitor="swarm_score", mode="max")
+    options = json.loads(os.environ.get("CHECKPOINTS", "{}"))
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(os.environ["OUT"], None, "swarm_score", mode="max", **options)
     trainer = lightning.Trainer(
         max_epochs=9,
         accelerator="cpu",
@@ -63,8 +65,7 @@ def with_lightning():
         callbacks=[stopping, saving, murmuration.lightning_callback(evaluate=lambda _: 7.0)],
     )
     trainer.fit(Line(), torch.utils.data.DataLoader(SAMPLES))
-    assert saving.best_model_score == stopping.best_score
-    return trainer.global_step, float(stopping.best_score)
+    return trainer.global_step, *{float(stopping.best_score), float(saving.best_model_score)}  # one, if they agree
 
 
 print("final", *(with_lightning if os.environ["LIBRARY"] == "lightning" else with_transformers)())
