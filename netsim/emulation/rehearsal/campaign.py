@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +12,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 from rich import box
+from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -43,6 +44,7 @@ INTERRUPTED = "the run was interrupted"
 NO_INTERNET = "If a download has failed, run the script once alone to fill its cache. The sites have no Internet."
 STYLES = STATE_STYLES | {OFFLINE: "red", FINISHED: "green"}
 WIDE = 10_000  # columns of a pipe, so that no row is folded
+COLUMN_GAP = 3  # characters
 
 
 def usual_world(plans: Sequence[RunPlan]) -> str:
@@ -145,15 +147,35 @@ def _show_progress(display: Display, run: Rehearsal) -> None:
     display.draw(table, f"{elapsed:>7}: {'; '.join([', '.join(places), *cuts])}")
 
 
-def _show_results(results: Results, folder: Path, console: Console) -> None:
+def show_table(results: Results, console: Console) -> None:
+    """Print a row for each run. The columns that do not fit into a terminal continue in a further table."""
     head, rows, numeric = table_of(results)
-    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
-    for place, name in enumerate(head):
-        table.add_column(Text(name), justify="right" if place in numeric else "left", overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(escape_unprintable(cell)) for cell in row))
-    say(console, "")
-    (console if console.is_terminal else Console(file=console.file, width=WIDE)).print(table)
+    rows = [list(map(escape_unprintable, row)) for row in rows]
+    widths = [max(map(cell_len, column)) for column in zip(head, *rows, strict=True)]
+    output = console if console.is_terminal else Console(file=console.file, width=WIDE)
+    for places in _columns_that_fit(widths, output.width):
+        table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+        for place in places:
+            table.add_column(Text(head[place]), justify="right" if place in numeric else "left", overflow="fold")
+        for row in rows:
+            table.add_row(*(Text(row[place]) for place in places))
+        say(console, "")
+        output.print(table)
+
+
+def _columns_that_fit(widths: Sequence[int], room: int) -> Iterator[list[int]]:
+    """Yield the columns of each table. All begin with the first column, and have at least one more."""
+    places = [0, 1]
+    for place in range(2, len(widths)):
+        if sum(widths[one] + COLUMN_GAP for one in places) + widths[place] > room:
+            yield places
+            places = [0]
+        places.append(place)
+    yield places
+
+
+def _show_results(results: Results, folder: Path, console: Console) -> None:
+    show_table(results, console)
     say(console, f"\n{legend_of(results)}")
     for run in results.runs:
         for remark in remarks_on(run, results):

@@ -28,7 +28,7 @@ COLOURS = ("#2f8fd6", "#e0701a", "#12a37a", "#cc79a7", "#c9a400", "#8a7ce0")  # 
 WIDEST, THINNEST = 5.0, 1.5  # sites often have the same curve, so each line is thinner than those below it
 STYLE = """
 a { color: var(--all); }
-.n + :not(.n) { padding-left: 24px; }
+tr > :where(.n) + :not(.n) { padding-left: 24px; }
 .sites span:not(.key) { margin-right: 1.2em; }
 """
 
@@ -113,7 +113,7 @@ def _charts(run: RunResult, results: Results) -> Iterator[str]:
         yield _chart(run, results.runs, lambda sample: sample.loss, LOSS, caption)
     else:
         unit, factor = (", %", 100) if results.metric == ACCURACY else ("", 1)
-        apart = " A cut-off site fits its local data, so its score can rise." * bool(run.outages)
+        apart = " A cut-off site fits its local data, so its score can rise." * any(one.is_cut for one in run.outages)
         caption = f"Each site's evaluate, on its newest model.{shaded}{apart}"
         yield _chart(run, results.runs, lambda one: one.score and factor * one.score, results.metric + unit, caption)
     caption = f"The position of each site's loop. It jumps over missed epochs.{shaded}"

@@ -1,8 +1,12 @@
 """The table, the remarks and the report of a rehearsal."""
 
+import io
+
 import pytest
 from msgspec.structs import replace
+from rich.console import Console
 
+from netsim.emulation.rehearsal.campaign import show_table
 from netsim.emulation.rehearsal.report import report_page
 from netsim.emulation.rehearsal.results import (
     FaultSpan,
@@ -63,6 +67,18 @@ def test_a_last_model_gets_the_mean_of_all_sites_beside_that_of_the_export(of_a,
     assert ("last model of b" in report_page(one)) == bool(of_b)
 
 
+@pytest.mark.parametrize(
+    ("width", "is_terminal", "tables"), [(60, True, 3), (80, True, 2), (140, True, 1), (60, False, 1)]
+)
+def test_a_narrow_terminal_gets_several_tables_and_no_broken_cell(width, is_terminal, tables):
+    cut = run("cut", site("a", 1.0, repeated_epochs=10.5), site("b", 0.5, missed_epochs=4, repeated_epochs=2))
+    both, text = results(CALM, cut), io.StringIO()
+    show_table(both, Console(file=text, width=width, force_terminal=is_terminal, color_system=None))
+    head, rows, _ = table_of(both)
+    assert all(cell in text.getvalue() for row in (head, *rows) for cell in row)
+    assert text.getvalue().count("undisturbed") == tables
+
+
 def test_a_site_without_a_score_gives_no_distance_because_the_others_would_hide_its_loss():
     lost = run("lost", site("a", 0.95), site("b", None, is_online=False))
     both = results(CALM, lost)
@@ -91,6 +107,12 @@ def test_the_report_shades_outages_and_breaks_the_curves_of_an_offline_site():
     page = report_page(results(replace(CALM, outages=(FaultSpan(kind="offline", sites=("b",), from_s=1, until_s=3),))))
     assert page.count("<rect") == 2, "in the chart of the scores, and in that of the epochs"
     assert page.count('stroke="#') == 2 * 2 * 2, "two stretches of two sites in two charts"
+
+
+@pytest.mark.parametrize("kind", ["offline", "cut off"])
+def test_the_report_explains_a_rising_score_only_after_a_cut(kind):
+    page = report_page(results(replace(CALM, outages=(FaultSpan(kind=kind, sites=("b",), from_s=1, until_s=3),))))
+    assert ("its score can rise" in page) == (kind == "cut off")
 
 
 def test_the_report_of_a_failure_has_its_last_lines_as_text():
