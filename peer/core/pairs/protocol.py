@@ -16,6 +16,8 @@ overlapping exchanges conserve the sum of all states.
 They can still diverge. A device that averages one copy with m others moves by m/2 of the differences, which is unstable
 from m = 3. So by default a device runs one exchange as initiator and one as responder. Some rules set `is_exclusive`,
 which allows one in total. NoLoCo would otherwise count its progress twice, and DADAO's momentum would diverge.
+Over slow links, all devices would then propose at once and refuse each other. So each exchange has a random rank, and a
+device withdraws its unanswered proposal for one with a higher rank.
 
 *Decision.* The initiator commits when it receives Accept, and repeats Commit until it receives CommitAck. An exchange
 without a commit record is aborted (presumed abort [Mohan, Lindsay & Obermarck 1986]), so earlier failures need no
@@ -74,10 +76,16 @@ from peer.core.pairs.messages import (
     VectorName,
 )
 from peer.core.timers import Backoff, Timers, UniformSource
+from topology.hashing import position
 
 MAX_OWED = 16  # postponed exchanges
 NONCES_PER_LIFE = 2**32
 MAX_LIVES = 2**21  # so that nonces fit `Count`
+
+
+def _rank(key: ExchangeId) -> int:
+    """Return a random number that all devices know for an exchange."""
+    return position("rank of an exchange", key.initiator, key.nonce)
 
 
 class PostponedExchanges:
@@ -161,7 +169,7 @@ class PairCore(QueuedCore[PairEvent]):
         self._own: ExchangeEnd | None = None  # FREEZING or PROPOSED
         self._unconfirmed: dict[PeerId, ExchangeEnd] = {}  # COMMITTED, by responder
         self._answers: dict[PeerId, ExchangeEnd] = {}  # FREEZING or PREPARED, by initiator
-        self._newest: OrderedDict[PeerId, int] = OrderedDict()  # newest accepted nonce per initiator
+        self._newest: OrderedDict[PeerId, int] = OrderedDict()  # newest accepted or aborted nonce per initiator
         self._postponed = PostponedExchanges(config.pause, rng)
         self._timers: Timers[ExchangeEnd] = Timers()
         if journal is not None:
@@ -256,9 +264,7 @@ class PairCore(QueuedCore[PairEvent]):
         if key.initiator == self.own_id:
             own = self._own
             if own is not None and own.id == key:
-                if own.stage is PairState.PROPOSED:
-                    self._send(own.partner, Abort(key.nonce))
-                self._abort_proposal(own)
+                self._withdraw(own)
                 self._start_postponed(now)
             return
         one = self._answers.get(key.initiator)
@@ -270,8 +276,8 @@ class PairCore(QueuedCore[PairEvent]):
     def wants(self, message: Propose | Accept, sender: PeerId) -> bool:
         """Return whether the shell should fetch the message's vectors before delivering it."""
         if isinstance(message, Propose):
-            before = self._answers.get(sender)
-            return message.nonce > self._newest.get(sender, -1) and sender != self.own_id and self._is_free(before)
+            key, before = ExchangeId(sender, message.nonce), self._answers.get(sender)
+            return key.nonce > self._newest.get(sender, -1) and sender != self.own_id and self._may_accept(key, before)
         own = self._own
         return own is not None and own.stage is PairState.PROPOSED and self._is_own(message.nonce, sender)
 
@@ -315,9 +321,7 @@ class PairCore(QueuedCore[PairEvent]):
             case Commit():
                 self._receive_commit(message, sender)
             case Abort():
-                one = self._answers.get(sender)
-                if one is not None and one.id.nonce == message.nonce:
-                    self._drop(one)
+                self._receive_abort(message, sender)
             case OutcomeQuery():
                 self._receive_query(message, sender)
             case CommitAck():
@@ -361,14 +365,15 @@ class PairCore(QueuedCore[PairEvent]):
             return
         if before is not None:
             self._drop(before)  # a newer Propose implies that the older one was aborted
-        if not self._is_free() or sender == self.own_id:
+        key = ExchangeId(sender, nonce)
+        if not self._may_accept(key) or sender == self.own_id:
             self._send(sender, Busy(nonce))
             self.counters["pairs_turned_down"] += 1
             return
-        self._newest[sender] = nonce
-        self._newest.move_to_end(sender)
-        self._forget_initiators()
-        key = ExchangeId(sender, nonce)
+        if self.config.is_exclusive and self._own is not None:
+            self._postponed.add(self._own.partner)
+            self._withdraw(self._own)
+        self._note_nonce(sender, nonce)
         self._answers[sender] = ExchangeEnd(key, sender, RESPONDER, theirs=propose.vectors, began_at=now)
         self._events.append(FreezeVectors(key, sender, propose.vectors))
 
@@ -391,6 +396,13 @@ class PairCore(QueuedCore[PairEvent]):
         else:
             self.patience.answered_late(nonce, sender, now)
             self._send(sender, Abort(nonce))
+
+    def _receive_abort(self, abort: Abort, sender: PeerId) -> None:
+        one = self._answers.get(sender)
+        if one is not None and one.id.nonce == abort.nonce:
+            self._drop(one)
+        elif abort.nonce > self._newest.get(sender, -1):  # the shell may still fetch the vectors of its Propose
+            self._note_nonce(sender, abort.nonce)
 
     def _receive_commit(self, commit: Commit, sender: PeerId) -> None:
         one = self._answers.get(sender)
@@ -444,15 +456,20 @@ class PairCore(QueuedCore[PairEvent]):
     def _num_active_answers(self) -> int:
         return len(self._answers) - self.num_doubts
 
-    def _is_free(self, without: ExchangeEnd | None = None) -> bool:
-        """Return whether another proposal can be accepted, not counting the exchange `without`."""
-        config = self.config
-        if config.is_exclusive and self._own is not None:
+    def _may_accept(self, key: ExchangeId, without: ExchangeEnd | None = None) -> bool:
+        """Return whether the proposal `key` can be accepted, not counting the exchange `without`."""
+        config, own = self.config, self._own
+        if config.is_exclusive and own is not None and (own.is_answered or _rank(key) < _rank(own.id)):
             return False
         num_active, num_all = self._num_active_answers(), len(self._answers)
         if without is not None:
             num_active, num_all = num_active - (not without.is_doubt), num_all - 1
         return num_active < config.max_answers and num_all < config.max_doubts
+
+    def _withdraw(self, own: ExchangeEnd) -> None:
+        if own.stage is PairState.PROPOSED:
+            self._send(own.partner, Abort(own.id.nonce))
+        self._abort_proposal(own)
 
     def _abort_proposal(self, own: ExchangeEnd) -> None:
         own.take(PairInput.OFF)
@@ -488,8 +505,10 @@ class PairCore(QueuedCore[PairEvent]):
     def _send(self, peer: PeerId, message: Message) -> None:
         self._queue.append((peer, message))
 
-    def _forget_initiators(self) -> None:
-        """Forget the least recent initiators beyond `max_initiators`, except those with an open exchange."""
+    def _note_nonce(self, initiator: PeerId, nonce: int) -> None:
+        """Also forget the least recent initiators beyond `max_initiators`, except those with an open exchange."""
+        self._newest[initiator] = nonce
+        self._newest.move_to_end(initiator)
         spare = len(self._newest) - self.config.max_initiators
         if spare > 0:
             for peer in [peer for peer in self._newest if peer not in self._answers][:spare]:

@@ -190,9 +190,25 @@ def test_one_exchange_in_all_when_exclusive():
     prepared(b)
     assert b.propose(C, 0.0) is None
     a = core(A, config=config)
-    proposed(a)
-    a.receive_message(Propose(1, b"x"), C, 0.0)
-    assert a.messages_to_send(0.0) == [(C, Busy(1))]
+    a.answered(Accept(proposed(a), b"yours"), B, 0.0)
+    for nonce in range(1, 20):
+        a.receive_message(Propose(nonce, b"x"), C, 0.0)
+        assert a.messages_to_send(0.0) == [(C, Busy(nonce))]
+
+
+@pytest.mark.parametrize("life", range(4))
+def test_exactly_one_of_two_crossing_proposals_is_accepted_when_exclusive(life):
+    config, rng = PairConfig(is_exclusive=True), random.Random(1)
+    cores = {peer: PairCore(config, peer, life=life, rng=rng, now=0.0) for peer in (A, B)}
+    keys = {peer: cores[peer].propose(other, 0.0) for peer, other in ((A, B), (B, A))}
+    answers = []
+    for peer, other in ((A, B), (B, A)):
+        cores[peer].frozen(keys[peer], b"mine", 0.0)
+        cores[peer].messages_to_send(0.0)
+        cores[peer].receive_message(Propose(keys[other].nonce, b"yours"), other, 0.0)
+        cores[peer].frozen(keys[other], b"mine", 0.0)
+        answers.append([type(message) for _, message in cores[peer].messages_to_send(0.0)])
+    assert sorted(answers, key=len) == [[Busy], [Abort, Accept]]
 
 
 def test_nothing_new_is_proposed_to_whom_has_not_confirmed():
@@ -388,3 +404,11 @@ def test_no_more_are_remembered_than_can_be_made_up_for() -> None:
     assert not waiting.add(B)
     waiting.refused(B, 0.0)
     assert len(waiting) == MAX_OWED
+
+
+def test_a_proposal_that_is_withdrawn_during_the_fetch_is_not_accepted():
+    b = core(B)
+    assert b.wants(Propose(1, b"x"), A)
+    b.receive_message(Abort(1), A, 0.0)
+    assert not b.wants(Propose(1, b"x"), A)
+    assert b.wants(Propose(2, b"x"), A)

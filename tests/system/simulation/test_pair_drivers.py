@@ -11,7 +11,9 @@ RING = {"name": "ring"}
 STEP = {"name": "sgd", "lr": 0.1, "momentum": 0.5}
 
 
-def setting(folder, *, speeds, algorithm, step=STEP, topology=RING, latency_s=(0.02, 0.05), codec=None, **protocol):
+def setting(
+    folder, *, speeds, algorithm, step=STEP, topology=RING, latency_s=(0.02, 0.05), codec=None, time_s=9.123, **protocol
+):
     """Under this seed nobody meets before it has trained: of models that are alike the daemon fetches nothing."""
     scenario = scenario_of(
         {
@@ -28,7 +30,7 @@ def setting(folder, *, speeds, algorithm, step=STEP, topology=RING, latency_s=(0
                 **({} if codec is None else {"codec": {"name": codec}}),
             },
             "rounds": {"total": 0},
-            "stop": {"time_s": 9.123},
+            "stop": {"time_s": time_s},
             "links": {"latency_s": {"name": "uniform", "low": latency_s[0], "high": latency_s[1]}},
             "world": {"step_s": {"name": "constant", "value": 1.0}, "spread": 0.0},
         },
@@ -49,6 +51,7 @@ CASES = {
         "algorithm": DADAO,
         "step": {"name": "sgd", "lr": 0.1},
         "latency_s": (0.1, 0.3),
+        "time_s": 18.123,  # one exchange at a time
     },
     "dadao, optimal rates": {
         "speeds": SPEEDS,
