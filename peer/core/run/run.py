@@ -28,7 +28,7 @@ class Run:
         self._watch = OutageWatch()
         self._missed_epochs = position.missed_epochs if position else 0.0
         self._over: Set[PeerId] = frozenset()  # the sites whose loops were over at the last look
-        self._over_before_report = self._over
+        self._over_before_report: Set[PeerId] = frozenset()
         self._lacked_rows_at = -math.inf
         self._lost: LostSites | None = None
 
