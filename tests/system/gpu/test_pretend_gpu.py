@@ -1,5 +1,7 @@
 """The pretend GPU rejects what real ones reject. Otherwise no test on it would mean anything."""
 
+import gc
+
 import pytest
 import torch
 
@@ -38,6 +40,7 @@ def test_apple_has_no_float64(gpu):
 def test_memory_is_counted_and_runs_out(gpu, monkeypatch):
     import pretend_gpu
 
+    gc.collect()
     before = pretend_gpu.used.value
     x = torch.zeros(1000, device=gpu)
     assert pretend_gpu.used.value == before + x.nbytes

@@ -1,5 +1,6 @@
 """Every built-in task on a GPU, and large pretrained models."""
 
+import gc
 import random
 import warnings
 from pathlib import Path
@@ -203,6 +204,7 @@ def test_checkpointing_saves_memory_and_changes_no_weight(gpu, tmp_path):
     GPT2LMHeadModel(GPT2Config.from_pretrained(task.params["model"], n_layer=6)).save_pretrained(task.params["model"])
     peaks, models = [], []
     for is_on in (False, True):
+        gc.collect()  # the tensors of earlier tests would otherwise be freed during the measurement
         pretend_gpu.peak.value = before = pretend_gpu.used.value
         choice = ComponentSpec("language", {**task.params, "checkpointing": is_on})
         models.append(trained(choice, data, tmp_path / str(is_on), device=gpu, rounds=1)[0])
