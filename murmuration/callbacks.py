@@ -193,6 +193,8 @@ class TransformersSwarm(SwarmCallback):
         if control.should_evaluate and self._repeats_validation() and args.metric_for_best_model:
             control.should_evaluate = False  # early stopping would count it as a failure to improve
         if control.should_evaluate and self._session is not None and _monitors_score(args):
+            if self._session.take_arrival():
+                state.best_metric = None  # so this score is the best one, and early stopping begins again
             control.should_evaluate = self._session.may_rank(partial(_is_best, args, state))
         if control.should_evaluate or control.should_save:
             self._show_shared()
@@ -261,7 +263,7 @@ def _with_worst_scores(saving: Any) -> dict[str, Any]:
     state: dict[str, Any] = saving.state_dict()
     if saving.best_model_score is None:
         return state
-    worst = saving.best_model_score.new_tensor(-math.inf if saving.mode == "max" else math.inf)
+    worst = _worst(saving.best_model_score, saving.mode)
     scores = dict.fromkeys(saving.best_k_models, worst)
     return state | {"best_model_score": worst, "kth_value": worst, "best_k_models": scores}
 
@@ -341,6 +343,8 @@ class LightningSwarm(SwarmCallback):
         monitored = [getattr(one, "monitor", None) for one in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
         if SCORE in monitored and self._session is not None:
             module.log(SCORE, self._session.score, sync_dist=True, reduce_fx="max")  # a mean of ranks would round it
+            if self._session.take_arrival():
+                _forget_scores(trainer)
             self._ignore_outage(trainer, self._session)
 
     def _ignore_outage(self, trainer: Any, session: ScriptSession) -> None:
@@ -384,6 +388,20 @@ class LightningSwarm(SwarmCallback):
 
     def on_fit_end(self, *_: Any) -> None:
         self._finish()  # Lightning skips `on_train_end` if a resumed loop has no steps left
+
+
+def _forget_scores(trainer: Any) -> None:
+    """Let this score be the best one for all of Lightning's callbacks that monitor it."""
+    for saving in trainer.checkpoint_callbacks:
+        if getattr(saving, "monitor", None) == SCORE:
+            saving.load_state_dict(_with_worst_scores(saving))
+    for stopping in trainer.early_stopping_callbacks:
+        if stopping.monitor == SCORE:
+            stopping.best_score, stopping.wait_count = _worst(stopping.best_score, stopping.mode), 0
+
+
+def _worst(like: Tensor, mode: str) -> Tensor:
+    return like.new_tensor(-math.inf if mode == "max" else math.inf)
 
 
 def _improves(stopping: Any, score: float) -> bool:

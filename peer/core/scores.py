@@ -27,6 +27,7 @@ class SwarmScore(msgspec.Struct, frozen=True):
     plateaus: tuple[Plateau, ...] = ()
     lacks_site: bool = False  # the mean or the scored model does, so the score can be far too good
     relearns_site: bool = False  # the score may still be too poor because of an outage
+    num_sites: int = 0  # that the mixes have had so far; 0: unknown
 
     @property
     def has_news(self) -> bool:

@@ -78,9 +78,10 @@ class LeaderRank(ScriptProcess):
         self._group.spread(guidance)
 
     def share_score(self) -> None:
-        if self.newest_score.has_news or self.state.score.has_news:
+        newest, before = self.newest_score, self.state.score
+        if newest.has_news or before.has_news or newest.num_sites != before.num_sites:
             self._group.send(RankCommand.SCORE)
-            self._group.spread(self.newest_score)
+            self._group.spread(newest)
         super().share_score()
 
     def share_first_score(self, value: float) -> None:

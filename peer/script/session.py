@@ -118,6 +118,14 @@ class ScriptSession:
         score = self._state.score
         return not score.lacks_site and (not score.relearns_site or is_best(self._read_score()))
 
+    def take_arrival(self) -> bool:
+        """For the callbacks: return True once for the first score with a new site. All earlier ones have lacked it."""
+        place, score = self._state.cursor.place, self._state.score
+        if score.lacks_site or not score.num_sites:
+            return False
+        before, place.ranked_sites = place.ranked_sites, score.num_sites
+        return 0 < before < score.num_sites
+
     def _read_score(self) -> float:
         if self._local_score is None:
             raise TrainerError(NO_EVALUATE)

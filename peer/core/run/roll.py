@@ -5,6 +5,7 @@ One call before each mix updates it. All else is a query:
     absence      when has a site left, and when was it mixed again?
     last_return  when has a fifth of the rows come back?
     gap          which sites have trained before, and lack in the newest rounds?
+    lacks_site   may the score of a model be too good, because it lacks a site?
 
 A column lists two kinds of rounds for each site, alternately: when the site has entered it, and when it has left.
 """
@@ -119,6 +120,10 @@ class Roll:
         """Return the sites that were in a column in `round`, by default in the newest mix."""
         return {site for site, changes in self._changes[column].items() if bisect_right(changes, round) % 2}
 
+    def mixed_sites(self) -> set[PeerId]:
+        """Return the sites that any mix has had."""
+        return set(self._changes[Column.MIXED])
+
     # Steps ------------------------------------------------------------------------------------------------------------
 
     def _trainers(self, present: Set[PeerId], round: int) -> Set[PeerId]:
@@ -164,7 +169,10 @@ class Roll:
         return {site for site, changes in self._changes[Column.TRAINED].items() if changes[0] <= round}
 
     def lacks_site(self, since: int) -> bool:
-        """Return whether a mix from the round `since` on has lacked a site that had trained or begun to."""
+        """Return whether a mix from the round `since` on has lacked a newcomer, or a site that had begun to train."""
+        firsts = {changes[0] for changes in self._changes[Column.MIXED].values()}
+        if len(firsts) > 1 and max(firsts) > since:
+            return True
         return any(one.end is None or one.end > since for one in self._absences_of_trainers())
 
     def relearns_site(self, since: int) -> bool:
@@ -198,7 +206,9 @@ class Roll:
         changes = self._changes[column]
         for site in sites ^ self.sites_in(column):
             rounds_of_site = (*changes.get(site, ()), round)
-            changes[site] = rounds_of_site[2:] if len(rounds_of_site) > MAX_CHANGES else rounds_of_site
+            if len(rounds_of_site) > MAX_CHANGES:  # the oldest absence goes, and the site's first round stays
+                rounds_of_site = (rounds_of_site[0], *rounds_of_site[3:])
+            changes[site] = rounds_of_site
 
     def _forget_from(self, round: int) -> None:
         for column, sites in self._changes.items():

@@ -77,11 +77,13 @@ class ScoreSharing(Observer):
     def _with_outage(self, score: SwarmScore) -> SwarmScore:
         roll, notices = self._exchange.sites.roll, self._exchange.node.notices
         since = roll.round - SCORED_CYCLES * self._progress.num_pieces
-        if self._is_needed and roll.lacks_site(since):
+        lacks, relearns = roll.lacks_site(since), roll.relearns_site(since)
+        if self._is_needed and lacks:
             notices.say(OUTAGE, OUTAGE_SAYS, OUTAGE_DO)
         else:
             notices.end(OUTAGE)
-        return replace(score, lacks_site=roll.lacks_site(since), relearns_site=roll.relearns_site(since))
+        sites = roll.mixed_sites() | {self._exchange.node.membership.own_id}
+        return replace(score, lacks_site=lacks, relearns_site=relearns, num_sites=len(sites))
 
     def _result_of(self, ready: RoundReady) -> SwarmScore:
         round, board = _scored_round(ready), self._board

@@ -27,6 +27,7 @@ class Place:
     pass_steps: int = 0  # as in `Position`; 0: unknown
     retraced: int = 0  # of the missed steps; the script had taken them before it went back
     follows: bool = False  # as in `Position`
+    ranked_sites: int = 0  # `SwarmScore.num_sites` of the last score that a callback has ranked; 0: unknown
     has_company: bool = False  # the loop has not begun after the end of all others
     epoch: int = 0
     epoch_start: int = 0  # in steps

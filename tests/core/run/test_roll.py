@@ -104,7 +104,7 @@ def test_a_model_relearns_a_site_for_as_long_as_it_has_lacked():
 
 def test_the_record_of_a_site_is_bounded():
     changes = roll_of("AB A " * 100).saved.changes[Column.MIXED]["B"]
-    assert (len(changes), changes[-1]) == (MAX_CHANGES, 199)
+    assert (len(changes), changes[0], changes[-1]) == (MAX_CHANGES, 0, 199)
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,11 @@ def test_a_known_site_is_absent_until_its_first_mix():
     for word in ("AC", "AC", "AC", "ABC"):
         writer.mix(word).note_members("ABC", ())
     assert writer.roll.absences("ABC", Column.MIXED) == {"B": Absence(51, 53, is_new=True)}
-    assert not writer.roll.lacks_site(0)
+
+
+def test_a_score_lacks_a_newcomer_until_the_scored_model_has_it():
+    assert [roll_of("A A AB AB").lacks_site(since) for since in (1, 2)] == [True, False]
+    assert not RollWriter(round=50).play("AB AB").lacks_site(48)
 
 
 @pytest.mark.parametrize(

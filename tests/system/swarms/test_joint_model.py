@@ -99,13 +99,21 @@ def test_the_remark_names_a_cut_between_all_sites():
     assert mentions(result.status, "training has lacked device-0, device-1, device-2 in the epochs 3 to 18")
 
 
-def test_a_score_is_marked_unless_all_sites_have_given_it_to_one_model():
-    """Each site's score is its share of the model, so the mean of both for one model is a half."""
+def scores_in(plan, during=None):
+    """Return the scores that the daemons of a world have given their scripts."""
     scores, send = [], ThreadProcess.send
 
     def note(process, command):
         scores.append(getattr(command, "score", SwarmScore()))
         send(process, command)
+
+    with patch.object(ThreadProcess, "send", note):
+        played(plan, during)
+    return scores
+
+
+def test_a_score_is_marked_unless_all_sites_have_given_it_to_one_model():
+    """Each site's score is its share of the model, so the mean of both for one model is a half."""
 
     async def cut(sites):
         await until(lambda: sites[0].epoch >= 2, sites)
@@ -115,9 +123,14 @@ def test_a_score_is_marked_unless_all_sites_have_given_it_to_one_model():
         await until(lambda: sites[0].epoch >= 12, sites)
         sites[0].network.mend(sites[0].name, sites[1].name)
 
-    with patch.object(ThreadProcess, "send", note):
-        played(plan_of(1, (20, 20), [], has_scores=True, rounds__repeats=0.0, rounds__max_wait_s=0.0), cut)
+    scores = scores_in(plan_of(1, (20, 20), [], has_scores=True, rounds__repeats=0.0, rounds__max_wait_s=0.0), cut)
     marked, others = ([one.value for one in scores if one.value and one.lacks_site is mark] for mark in (True, False))
     assert max(marked) > 0.55
     assert others == pytest.approx([0.5] * len(others), abs=1e-4)
     assert others
+
+
+@pytest.mark.parametrize(("kind", "first", "numbers"), [("late", 0, {1, 2}), ("stop", 3, {2})])
+def test_a_late_site_raises_the_number_of_sites_and_a_return_does_not(kind, first, numbers):
+    scores = scores_in(plan_of(1, (20, 20), [Event(kind, (1,), first, 8)], has_scores=True, rounds__repeats=0.0))
+    assert {one.num_sites for one in scores if one.num_sites and not one.lacks_site} == numbers

@@ -53,10 +53,17 @@ OUTAGE = [
     *(SwarmScore(0, score, relearns_site=True) for score in (0.125, 0.125, 0.5)),
     *[SwarmScore(0, 0.25)] * 3,
 ]
+LATE_SITE = [
+    *[SwarmScore(0, 0.9, num_sites=1)] * 2,
+    *[SwarmScore(0, 0.125, lacks_site=True, num_sites=2)] * 2,
+    *(SwarmScore(0, score, num_sites=2) for score in (0.25, 0.5, 0.25, 0.25, 0.25)),
+]
 
 
 @pytest.mark.parametrize("library", ["transformers", pytest.param("lightning", marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("scores", "steps"), [(USUAL, 20), (OUTAGE, 40)], ids=["usual", "outage"])
+@pytest.mark.parametrize(
+    ("scores", "steps"), [(USUAL, 20), (OUTAGE, 40), (LATE_SITE, 35)], ids=["usual", "outage", "late"]
+)
 async def test_a_trainer_stops_early_by_the_score_of_all_sites(tmp_path, monkeypatch, library, scores, steps):
     monkeypatch.setenv("LIBRARY", library)
     device = Device(tmp_path / "a", "monitoring.py")

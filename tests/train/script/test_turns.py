@@ -11,6 +11,7 @@ from torch.optim import SGD, lr_scheduler
 from torch.utils.data import DataLoader
 
 from peer.core.run.position import Cadence, Position, Trained
+from peer.core.scores import SwarmScore
 from peer.errors import TrainerError
 from peer.script.position.place import Guidance
 from peer.script.process import ScriptProcess
@@ -352,3 +353,14 @@ def test_an_older_swarm_keeps_a_new_rate_of_the_lines_after_join(saved_at, new_r
 
     *_, (_, saved) = islice(rates(0.1), saved_at)
     assert {rate for rate, _ in rates(new_rate, saved)} == {expected}
+
+
+def test_a_restarted_script_notices_an_arrival_once():
+    def arrivals(state, *scores):
+        return [state.note_score(score) or ScriptSession(state).take_arrival() for score in scores]
+
+    first, second = LoopState(), LoopState()
+    assert arrivals(first, SwarmScore(num_sites=2)) == [False]
+    second.load(first.dump())
+    scores = SwarmScore(), SwarmScore(lacks_site=True, num_sites=3), SwarmScore(num_sites=3), SwarmScore(num_sites=3)
+    assert arrivals(second, *scores) == [False, False, True, False]
