@@ -173,13 +173,11 @@ async def run_daemon(
     script: Sequence[str] = (),
     prewarmed: PrewarmedTrainer | None = None,
     on_done: Callable[[RunEnd], None] | None = None,
-    ends_script: bool = False,
     workload: Callable[[Daemon], Workload] | None = None,
 ) -> None:
     """Run until cancelled. `script` is a command that trains in place of our trainer. `prewarmed` is the first trainer.
 
     With `on_done`, the daemon also stops at the end of the run, after it has called that function.
-    With `ends_script`, a script's process may end after the version.
     A device only connects and relays until its owner agrees to run the swarm's code.
 
     Raises `ConfigError` for an unusable setting, or for a state folder of another device or swarm. Raises `StoreError`
@@ -192,7 +190,7 @@ async def run_daemon(
         new_transport = partial(
             Libp2pTransport, identity.seed, limits=transport_limits(peer), websockets=websocket_config(peer)
         )
-        kind = partial(ScriptExecutor, script=script, may_end=ends_script) if script else ProcessExecutor
+        kind = partial(ScriptExecutor, script=script) if script else ProcessExecutor
         while True:
             with memory_folder(peer.store.folder) as memory:
                 transport = new_transport(peer.net.listen)

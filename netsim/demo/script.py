@@ -160,7 +160,6 @@ def local_swarm(swarm: SwarmFile, options: ScriptOptions) -> LocalSwarm:
     threads = max(1, usable_cores() // options.num_devices)  # each script would take all cores
     for site, daemon in zip(options.sites, local.daemons, strict=True):
         daemon.script = options.command_of(site)
-        daemon.options = ("--ends-script",)
         daemon.default_environment = {"OMP_NUM_THREADS": str(threads)}
     return local
 

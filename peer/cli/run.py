@@ -88,7 +88,7 @@ _MAX_PAUSE_S = 365 * 86_400
 @click.option("--new-run", is_flag=True, help="Train again with an unchanged script, from the saved model.")
 @click.option("--invites", type=click.IntRange(min=0), default=0, hidden=True)  # for `swarm new --run`
 @click.option("--background", is_flag=True, hidden=True)  # for `murmuration.Device`: the log goes to the state folder
-@click.option("--ends-script", is_flag=True, hidden=True)  # for the demo, which has no later members
+@click.option("--ends-script", is_flag=True, hidden=True, expose_value=False)  # released; every script ends now
 def run(folder: Path, **options: Any) -> None:
     """Run the daemon of the device in DIR (default: here) until Ctrl-C. A second Ctrl-C ends it without saving.
 
@@ -129,7 +129,6 @@ def _run_device(
     invites: int,
     background: bool,
     until_done: bool,
-    ends_script: bool,
     new_run: bool,
 ) -> None:
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
@@ -142,7 +141,6 @@ def _run_device(
 
     if new_run and not script:
         raise click.UsageError("--new-run needs a script: `murmuration run DIR --new-run -- python train.py`")
-    ends_script |= until_done
     with _advising_update():
         peer = peer_file_in(folder)
         swarm = read_swarm_file(peer.swarm.file)
@@ -182,7 +180,7 @@ def _run_device(
         if invites:
             _invite_when_started(peer, folder, invites, show)
         on_done = ends.append if until_done else None
-        daemon = partial(run_daemon, peer, swarm, identity, script, prewarmed, on_done, ends_script, workload)
+        daemon = partial(run_daemon, peer, swarm, identity, script, prewarmed, on_done, workload)
         trio.run(until_interrupted, daemon, on_stop)
 
     log_file = peer.log.file or peer.store.folder / LOG_FILE

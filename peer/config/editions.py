@@ -34,8 +34,7 @@ class Edition:
     compresses_squares: bool = False  # in the change of a piece
     loop_gives_epochs: bool = False  # `swarm.epochs` shows the length of an epoch, whatever the site's size
     mixes_frozen_statistics: bool = False  # of a script's frozen norm layers, which `model.train()` lets change
-    rejects_reused_names: bool = False  # of pooled calls; an older model may have learned with the first result
-    restores_rates: bool = False  # also those that a restarted script sets to new values before its loop
+    rejects_reused_names: bool = False  # of `pooled_mean_std`, if the new mean is over ten deviations away
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
     tasks_without_values: tuple[str, ...] = ()  # by name, because a swarm's id must not depend on installed plug-ins
@@ -82,7 +81,6 @@ _SECOND = replace(
     loop_gives_epochs=True,
     mixes_frozen_statistics=True,
     rejects_reused_names=True,
-    restores_rates=True,
 )
 
 EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: _SECOND}

@@ -131,7 +131,7 @@ class JobRun:
             command = list(trainer_command(peer.flower, self._folder / PEER_FILE))
         else:
             command = job.command_at(str(python), str(self._settings.data.path or ""))
-        kind = partial(ScriptExecutor, script=command, may_end=True, folder=self._folder / CODE)
+        kind = partial(ScriptExecutor, script=command, folder=self._folder / CODE)
         executor = new_executor(kind, peer, job.swarm, identity, memory)
         executor.environment["PATH"] = search_path(python)
         return executor

@@ -4,6 +4,7 @@
     end     how far the script has ended (`ScriptEndRecord`)
     encores an empty file, if a restarted script has failed before its first step (`Guidance.wants_encores`)
     waypoint-N  an earlier `state` after N steps, which the script loads to go back (`Directions`)
+    phase-N the `state` at the start of the phase `Place.phase`, for a loop that goes back without a restart
     run     the name of this attempt, if an earlier one has trained the model (`peer.core.versions.runs`)
     first-model  the weights at `join`, if a stand-in needs them for public copies
     layout  the names and shapes of the exchanged tensors, and the local buffers of losses, for `export`
@@ -19,8 +20,10 @@ import contextlib
 import hashlib
 import os
 import pickle
+import shutil
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -39,7 +42,7 @@ LAYOUT = "layout"
 FIRST_MODEL = "first-model"
 NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes the files of its attempt
 LAYOUT_COPIES = "layouts"  # beside the trainer's folder
-WAYPOINT = ".waypoint-"
+WAYPOINT, PHASE_START = ".waypoint-", ".phase-"
 ATTEMPT_BYTES = 8
 
 ArrayTypes = tuple[tuple[str, str], ...]
@@ -152,7 +155,8 @@ class ScriptFiles:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             is_new_run = (self.folder / NEW_RUN).exists()
             own = (self._state, self.end, self._run, self.encores) if has_checkpoint and not is_new_run else ()
-            kept = (self.folder / LAYOUT, self.folder / NEW_RUN, *own, *(self._waypoints() if own else ()))
+            numbered = (*self._numbered(WAYPOINT), *self._numbered(PHASE_START)) if own else ()
+            kept = (self.folder / LAYOUT, self.folder / NEW_RUN, *own, *numbered)
             removed = [path for path in self.folder.iterdir() if path not in kept]
             for path in removed:
                 path.unlink()
@@ -182,29 +186,46 @@ class ScriptFiles:
 
     def read_waypoint(self) -> int | None:
         """Return the steps of the waypoint, if there is one."""
-        return next((int(path.suffix.removeprefix(WAYPOINT)) for path in self._waypoints()), None)
+        return next((int(path.suffix.removeprefix(WAYPOINT)) for path in self._numbered(WAYPOINT)), None)
 
     def write_waypoint(self, steps: int, states: Sequence[bytes]) -> None:
         self._write_states(self._state.with_suffix(f"{WAYPOINT}{steps}"), states)
 
     def remove_waypoint(self) -> None:
         with as_store_errors(self.folder):
-            for path in self._waypoints():
+            for path in self._numbered(WAYPOINT):
                 path.unlink()
 
     def go_back(self, *, to_waypoint: bool) -> None:
         """Make the next process resume from the waypoint, or else begin at step 0. A crash leaves a running loop."""
         with as_store_errors(self.folder):
             self.end.unlink(missing_ok=True)
-            if to_waypoint and (waypoints := self._waypoints()):
+            if to_waypoint and (waypoints := self._numbered(WAYPOINT)):
                 waypoints[0].replace(self._state)
             else:
                 self._state.unlink(missing_ok=True)
         self.remove_waypoint()
 
-    def _waypoints(self) -> list[Path]:
-        found = self.folder.glob(f"{self._state.stem}{WAYPOINT}*")
-        return sorted(path for path in found if path.suffix.removeprefix(WAYPOINT).isdecimal())
+    def write_phase_start(self, phase: int, states: Sequence[bytes]) -> None:
+        """Replace the start of any other phase."""
+        with as_store_errors(self.folder):
+            for path in self._numbered(PHASE_START):
+                path.unlink()
+        self._write_states(self._state.with_suffix(f"{PHASE_START}{phase}"), states)
+
+    def go_back_to_start_of(self, phase: int) -> bool:
+        """Like `go_back`. Return False and change nothing if that start was not saved."""
+        start = self._state.with_suffix(f"{PHASE_START}{phase}")
+        if not start.exists():
+            return False
+        with as_store_errors(self.folder), start.open("rb") as source:
+            atomic_write(self._state, partial(shutil.copyfileobj, source), chunk_bytes=UNHASHED)
+        self.remove_waypoint()
+        return True
+
+    def _numbered(self, kind: str) -> list[Path]:
+        found = self.folder.glob(f"{self._state.stem}{kind}*")
+        return sorted(path for path in found if path.suffix.removeprefix(kind).isdecimal())
 
     def _write_states(self, path: Path, states: Sequence[bytes]) -> None:
         self._make_folder()

@@ -85,7 +85,8 @@ class Following:
         elif self._goal is not None and self._asks_loop:
             guidance = guidance._replace(is_guess=not shown)
         guidance = guidance._replace(wants_encores=self._process.state.wants_encores, loop_gives_epochs=self._asks_loop)
-        guidance = guidance._replace(restores_rates=edition_of(self._learner.config).restores_rates)
+        may_be_goal = not place.steps or bool(self.directions.keeps_waypoint)
+        guidance = guidance._replace(keeps_phase_start=self.directions.may_repeat and may_be_goal)
         if guidance != cursor.guidance:
             self._process.guide(guidance)
 
@@ -97,6 +98,15 @@ class Following:
             return False
         lag = cursor.goal_steps - cursor.place.steps
         return lag > max(cursor.stride, self._length.steps, FAR_BEHIND * cursor.goal_steps)
+
+    def is_goal_in_phase(self, round: int) -> bool:
+        """Return whether the swarm's position in `round` is not before the loop's present phase."""
+        swarm, cursor = self.directions.position, self._cursor
+        return swarm is not None and swarm.at(round).steps_for(cursor.place.pass_steps) >= cursor.schedules.start.steps
+
+    def note_return(self) -> None:
+        """Note that the loop has gone back. It compares itself with the swarm as after a start."""
+        self._round, self._length.turn = None, -1
 
     @property
     def missed_epochs(self) -> float:
@@ -123,8 +133,6 @@ class Following:
             self._keep_up()
         if is_first and cursor.place.missed and not self._has_named_schedule:
             self._check_schedules()
-        if cursor.discarded:
-            self._report_discarded()
         is_in_place = self._goal is None or self._gap_at is None
         if is_first and not length.turn and (is_in_place or length.has_own_epochs):  # the others keep up with that post
             self.on_post(self._position(cursor.place.steps - 1))
@@ -172,11 +180,6 @@ class Following:
         if schedules.is_one_left_out or None in schedules.seen(self._cursor.point, schedules.start):
             self._has_named_schedule = True
             self._learner.on_notice(SCHEDULE_BEHIND, "The script has skipped steps, but a scheduler could not follow.")
-
-    def _report_discarded(self) -> None:
-        settings = sorted({f"{name} = {value:g}" for (_, _, name), value in self._cursor.discarded.items()})
-        self._cursor.discarded = {}
-        self._learner.on_notice("script_rates_restored", f"the lines after join had set {', '.join(settings)}")
 
     def _report_lag(self, lag: int) -> None:
         cursor = self._cursor

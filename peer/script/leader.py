@@ -5,7 +5,7 @@
     finish   answers without local steps until the model is final
     stop     lets the script take one more step if its state is open, and then saves without that step
     end      answers without local steps after the last line, if the daemon has not yet released the process
-    exit     saves instead, if no `script_runner` has reported that line; the daemon then judges the exit code
+    exit     does so for a while if no `script_runner` has reported that line; the daemon then judges the exit code
 
 So the script needs only one thread, and the daemon sees the same protocol as from `peer.train.trainer.worker`.
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import math
 import socket
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -23,7 +24,6 @@ from typing import NoReturn
 from msgspec.structs import replace
 from torch import Tensor
 
-from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
 from peer.core.run.position import Position, Restart
 from peer.core.sources import Source
@@ -45,6 +45,7 @@ from peer.script.session import NO_EVALUATE, RoundsOver, ScriptSession
 from peer.script.stand_in import handover_of
 from peer.script.trainer import ScriptTrainer
 from peer.script.watches import LoopWatch
+from peer.script.way_back import WayBack, are_rates_kept
 from peer.train.client import protocol
 from peer.train.client.notices import MISSED, Topic
 from peer.train.client.outcome import ScriptEndRecord
@@ -52,6 +53,8 @@ from peer.train.client.requests import Train, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import describe_error, describe_exit
 from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand
+
+EXIT_WAIT_S = 60.0  # an exit handler waits this long for the version, because the wrapper's next lines wait too
 
 
 class LeaderSession(ScriptSession):
@@ -84,6 +87,8 @@ class LeaderSession(ScriptSession):
         self._failure = ""
         self._steps_in_main_thread = False
         self._lacks_exit_code = False
+        self._exit_wait_s = EXIT_WAIT_S  # that is left
+        self._main_call = interpreter.MainCall()
         self._config: TrainConfig | None = None
         self._saved: SavedLoop | None = None
         self._buffers: ConstantBuffers | None = None  # from the moment when the checkpoint is loaded
@@ -100,9 +105,12 @@ class LeaderSession(ScriptSession):
         self._may_unwind = True
         interpreter.after_last_line(self._after_last_line)
         interpreter.at_exit(self._at_exit)
+        interpreter.interrupt_when(self._channel.must_close, self._stop_at_once, outside=__name__)
 
     def finish(self) -> None:
         command, cursor = self._pending, self._state.cursor
+        if cursor.way_back is not None:
+            cursor.way_back.give_up()
         cursor.encore.end()
         if command is not None:
             self._observe_averages()
@@ -118,6 +126,7 @@ class LeaderSession(ScriptSession):
                 raise TrainerError(NO_STEP)
             if self._has_skipped_whole_loop:
                 self._note_end_of_loop()
+                self._save()
                 self._restart()
             else:
                 self._end_loop(command, is_current=True)
@@ -140,6 +149,10 @@ class LeaderSession(ScriptSession):
             else:
                 self._count(command, loss)
                 self._note_signal()
+        self._continue()
+
+    def _continue(self) -> None:
+        """Return to the script's loop, or end it."""
         if self._life.phase is not Phase.LOOP:
             self._leave_loop()
             raise RoundsOver
@@ -153,6 +166,13 @@ class LeaderSession(ScriptSession):
             self._state.trained = ()
             with contextlib.suppress(InterruptedCommand):  # the next real step raises it again
                 self._channel.progress("training")
+
+    def _step_on_way_back(self) -> None:
+        if self._channel.is_closing():
+            self._give_up()
+        with contextlib.suppress(InterruptedCommand):
+            self._channel.progress("training")
+        self._site.broadcast(RankCommand.CONTINUE)
 
     def _read_score(self) -> float:
         if (value := self._state.score.value) is not None:
@@ -180,9 +200,8 @@ class LeaderSession(ScriptSession):
         return contextlib.nullcontext() if self._pending is None else self._site.showing(self._trainer.show)
 
     def _guidance_after_end(self) -> Guidance:
-        has_ended, edition = self._end.has_loop_ended, edition_of(self._trainer.learner.config)
-        wants_encores = has_ended and (self._state.wants_encores or edition.run.encores_after_end)
-        return Guidance(is_over=True, has_loop_ended=has_ended, wants_encores=wants_encores)
+        has_ended = self._end.has_loop_ended
+        return Guidance(is_over=True, has_loop_ended=has_ended, wants_encores=has_ended and self._state.wants_encores)
 
     def _new_watch(self) -> LoopWatch | None:
         return LoopWatch(self._script.trained, self._state, self._channel.notice)
@@ -243,8 +262,10 @@ class LeaderSession(ScriptSession):
 
     def _follow_waypoint(self) -> None:
         """After a round's first step, the saved state is that of the round's start."""
+        assert self._saved is not None, "the trainer is open"
+        self._saved.save_phase_start()
         keeps_one = self._trainer.following.directions.keeps_waypoint
-        if self._saved and self._trainer.has_one_step and self._saved.follow_waypoint(keeps_one):
+        if self._trainer.has_one_step and self._saved.follow_waypoint(keeps_one):
             self._report()
 
     def _step_record(self, *, is_end: bool = False) -> StepRecord:
@@ -307,7 +328,7 @@ class LeaderSession(ScriptSession):
     def _answer(self) -> None:
         """Answer the daemon until it requests local steps, or until the script must leave its loop."""
         self._pending = None
-        while self._life.answers_daemon:
+        while self._life.answers_daemon and self._may_wait():
             command = next(self._commands, None) or interpreter.end_without_unwinding()
             if isinstance(command, protocol.Close):
                 if not self._begin_last_step(command):
@@ -326,6 +347,31 @@ class LeaderSession(ScriptSession):
                 case protocol.Release() if self._service.attempt(command, self._save_for_stand_in):
                     self._part(command, Event.RELEASE)
         self._state.round = self._trainer.learner.cycle
+
+    def _may_wait(self) -> bool:
+        """Return False if an exit handler has waited for commands long enough."""
+        if not self._lacks_exit_code:
+            return True
+        began = time.monotonic()
+        has_command = self._channel.wait_for_command(self._exit_wait_s)
+        self._exit_wait_s -= time.monotonic() - began
+        return has_command
+
+    def _stop_at_once(self) -> None:
+        """Save and unwind a script that does not reach its next `swarm.step`. The other ranks may wait anywhere."""
+        if self._life.phase is not Phase.LOOP:
+            return
+        can_save, self._site = self._site.update_alone(), self._site.alone()
+        if self._state.cursor.way_back is not None:
+            self._give_up()
+        if not isinstance(command := self._pending, protocol.Close):
+            self._pending = None
+            self._trainer.drop()
+            command = next(one for one in self._commands if isinstance(one, protocol.Close))
+        if can_save and self._state.take_later_lines():
+            self._channel.notice("script_lines_cut", f"step {self._state.steps}")
+        self._close(command, saves=can_save)
+        self._stop()
 
     def _begin_last_step(self, command: protocol.Close) -> bool:
         """Return True if the lines after the script's last `swarm.step` must run before it is saved."""
@@ -368,12 +414,13 @@ class LeaderSession(ScriptSession):
         """Return True if the script must run before the answer to `command`. Otherwise answer it."""
         self._trainer.following.directions, self._site.newest_score = command.directions, command.score
         if self._must_go_back(command):
-            self._restart(command.directions.restart)
+            self._go_back(command)
             return True
         begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
         if begins is False:  # None: the daemon has got an error
             self._service.answer(command)
         if begins and self._trainer.following.needs_restart:
+            self._save()
             self._restart()
             return True
         return bool(begins) and self._start_steps(command)
@@ -381,16 +428,60 @@ class LeaderSession(ScriptSession):
     def _must_go_back(self, command: protocol.RunRequest) -> bool:
         request, state = command.request, self._trainer.learner.state
         begins_round = isinstance(request, Train) and not (state.trained and request.round == state.gossip_step)
-        return command.directions.restart is not Restart.NONE and begins_round and not self._life.has_begun_last_lines
+        restart = command.directions.restart
+        is_outdated = restart is Restart.FROM_WAYPOINT and self._saved and self._saved.waypoint is None  # it is used
+        return restart is not Restart.NONE and begins_round and not (is_outdated or self._life.has_begun_last_lines)
 
-    def _restart(self, restart: Restart = Restart.NONE) -> None:
-        """End the script as the daemon's stop does. The next process gets the unanswered command."""
+    def _go_back(self, command: protocol.RunRequest) -> None:
+        """Begin the `WayBack`, or else restart."""
+        assert self._saved is not None, "the trainer is open"
+        assert isinstance(command.request, Train)
+        trainer, cursor = self._trainer, self._state.cursor
+        may_stay = (
+            self._life.phase is Phase.LOOP
+            and cursor.can_go_back
+            and trainer.following.is_goal_in_phase(command.request.round // trainer.learner.config.gossip_steps)
+            and are_rates_kept(self._site.optimizers.working(), self._state.parts)
+        )
+        self._save()
+        stays = self._saved.go_back(command.directions.restart, may_stay=may_stay)
+        self._channel.send(protocol.ScriptReturn())
+        if not stays:
+            self._restart()
+            return
+        self._is_ahead = False
+        trainer.note_return()
+        trainer.show()
+        self._site.broadcast(RankCommand.GO_BACK)
+        self._note_mix()
+        command = replace(command, directions=replace(command.directions, restart=Restart.NONE))
+        cursor.way_back = WayBack(self._script.trained, partial(self._arrive, self._saved, command), self._give_up)
+
+    def _arrive(self, saved: SavedLoop, command: protocol.RunRequest) -> None:
+        if saved.load():  # the next process names the problem, if it has it too
+            self._give_up()
+        if self._watch:
+            self._watch.note_return()
+        self._channel.send(protocol.ScriptReturn(has_arrived=True))
+        self._report()
+        if not self._begin(command):
+            self._answer()
+        self._continue()
+
+    def _give_up(self) -> NoReturn:
+        self._state.cursor.way_back = None
+        self._restart()
+        self._stop()
+
+    def _save(self) -> None:
+        """Save as for the daemon's stop, and leave its command unanswered."""
         self._pending = None
         self._trainer.drop()
         self._service.close()
-        if self._saved is not None and restart is not Restart.NONE:
-            self._saved.files.go_back(to_waypoint=restart is Restart.FROM_WAYPOINT)
-        self._channel.send(protocol.ScriptRestart(has_gone_back=restart is not Restart.NONE))
+
+    def _restart(self) -> None:
+        """End the script. The next process gets the unanswered command."""
+        self._channel.send(protocol.ScriptRestart())
         self._note(Event.STOP)
         self._site.broadcast(RankCommand.LEAVE)
 
@@ -435,6 +526,10 @@ class LeaderSession(ScriptSession):
         self._note(Event.FAILS if has_failed else Event.EXITS, failure)
         if self._life.phase is not Phase.SERVING:
             return
+        self._serve(command)
+
+    def _serve(self, command: protocol.Command | None) -> None:
+        """Answer without local steps after the script's last line, beginning with the pending `command`."""
         interpreter.flush_files()
         is_current = self._continue_alone(can_evaluate=not self._has_ranks)
         if command is None:
@@ -459,7 +554,11 @@ class LeaderSession(ScriptSession):
             last_model.score_all()
 
     def _at_exit(self) -> None:
-        """Save and end, so that the daemon sees the exit code. A stand-in replaces a script that has finished."""
+        """Save and end, so that the daemon sees the exit code. A stand-in replaces a script that has finished.
+
+        A script whose loop is certainly over first judges its version. Any other may have failed by `sys.exit`.
+        """
+        is_over = self._main_call.has_returned() or self._state.cursor.is_at_end
         if self._life.phase is Phase.SERVING:  # a signal has ended the answers
             return
         error = interpreter.uncaught_error()
@@ -473,6 +572,13 @@ class LeaderSession(ScriptSession):
             self._note(Event.FAILS, failure)
             return
         self._lacks_exit_code = True
+        if is_over and self._life.phase is Phase.LOOP and self._script.evaluate and not self._has_ranks:
+            self._write_last_model()
+            self._note(Event.LEAVES)
+            self._serve(self._pending)
+            if self._life.answers_daemon:  # the wait has run out
+                self._service.close()
+            return
         self._report()
         is_current = self._continue_alone(can_evaluate=False)
         request = self._pending.request if isinstance(self._pending, protocol.RunRequest) else None
@@ -486,6 +592,8 @@ class LeaderSession(ScriptSession):
             failure = f"{name} has interrupted the script's last lines"
         else:
             failure = self._failure or self._interruption(is_exiting=True)
+        if not (is_in_loop or failure) and code != 0 and not isinstance(error, OSError):  # an epoch mends no file
+            self._request_encores()
         if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
             failure = describe_error(error)
         elif is_in_loop and not (code or failure) and self._has_no_steps:
@@ -493,8 +601,6 @@ class LeaderSession(ScriptSession):
         if not is_in_loop and failure and not self._failure and self._life.phase is not Phase.STOPPED:
             self._failure = failure[: protocol.MAX_TEXT]
             self._report()
-        if isinstance(error, NameError):
-            self._request_encores()
         if self._life.phase not in NEXT:  # the daemon has no further commands
             return failure
         self._state.cursor.encore.end()
@@ -571,7 +677,9 @@ class LeaderSession(ScriptSession):
 
     def _copy_state(self) -> Callable[[], None]:
         assert self._saved is not None, "the trainer is open"
-        return self._saved.copy(self._end, with_state=not (self._life.has_begun_last_lines or self._lacks_exit_code))
+        if self._lacks_exit_code:  # the daemon saves the end, if that code is 0
+            return self._saved.copy(self._saved.end, with_state=False)
+        return self._saved.copy(self._end, with_state=not self._life.has_begun_last_lines)
 
     @property
     def _trainer(self) -> ScriptTrainer:

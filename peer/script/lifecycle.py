@@ -29,16 +29,17 @@ class Event(Enum):
     MODEL_IS_FINAL = auto()
     SIGNAL_ENDS_LOOP = auto()
     EXITS = auto()  # with code 0
+    LEAVES = auto()  # after its whole loop, with a code that only the daemon will see
     FAILS = auto()
     RELEASE = auto()
     STOP = auto()
 
 
 _ANSWERING = {Event.MODEL_IS_FINAL: Phase.LAST_LINES, Event.RELEASE: Phase.RELEASED, Event.STOP: Phase.STOPPED}
-_IN_LOOP = {Event.LOOP_ENDS: Phase.WAITING, Event.SIGNAL_ENDS_LOOP: Phase.INTERRUPTED, Event.EXITS: Phase.SERVING}
+_IN_LOOP = {Event.LOOP_ENDS: Phase.WAITING, Event.SIGNAL_ENDS_LOOP: Phase.INTERRUPTED, Event.FAILS: Phase.STOPPED}
 
 NEXT = {
-    Phase.LOOP: {**_ANSWERING, **_IN_LOOP, Event.FAILS: Phase.STOPPED},
+    Phase.LOOP: {**_ANSWERING, **_IN_LOOP, Event.EXITS: Phase.SERVING, Event.LEAVES: Phase.SERVING},
     Phase.WAITING: {**_ANSWERING, Event.EXITS: Phase.STOPPED, Event.FAILS: Phase.STOPPED},
     Phase.LAST_LINES: {Event.EXITS: Phase.SERVING, Event.FAILS: Phase.SERVING},
     Phase.SERVING: {Event.RELEASE: Phase.STOPPED, Event.STOP: Phase.STOPPED},

@@ -38,6 +38,10 @@ class MasterWeights:
         if not self._is_settled and all(sample_of(copy.parameter).isfinite().all() for copy in self._copies):
             self._copies, self._is_settled = list(self._found()), True
 
+    def note_return(self) -> None:
+        """Search again after the next round, because an optimizer that has gone back may make new copies."""
+        self._is_settled = False
+
     @torch.no_grad()
     def follow(self) -> None:
         """Give the copies the model's values. They keep the bits that the model lacks."""

@@ -93,12 +93,12 @@ class MovingAverage:
 
     def state_dict(self) -> Any:
         self._read_rates()
-        return self.copy.state_dict(), self._earlier, self._left, self._was_replaced
+        return self.copy.state_dict(), self._earlier, self._left, self._was_replaced, self._is_new
 
     def load_state_dict(self, state: Any) -> None:
-        own, self._earlier, self._left, self._was_replaced = state
+        own, self._earlier, self._left, self._was_replaced, *is_new = state  # releases before 0.11.0 lack that
         self.copy.load_state_dict(own)
-        self._is_new = False
+        self._is_new = any(is_new)
 
     def _read_rates(self) -> None:
         """Fit r to each step. The script may update before or after `swarm.step`, so either model may be its x."""

@@ -52,6 +52,8 @@ class RankCommand(IntEnum):
     FREEZE = 17  # receive the usual norms from rank 0, and freeze the statistics
     SCORE = 18  # receive a `SwarmScore` from rank 0
     FIRST_SCORE = 19  # the command has the value that rank 0 has waited for
+    GO_BACK = 20  # like START, but on the `WayBack`
+    SAVE_PHASE_START = 21  # like SAVE
 
 
 class ScriptProcess:
@@ -112,6 +114,10 @@ class ScriptProcess:
     def dump_states(self) -> list[bytes]:
         """Return the different loop states of the script's processes."""
         return [self.state.dump()]
+
+    def dump_phase_starts(self) -> list[bytes]:
+        """Like `dump_states`, for the start of the present phase."""
+        return [self.state.dump_phase_start()]
 
     def load_states(self, states: Sequence[bytes]) -> None:
         """Load the result of `dump_states` into all processes."""

@@ -45,6 +45,8 @@ from peer.train.oracles.base import ignore
 
 T = TypeVar("T")
 
+GIVING_MODEL = (RankCommand.START, RankCommand.GO_BACK, RankCommand.OVER)
+
 
 class LeaderRank(ScriptProcess):
     """Rank 0 of a multi-process script. Its trainer uses a CPU replica of the model, because no rank has all shards."""
@@ -112,7 +114,7 @@ class LeaderRank(ScriptProcess):
         return evaluate_on_ranks
 
     def broadcast(self, command: RankCommand) -> None:
-        gives_model = command in (RankCommand.START, RankCommand.OVER)
+        gives_model = command in GIVING_MODEL
         if gives_model:
             self._load_on_ranks()
             self._verify_ranks()
@@ -138,7 +140,13 @@ class LeaderRank(ScriptProcess):
         if not self._group.is_sharded:
             return super().dump_states()
         self._group.send(RankCommand.SAVE)
-        return self._group.gather_states(self.state)
+        return self._group.collect(self.state.dump())
+
+    def dump_phase_starts(self) -> list[bytes]:
+        if not self._group.is_sharded:
+            return super().dump_phase_starts()
+        self._group.send(RankCommand.SAVE_PHASE_START)
+        return self._group.collect(self.state.dump_phase_start())
 
     def load_states(self, states: Sequence[bytes]) -> None:
         num_ranks = dist.get_world_size()
@@ -192,6 +200,7 @@ class FollowerRank:
         self._group = _Group(model, unfreezes)
         self._optimizers = ScriptOptimizers(self._group.model, state.parts)
         self._masters = MasterWeights(model)
+        self.model = self._group.model
         self._group.gather()
         self._evaluate = evaluate
         self._second_gradient: SecondGradient | None = None
@@ -211,16 +220,19 @@ class FollowerRank:
         self.state.score = replace(self.state.score, value=value)
 
     def follow(self) -> RankCommand:
-        """Run the commands of rank 0 until one is `CONTINUE`, `START`, `OVER` or `LEAVE`. Return that command."""
+        """Run the commands of rank 0 until one is for the script's loop, such as `CONTINUE`. Return that command."""
         while True:
             command, round, is_fitted = self._group.receive()
             if command is RankCommand.GATHER:
                 self._masters.note_trained()
                 self._group.gather()
             elif command is RankCommand.SAVE:
-                self._group.gather_states(self.state)
+                self._group.collect(self.state.dump())
+            elif command is RankCommand.SAVE_PHASE_START:
+                self._group.collect(self.state.dump_phase_start())
             elif command is RankCommand.RESUME:
                 self.state.load(self._group.scatter_states(None))
+                self._masters.note_return()
             elif command is RankCommand.GUIDE:
                 self.state.cursor.guidance = self._group.spread(None)
             elif command is RankCommand.SCORE:
@@ -246,7 +258,7 @@ class FollowerRank:
                 if self._evaluate is not None:
                     self._group.evaluate_on_ranks(self._evaluate)
             elif not run_locally(command, self.state, self._optimizers):
-                if command in (RankCommand.START, RankCommand.OVER):
+                if command in GIVING_MODEL:
                     self._group.keep_mixed()
                     self._masters.follow()
                     self.state.round = round
@@ -356,7 +368,7 @@ class _Group:
     def gather_digests(self, names: Sequence[str] = ()) -> list[dict[str, bytes]]:
         """Return on rank 0 each rank's hashes of these tensors. Its other trained parameters have an empty hash."""
         trained = {name: b"" for name, one in unwrapped(self.model).named_parameters() if one.requires_grad}
-        return self._collect(trained | {name: _digest(whole) for name, whole in self._whole(names)})
+        return self.collect(trained | {name: _digest(whole) for name, whole in self._whole(names)})
 
     def scatter(self, whole: Mapping[str, Tensor]) -> None:
         """Load the tensors `whole` of rank 0 into the model. Other tensors are unchanged."""
@@ -371,10 +383,6 @@ class _Group:
                 values = self._broadcast(values)
                 if name in live:  # rank 0 may have further layers
                     live[name].copy_(values)
-
-    def gather_states(self, state: LoopState) -> list[bytes]:
-        """Return the loop states of all ranks on rank 0."""
-        return self._collect(state.dump())
 
     def scatter_states(self, states: list[bytes] | None) -> bytes:
         """Return this rank's entry of the `states` of rank 0."""
@@ -393,7 +401,8 @@ class _Group:
         dist.broadcast(_bytes_of(values), src=0, group=self._commands)
         return values
 
-    def _collect(self, value: T) -> list[T]:
+    def collect(self, value: T) -> list[T]:
+        """Return the values of all ranks on rank 0."""
         values = [value] * dist.get_world_size()
         dist.gather_object(value, values if dist.get_rank() == 0 else None, dst=0, group=self._commands)
         return values

@@ -11,6 +11,7 @@ from typing import cast
 from msgspec.structs import replace
 from torch import nn
 
+from peer.core.run.position import Restart
 from peer.errors import StoreError
 from peer.script.files import FIRST_MODEL, ScriptFiles, ScriptLayout, copy_layout, script_hash
 from peer.script.local_buffers import loss_file
@@ -48,18 +49,44 @@ class SavedLoop:
                 atomic_write(files.folder / FIRST_MODEL, tensor_file({"x": first}).write)
         except StoreError as error:
             notice("script_not_saved", str(error))
-        try:
-            with heartbeats(self._heartbeat, "resuming"):
-                if states := files.read_states():
-                    site.load_states(states)
-        except Exception as error:  # a damaged file, or another optimizer
-            notice("script_not_resumed", f"{files.folder}: {describe_error(error)}; the script starts at step 0")
+        if problem := self.load():
+            notice("script_not_resumed", f"{problem}; the script starts at step 0")
         self._revision, self.end = site.state.revision, files.read_end(config.total_rounds)
         self.waypoint = files.read_waypoint()  # its steps
         site.state.wants_encores = files.encores.exists()
         if self.end.has_exited:
             site.state.cursor.place.steps = self.end.steps  # the saved state may be older
             sys.stdout.write("This script has finished before. To train again, change it or use `run --new-run`.\n")
+
+    def load(self) -> str:
+        """Give the script its saved state, if it has one. Return why that has failed, or ""."""
+        try:
+            with heartbeats(self._heartbeat, "resuming"):
+                if states := self.files.read_states():
+                    self._site.load_states(states)
+        except Exception as error:  # a damaged file, or another optimizer
+            return f"{self.files.folder}: {describe_error(error)}"
+        return ""
+
+    def go_back(self, restart: Restart, *, may_stay: bool) -> bool:
+        """Replace the saved state with an earlier one. Return whether the running phase can continue there."""
+        cursor, to_waypoint = self._site.state.cursor, restart is Restart.FROM_WAYPOINT
+        is_in_phase = to_waypoint and (self.waypoint or 0) > cursor.schedules.start.steps
+        self.waypoint = None
+        if may_stay and not is_in_phase and self.files.go_back_to_start_of(cursor.place.phase):
+            return True
+        self.files.go_back(to_waypoint=to_waypoint)
+        return may_stay and is_in_phase
+
+    def save_phase_start(self) -> None:
+        """Call this after each step."""
+        if not self._site.state.has_phase_start:
+            return
+        try:
+            with heartbeats(self._heartbeat, "saving"):
+                self.files.write_phase_start(self._site.state.cursor.place.phase, self._site.dump_phase_starts())
+        except StoreError as error:
+            self._notice("script_not_saved", str(error))
 
     def request_encores(self) -> None:
         """Note that the restarted script has failed before a step, perhaps by reading a variable of an empty loop."""

@@ -25,6 +25,7 @@ from peer.script.process import Modules, RankCommand, as_one_module, unwrap_mode
 from peer.script.ranks import FollowerRank
 from peer.script.script import Evaluate, score_of
 from peer.script.state import LoopState
+from peer.script.way_back import WayBack
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.modes import evaluating
 
@@ -137,6 +138,10 @@ class ScriptSession:
             raise TrainerError("swarm.step was called inside `with swarm.shared()`, whose end would undo the step")
         if self._state.cursor.encore.steps:
             self._drop_step()
+        elif (way_back := self._state.cursor.way_back) is not None:
+            self._state.cursor.step()
+            way_back.undo_step()
+            self._step_on_way_back()
         else:
             self._take_step(loss)
 
@@ -146,6 +151,9 @@ class ScriptSession:
 
     def _drop_step(self) -> None:
         self._state.cursor.encore.drop_step()
+
+    def _step_on_way_back(self) -> None:
+        """Keep the script's processes together."""
 
     @property
     def is_fitted(self) -> bool:
@@ -232,9 +240,19 @@ class FollowerSession(ScriptSession):
 
     def _take_step(self, loss: Tensor | float) -> None:
         super()._take_step(loss)  # only the loss of rank 0 is reported
+        self._continue()
+
+    def _step_on_way_back(self) -> None:
+        self._continue()
+
+    def _continue(self) -> None:
         self._follow()
         if self._is_over:
             raise RoundsOver
+
+    def _leave(self) -> NoReturn:
+        self._follow()  # rank 0 gives up too
+        self._stop()
 
     def finish(self) -> None:
         self._state.cursor.leave()
@@ -259,6 +277,8 @@ class FollowerSession(ScriptSession):
             self._is_over = command is RankCommand.OVER
             if command is not RankCommand.CONTINUE:
                 self._note_mix()
+            if command is RankCommand.GO_BACK:
+                self._state.cursor.way_back = WayBack(self._follower.model, self._continue, self._leave)
 
 
 def local_score(model: Modules, evaluate: Evaluate | None) -> Callable[[], float] | None:

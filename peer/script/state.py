@@ -8,25 +8,25 @@ no turns from us, only the hyperparameters are recorded again, just before the o
 from __future__ import annotations
 
 import dataclasses
-import io
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
-import torch
 from torch import nn
+from torch.optim import Optimizer
 
 from peer.core.messages import Plateau
 from peer.core.scores import SwarmScore
 from peer.script.copies import copied
+from peer.script.moment import Moment
 from peer.script.moving_average import MovingAverage
 from peer.script.observer.optimizers import watch_steps
 from peer.script.position.cursor import Cursor
-from peer.script.position.hyperparameters import Hyperparameters
-from peer.script.position.place import Place
+from peer.script.position.loaders import saves_its_pass
 from peer.script.position.plateaus import Plateaus
-from peer.script.position.schedules import Mark
+from peer.script.restoring import load_optimizer
+from peer.train.failures import Attempt
 from peer.train.hardware.defaults import script_defaults
 from peer.train.oracles.base import ignore
 
@@ -38,45 +38,6 @@ class Stateful(Protocol):
     def state_dict(self) -> Any: ...
 
     def load_state_dict(self, state: Any, /) -> Any: ...
-
-
-class _Moment(NamedTuple):
-    """All that is saved. Releases before 0.10.0 saved only the first two fields."""
-
-    place: Place
-    states: list[Any] | None  # None: the script has had no step, so its objects may have no state
-    hyperparameters: Hyperparameters | None = None
-    at_next_step: Hyperparameters | None = None
-    at_epoch_start: Hyperparameters | None = None
-    phase_start: Mark = Mark()
-    unfinished_loaders: tuple[int, ...] = ()
-    trained: tuple[str, ...] = ()
-    before_loop: tuple[tuple[Any, float], ...] = ()  # the items of `Numbers`
-
-    @property
-    def newest(self) -> Hyperparameters | None:
-        """The last record. The earlier ones add the parameters that it omits."""
-        records = [one for one in (self.at_epoch_start, self.hyperparameters, self.at_next_step) if one]
-        trainable = {name: flag for one in records for name, flag in one.trainable.items()}
-        return records[-1]._replace(trainable=trainable) if records else None
-
-    def dumped(self) -> bytes:
-        """The file names none of our classes, so they can move."""
-        place, states, *records = self
-        plain = [None if one is None else tuple(one) for one in records]
-        file = io.BytesIO()
-        torch.save((place.steps, states, dataclasses.asdict(place), *plain), file)
-        return file.getvalue()
-
-    @classmethod
-    def loaded(cls, dumped: bytes) -> _Moment:
-        # Schedules save more than tensors. This device has written the bytes itself.
-        steps, states, *rest = torch.load(io.BytesIO(dumped), map_location="cpu", weights_only=False)
-        if len(rest) < 2:  # releases before 0.9.0 saved only the steps
-            return cls(Place(**rest[0]) if rest else Place(steps), states)
-        place, records, phase_start, plain = rest[0], rest[1:4], rest[4], rest[5:]
-        now, at_next_step, at_epoch_start = (one and Hyperparameters(*one) for one in records)
-        return cls(Place(**place), states, now, at_next_step, at_epoch_start, Mark(*phase_start), *plain)
 
 
 class LoopState:
@@ -93,6 +54,7 @@ class LoopState:
         self.parts = [*parts, *averages]
         self.averages = list(averages)
         self.cursor = Cursor(model, parts, self._before_turn, self._hold)
+        self.cursor.on_phase = self._begin_phase
         self.plateaus = Plateaus(parts, self.cursor)
         self.score = SwarmScore()  # at the start of this round's steps
         self._untaken: Sequence[Plateau] = ()  # until the round's first step
@@ -102,10 +64,12 @@ class LoopState:
         self.trained: tuple[str, ...] = ()  # the names of the parameters that the last round has trained
         self.wants_encores = False  # as in `Guidance`; only rank 0 knows it
         self.revision = 0  # grows whenever the result of `dump` may change
-        self._is_resumed = is_resumed
+        self._model, self._is_resumed = model, is_resumed
+        self._phase_start: Moment | None = None  # until `dump_phase_start`
+        self._first_states: dict[int, Any] = {}  # of that moment, by the place of the part
         self._has_states = False  # the parts have loaded some
         self._loaded: bytes | None = None  # until the first step
-        self._at_start: _Moment | bytes | None = None  # of the steps that the trainer's model lacks
+        self._at_start: Moment | bytes | None = None  # of the steps that the trainer's model lacks
         self._is_open = False
         self._thread = threading.get_ident()  # of the last step
         if model is not None:
@@ -137,6 +101,14 @@ class LoopState:
         self._at_start = self._loaded or self._moment(copied)
         self._is_open = self.cursor.has_stepped
 
+    def take_later_lines(self) -> bool:
+        """Add the lines since the last `swarm.step` to an open state. Return whether some of them may be left."""
+        if not self.is_open or (isinstance(self._at_start, Moment) and self._at_start.place.is_complete):
+            return False
+        self.begin_steps()
+        self.revision += 1
+        return True
+
     def accept_steps(self) -> None:
         self._at_start, self._loaded, self._is_open = None, None, False
         self.revision += 1
@@ -144,10 +116,24 @@ class LoopState:
     def dump(self) -> bytes:
         moment = self._at_start or self._loaded or self._moment(lambda state: state)
         with script_defaults():
-            return moment if isinstance(moment, bytes) else moment.dumped()
+            return moment if isinstance(moment, bytes) else moment.dumped(self._device)
+
+    @property
+    def has_phase_start(self) -> bool:
+        """Whether `dump_phase_start` has a state of each part."""
+        return self._phase_start is not None and len(self._first_states) == len(self.parts)
+
+    def dump_phase_start(self) -> bytes:
+        """Return the state at the first turn of the present phase, once. An object may have had none until later."""
+        assert self._phase_start is not None
+        states = [self._first_states.pop(place) for place in range(len(self.parts))]
+        moment, self._phase_start = self._phase_start._replace(states=states), None
+        with script_defaults():
+            return moment.dumped(self._device)
 
     def load(self, dumped: bytes) -> None:
-        moment, cursor = _Moment.loaded(dumped), self.cursor
+        """Continue at the result of `dump`, in a new process or in a loop that goes back."""
+        moment, cursor = Moment.loaded(dumped, self._device), self.cursor
         if moment.states is not None and not self._is_resumed:
             self._restore(moment)
             cursor.saved = moment.newest
@@ -155,7 +141,9 @@ class LoopState:
             cursor.schedules.start, cursor.at_epoch_start = moment.phase_start, moment.at_epoch_start
             cursor.loaders.unfinished = set(moment.unfinished_loaders)
             cursor.before_loop = dict(moment.before_loop)
-        cursor.place, self.trained, self._loaded = moment.place, moment.trained, dumped
+        cursor.resume_at(moment.place)
+        self.trained, self._loaded = moment.trained, dumped
+        self._at_start, self._is_open = None, False
         self._has_states = moment.states is not None
 
     def before_optimizer_step(self) -> None:
@@ -164,11 +152,11 @@ class LoopState:
         if self._untaken and not self.cursor.encore.steps:
             self.plateaus.take(self._untaken)
             self._untaken = ()
-        if self._is_open and isinstance(moment := self._at_start, _Moment) and moment.at_next_step is None:
+        if self._is_open and isinstance(moment := self._at_start, Moment) and moment.at_next_step is None:
             place = dataclasses.replace(moment.place, is_complete=True)
             self._at_start = moment._replace(place=place, at_next_step=self.cursor.recorder.record(is_in_step=True))
 
-    def _restore(self, moment: _Moment) -> None:
+    def _restore(self, moment: Moment) -> None:
         recorder = self.cursor.recorder
         if moment.hyperparameters is not None:
             recorder.restore_groups(moment.hyperparameters)
@@ -176,7 +164,10 @@ class LoopState:
             # Releases before 0.8.0 saved no averages.
             num_saved = max(len(states), len(self.parts) - len(self.averages))
             for part, state in zip(self.parts[:num_saved], states, strict=True):
-                part.load_state_dict(state)
+                if isinstance(part, Optimizer):
+                    load_optimizer(part, state)
+                else:
+                    part.load_state_dict(state)
         if (record := moment.newest) is not None:
             recorder.restore(record)
         else:
@@ -188,28 +179,54 @@ class LoopState:
         self.cursor.schedules.make_room()
         return partial(self._restore, moment)
 
-    def _moment(self, copy: Callable[[Any], Any], *, is_in_step: bool = True) -> _Moment:
+    @property
+    def _device(self) -> str:
+        parameters = () if self._model is None else self._model.parameters()
+        return next((str(one.device) for one in parameters if not (one.is_cpu or one.is_meta)), "cpu")
+
+    def _begin_phase(self) -> None:
+        """Keep the present state if the loop may have to go back to it."""
+        cursor, self._phase_start, self._first_states = self.cursor, None, {}
+        if cursor.guidance is not None and cursor.guidance.keeps_phase_start:
+            self._phase_start = self._with_states([], is_in_step=False)
+            self._phase_start.place.is_complete = True
+            self._take_first_states()
+
+    def _take_first_states(self) -> None:
+        """Some objects have a state only after a step. A loader would begin its first pass before the epoch's lines."""
+        for place, part in enumerate(self.parts):
+            if place not in self._first_states:
+                is_unused = saves_its_pass(part) and not (self._has_states or self.cursor.has_stepped)
+                with script_defaults(), Attempt():
+                    self._first_states[place] = {} if is_unused else copied(part.state_dict())
+
+    def _moment(self, copy: Callable[[Any], Any], *, is_in_step: bool = True) -> Moment:
         cursor = self.cursor
-        place = dataclasses.replace(cursor.place)
         if not (self._has_states or cursor.has_stepped or cursor.encore.num_dropped):
-            return _Moment(place, None)
+            return Moment(dataclasses.replace(cursor.place), None)
         with script_defaults():
-            return _Moment(
-                place,
-                [copy(one.state_dict()) for one in self.parts],
-                cursor.recorder.record(is_in_step=is_in_step),
-                at_epoch_start=cursor.at_epoch_start,
-                phase_start=cursor.schedules.start,
-                unfinished_loaders=tuple(cursor.loaders.unfinished),
-                trained=self.trained,
-                before_loop=tuple(cursor.before_loop.items()),
-            )
+            return self._with_states([copy(one.state_dict()) for one in self.parts], is_in_step=is_in_step)
+
+    def _with_states(self, states: list[Any], *, is_in_step: bool) -> Moment:
+        cursor = self.cursor
+        return Moment(
+            dataclasses.replace(cursor.place),
+            states,
+            cursor.recorder.record(is_in_step=is_in_step),
+            at_epoch_start=cursor.at_epoch_start,
+            phase_start=cursor.schedules.start,
+            unfinished_loaders=tuple(cursor.loaders.unfinished),
+            trained=self.trained,
+            before_loop=tuple(cursor.before_loop.items()),
+        )
 
     def _before_turn(self) -> Callable[[], None]:
         """A thread that fetches batches ahead is at no certain point of the loop."""
         if threading.get_ident() != self._thread:
             return ignore
         self.plateaus.take(self._untaken)
+        if self._phase_start is not None:
+            self._take_first_states()
         if not self._is_open:
             return ignore
         for average in self.averages:  # an update since the mix has had the swarm's weights
@@ -217,6 +234,6 @@ class LoopState:
             average.restart_samples()
         return partial(self._complete, self._moment(copied, is_in_step=False))
 
-    def _complete(self, moment: _Moment) -> None:
+    def _complete(self, moment: Moment) -> None:
         moment.place.is_complete = True
         self._at_start, self._is_open = moment, False

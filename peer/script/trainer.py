@@ -364,6 +364,11 @@ class ScriptTrainer:
         self.trainer.interrupt()
         self.trainer.undo_steps()
 
+    def note_return(self) -> None:
+        """Note that the loop goes back in this process. Its next steps begin as those of a new one would."""
+        self._steps.restarted()
+        self.following.note_return()
+
     @own_defaults()
     def begin_last_step(self) -> bool:
         """Return whether the script must take one more step before a stop, and load the model for it."""

@@ -49,6 +49,9 @@ class LoopWatch:
             if says := check():
                 self._on_notice(topic, says)
 
+    def note_return(self) -> None:
+        self._masters.note_return()
+
     def note_mixed(self) -> None:
         self._masters.follow()
         self._mixes.note_mixed()

@@ -39,6 +39,7 @@ class _Channel(DaemonChannel):
         self._process, self._waiting = process, deque()
         self._next_progress_at, self._stage = 0.0, ""
         self._in_command = self._is_hurried = False
+        self._polling = threading.Lock()
 
     def _read(self):
         while not self._process.inbox:
@@ -80,6 +81,7 @@ def scripts_in_threads():
             SignalWatch=lambda: SimpleNamespace(take=str),
             after_last_line=lambda handler: _local.handlers.append(handler),
             at_exit=lambda handler: None,
+            interrupt_when=lambda *_, outside: None,
             flush_files=lambda: None,
             has_other_threads=lambda: False,
             end_without_unwinding=_leave,

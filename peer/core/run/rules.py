@@ -11,14 +11,11 @@ class RunRules(NamedTuple):
     shares_runs: bool  # a changed script joins the others' run, or waits for them to begin a new one
     shares_position: bool  # a script that has missed rounds skips their steps, and none runs far ahead
     remembers_sites: bool  # an early end follows the others' rate, and the last model of all sites competes
-    ends_process: bool  # of a script, once it has judged the version; only with --until-done or in a demo
-    always_ends_process: bool  # also under a plain `run`
     repeats_epochs: bool  # scripts go back for sites that are far behind, and wait for lost ones at the end
-    encores_after_end: bool  # a script that restarts after its loop runs its last turn again, and undoes it
 
 
 RULES = {
-    0: RunRules(False, False, False, False, False, False, False),  # it never moves a loop
-    1: RunRules(True, True, True, True, False, False, False),  # it skips
-    2: RunRules(True, True, True, True, True, True, True),  # it also goes back, and waits
+    0: RunRules(False, False, False, False),  # it never moves a loop
+    1: RunRules(True, True, True, False),  # it skips
+    2: RunRules(True, True, True, True),  # it also goes back, and waits
 }

@@ -1,10 +1,11 @@
-"""Observes a script's signals, variables and end. It replaces none of Python's functions or handlers."""
+"""Observes a script's signals, variables and end. It replaces none of Python's functions, or the script's handlers."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
 import ctypes
+import dis
 import gc
 import inspect
 import io
@@ -12,12 +13,16 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
+from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, NoReturn
 
 ENDING = ("SIGTERM", "SIGINT", "SIGHUP")  # any other signal may be only a warning
-ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGPROF", "SIGALRM", "SIGVTALRM")  # no request to end
+ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGURG", "SIGPROF", "SIGALRM", "SIGVTALRM")
+"""These are no request to end."""
+LOOK_S = 0.5  # between two looks of `interrupt_when`
 
 OnLastLine = Callable[[int, BaseException | None], None]
 
@@ -47,6 +52,46 @@ class SignalWatch:
             numbers.sort(key=lambda one: names.get(one) in ENDING)
             return names.get(numbers[-1], f"signal {numbers[-1]}") if numbers else ""
         return ""
+
+
+class MainCall:
+    """The call of the script's top level, or of the target of its process. Create it inside that call."""
+
+    def __init__(self) -> None:
+        frames = list(_callers(inspect.currentframe())) if is_main_thread() else []
+        targets = [one for one in frames if one.f_code is BaseProcess.run.__code__]  # its caller always exits
+        self._frames = targets or frames[-1:]
+
+    def has_returned(self) -> bool:
+        """In an exit handler, return once whether the call has run to its end, without `sys.exit` or an error."""
+        frames, self._frames = self._frames, []  # they would keep the script's files open
+        return any(dis.opname[one.f_code.co_code[one.f_lasti]].startswith("RETURN") for one in frames)
+
+
+def interrupt_when(is_due: Callable[[], bool], handler: Callable[[], None], outside: str) -> None:
+    """Call `handler` in the main thread once `is_due`, even during a wait, unless the module `outside` is running.
+
+    That takes SIGURG, which a process ignores by default. Nothing happens if the script has a handler for it.
+    """
+    if not is_main_thread() or signal.getsignal(signal.SIGURG) is not signal.SIG_DFL:
+        return
+    main_thread, is_sent = threading.get_ident(), threading.Event()
+
+    def handle(_number: int, frame: FrameType | None) -> None:
+        modules = (one.f_globals.get("__name__") for one in (frame, *_callers(frame)) if one)
+        if is_sent.is_set() and outside not in modules:
+            handler()
+
+    def watch() -> None:
+        with contextlib.suppress(OSError):  # the daemon has ended
+            while not is_due():
+                time.sleep(LOOK_S)
+            is_sent.set()
+            if signal.getsignal(signal.SIGURG) is handle:
+                signal.pthread_kill(main_thread, signal.SIGURG)
+
+    signal.signal(signal.SIGURG, handle)
+    threading.Thread(target=watch, daemon=True).start()
 
 
 def running_variables() -> Iterator[tuple[str, Any]]:
@@ -103,9 +148,13 @@ def uncaught_error() -> BaseException | None:
 
 
 def end_without_unwinding() -> NoReturn:
-    """End as Python does after a last line, with code 0. Unlike `SystemExit`, this runs no `except` or `finally`."""
-    if is_main_thread():  # any other would wait for that one
-        ctypes.pythonapi.Py_Exit(0)
+    """Run the exit handlers, and end with code 0. Unlike `SystemExit`, this runs no `except` or `finally`.
+
+    The script's threads may wait for such a line. Python waits for no thread if it finds no module `threading`.
+    """
+    flush_files()  # the running functions keep theirs open
+    atexit.register(sys.modules.setdefault, "threading", sys.modules.pop("threading"))  # before all other handlers
+    ctypes.pythonapi.Py_Exit(0)
     os._exit(0)
 
 

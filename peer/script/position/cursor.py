@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import math
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice, takewhile
 from typing import TypeVar
 
@@ -23,6 +25,8 @@ from peer.script.position.hyperparameters import Hyperparameters, Numbers, Recor
 from peer.script.position.loaders import KeptLoaders, length_of, new_pass
 from peer.script.position.place import Guidance, Moves, Place
 from peer.script.position.schedules import Mark, Point, Schedules
+from peer.script.way_back import WayBack
+from peer.train.oracles.base import ignore
 
 T = TypeVar("T")
 
@@ -43,7 +47,6 @@ class Cursor:
         self.at_epoch_start: Hyperparameters | None = None
         self.for_next_step: Hyperparameters | None = None  # an earlier process has recorded them at that point
         self.before_loop: Numbers = {}  # of the last process that has reached its loop
-        self.discarded: Numbers = {}  # new ones from the lines after `join`, which the saved ones have replaced
         self.moves = Moves.NEVER
         self.guidance: Guidance | None = None
         self.stride = 1  # a loop that moves at its start begins at a multiple of these steps
@@ -51,9 +54,13 @@ class Cursor:
         self.is_exhausted = False  # the last phase has given all its turns, and no step has followed
         self.num_phases = 0
         self.num_epochs_begun = 0  # in this process
+        self.on_phase: Callable[[], None] = ignore  # at its first turn, before any skip
+        self.way_back: WayBack | None = None  # until the loop asks for its next turn
         self._model, self._before_turn = model, before_turn
+        self._giving: tuple[int, int] | None = None  # the number and the thread of the phase that still gives turns
         self._weights: SavedWeights | None = None  # while the lines between finished phases run a second time
         self._has_entered = self._has_resumed = False
+        self._new_rates: Numbers = {}  # from the lines after `join`
         self._before_head: Hyperparameters | None = None  # if the lines before this epoch's batches run a second time
         self._shown_epoch = 0  # its steps, as the script's code or loader shows them
         self._shown_batches = 0  # of that loader
@@ -76,6 +83,16 @@ class Cursor:
         """Whether a loop that begins at `steps` may still follow."""
         has_begun = self.moves is not Moves.NEVER or self.has_stepped or self.encore.num_dropped
         return self.guidance is not None and not has_begun
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether the loop has had all turns that the script has stated."""
+        return self.is_exhausted or (self.moves is Moves.AT_START and 0 < self.length <= self.place.steps)
+
+    @property
+    def can_go_back(self) -> bool:
+        """Whether the calling thread will ask the present phase for a further turn."""
+        return self._giving == (self.num_phases, threading.get_ident())
 
     @property
     def counts_epochs(self) -> bool:
@@ -136,6 +153,13 @@ class Cursor:
             place.accumulated = max(1, round(numbers / steps))
         elif self._is_whole and place.steps == place.epoch_start + 1:
             place.accumulated = place.batches
+
+    def resume_at(self, place: Place) -> None:
+        """Take a saved `place`, as a process that has had no step."""
+        vars(self.place).update(vars(place))  # the running generators refer to it
+        self.has_stepped = self._has_resumed = False
+        self._shown_epoch = self._shown_batches = self._longest_epoch = 0
+        self.loaders.forget_use()
 
     def before_optimizer_step(self) -> None:
         """This is the only certain point in a loop that gets no turns from here."""
@@ -208,18 +232,20 @@ class Cursor:
         place, first = self.place, self._num_epochs
         has_turns = self._begin_phase(Moves.IN_EPOCHS, epochs=number)
         needs_encore = has_turns or self._wants_encores
-        while has_turns:
-            self._skip_epochs()
-            if place.epoch >= first + number:
-                break
-            self._is_whole = not place.batches and place.steps == place.epoch_start
-            if self._is_whole:
-                self.at_epoch_start = self.recorder.record()
-                self._before_turn()()
-            self._given, self._is_cut, needs_encore = 0, False, False
-            self.num_epochs_begun += 1
-            yield place.epoch - first
-            self._end_epoch()
+        with self._giving_turns():
+            while has_turns:
+                self._skip_epochs()
+                if place.epoch >= first + number:
+                    break
+                self._is_whole = not place.batches and place.steps == place.epoch_start
+                if self._is_whole:
+                    self.at_epoch_start = self.recorder.record()
+                    self._before_turn()()
+                self._given, self._is_cut, needs_encore = 0, False, False
+                self.num_epochs_begun += 1
+                yield place.epoch - first
+                if not self._go_back():
+                    self._end_epoch()
         if needs_encore:
             self._given = 0
             self.num_epochs_begun += 1
@@ -234,14 +260,16 @@ class Cursor:
         place, first = self.place, self._num_numbers
         has_turns = self._begin_phase(Moves.IN_STEPS, numbers=number)
         needs_encore = has_turns or self._wants_encores
-        while has_turns:
-            self._skip_numbers()
-            if place.numbers >= first + number:
-                break
-            self._before_turn()()
-            place.numbers += 1
-            needs_encore = False
-            yield place.numbers - 1 - first
+        with self._giving_turns():
+            while has_turns:
+                self._skip_numbers()
+                if place.numbers >= first + number:
+                    break
+                self._before_turn()()
+                place.numbers += 1
+                needs_encore = False
+                yield place.numbers - 1 - first
+                self._go_back()
         if needs_encore:
             yield from self._repeat(min(place.numbers - first, number) - 1)
         self.is_exhausted = True
@@ -266,7 +294,7 @@ class Cursor:
         source = self.loaders.batches_of(loader, is_new_pass=place.batches == self._given)
         if loader in self.loaders:  # it resumes by itself
             self._given = place.batches
-        while self._skip_steps():
+        while self.way_back is None and self._skip_steps():
             skipped = min(place.batches, end) - self._given
             self._given += skipped if is_random else sum(1 for _ in islice(source, skipped))
             if not self._is_whole and (self._has_all_steps or self._given >= end):
@@ -316,6 +344,8 @@ class Cursor:
     def _begin_phase(self, moves: Moves, *, epochs: int = 0, numbers: int = 0) -> bool:
         """Return whether the phase has turns left."""
         place, first_epoch, first_number = self.place, self._num_epochs, self._num_numbers
+        if self.way_back is not None:
+            self.way_back.give_up()
         self.encore.end()
         self._enter_loop()
         self.moves, self.is_exhausted = moves, False
@@ -333,14 +363,42 @@ class Cursor:
             if self.saved is not None and self._model is not None:
                 self._weights = self._weights or SavedWeights(self._model)
             return False
-        if self._has_resumed or not place.steps:
+        is_fresh = not place.steps and self.saved is None
+        if self._has_resumed or is_fresh:
             self._begin_epoch(place.epoch)
         else:
             self._resume()
         self._has_resumed = True
-        if place.phase != first_epoch + first_number:
+        if is_later := place.phase != first_epoch + first_number:
             place.phase = first_epoch + first_number
             self.schedules.start = Mark(place.steps, self.point.epochs, self.schedules.counters)
+        if is_later or is_fresh:
+            self.on_phase()
+        return True
+
+    @contextmanager
+    def _giving_turns(self) -> Iterator[None]:
+        giving = self._giving = self.num_phases, threading.get_ident()
+        try:
+            yield
+        finally:
+            if self._giving is giving:  # a phase that the script has left may be freed late
+                self._giving = None
+
+    def _go_back(self) -> bool:
+        """Continue at an earlier place if that is due, as a new process would. Return whether it was."""
+        if self.way_back is None:
+            return False
+        before_loop = self.before_loop
+        while (way_back := self.way_back) is not None:  # a newer call may follow at once
+            self.way_back = None
+            way_back.arrive()
+        self._keep_rates(changed(self._new_rates, self.before_loop))  # an earlier process may have saved that state
+        self.before_loop = before_loop
+        self._given, self._is_cut, self._before_head = None, False, None
+        self._resume()
+        self._has_resumed = True
+        self.recorder.clear_gradients()
         return True
 
     def _repeat(self, last: int) -> Iterator[int]:
@@ -352,19 +410,18 @@ class Cursor:
             self.encore.end()
 
     def _enter_loop(self) -> None:
-        """Find the rates that the lines after `join` have set to other values than in the earlier process."""
+        """Keep the rates that the lines after `join` have set to other values than in the earlier process."""
         if self._has_entered or self.guidance is None:
             return
         self._has_entered = True
         earlier, self.before_loop = self.before_loop, self.recorder.numbers()
-        if self.saved is None:
-            return
-        new = changed(changed(self.before_loop, earlier), self.saved.numbers)
-        if self.guidance.restores_rates:
-            self.discarded = new
-        else:
-            for record in filter(None, (self.saved, self.at_epoch_start, self.for_next_step)):
-                record.update(new)
+        if self.saved is not None:
+            self._new_rates = changed(changed(self.before_loop, earlier), self.saved.numbers)
+            self._keep_rates(self._new_rates)
+
+    def _keep_rates(self, rates: Numbers) -> None:
+        for record in filter(None, (self.saved, self.at_epoch_start, self.for_next_step)):
+            record.update(rates)
 
     def _restore_saved(self) -> None:
         """The lines between `join` and the loop have run a second time."""

@@ -7,7 +7,6 @@ at which it was made.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -16,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from peer.script.copies import copied
 from peer.script.position.schedules import scheduler_of
+from peer.script.restoring import update_group
 
 PLAIN = (int, float, str, Tensor, type(None))  # other values may refuse to be saved
 
@@ -61,6 +61,7 @@ class Recorder:
             for other in _parameters_of(optimizer):
                 self._names.setdefault(other, str(len(self._names)))
         self._parameters = {name: parameter for parameter, name in self._names.items()}
+        self._num_groups = [len(one.param_groups) for one in self._optimizers]  # at `join`
 
     def record(self, *, is_in_step: bool = False) -> Hyperparameters:
         """A record inside a step omits the frozen parameters, because a GAN may freeze them only for that moment."""
@@ -84,13 +85,13 @@ class Recorder:
 
     def restore_groups(self, record: Hyperparameters) -> None:
         """Give the optimizers the groups that their saved states need. Raises `ValueError` if that is impossible."""
-        for optimizer, described in zip(self._optimizers, record.groups, strict=True):
+        for optimizer, num_first, described in zip(self._optimizers, self._num_groups, record.groups, strict=True):
             groups = [self._resolved(group) for group in described]
             while len(optimizer.param_groups) > len(groups):
                 for parameter in optimizer.param_groups.pop()["params"]:
                     optimizer.state.pop(parameter, None)
             for present, group in zip(optimizer.param_groups, groups, strict=False):
-                present.update(group)
+                update_group(present, group)
             for group in groups[len(optimizer.param_groups) :]:
                 if "params" in group:
                     _add_group(optimizer, group)
@@ -100,6 +101,16 @@ class Recorder:
                     )
                 else:  # it has no saved state, so the script can add the group again
                     break
+            for added in optimizer.param_groups[num_first:]:
+                _allow_again(optimizer, added)
+
+    def clear_gradients(self) -> None:
+        """Keep the tensors of trained parameters, because a CUDA graph may write into them."""
+        for parameter in self._parameters.values():
+            if parameter.grad is not None and parameter.requires_grad:
+                parameter.grad.detach().zero_()
+            else:
+                parameter.grad = None
 
     def _state_of(self, scheduler: LRScheduler) -> Any:
         """If only its owner is kept, the script has not promised that its whole state can be saved."""
@@ -122,32 +133,42 @@ class Recorder:
 
 
 def _add_group(optimizer: Optimizer, group: Group) -> None:
-    """Add `group`, and let the script add it once more. torch would raise an error if a restart repeats that line."""
-    restored = set(group["params"])
     if "param_names" in group:
         group["params"] = list(zip(group.pop("param_names"), group["params"], strict=True))
     optimizer.add_param_group(group)
-    add = partial(_add_unless_restored, optimizer, optimizer.add_param_group, restored)
-    optimizer.add_param_group = add  # type: ignore[method-assign]
 
 
-def _add_unless_restored(
-    optimizer: Optimizer, add: Callable[[Group], None], restored: set[Tensor], param_group: Group
-) -> None:
-    given = param_group["params"]
-    param_group["params"] = [given] if isinstance(given, Tensor) else list(given)
-    parameters = {one[1] if isinstance(one, tuple) else one for one in param_group["params"]}
-    if parameters != restored or parameters.isdisjoint(_parameters_of(optimizer)):
-        add(param_group)
+def _allow_again(optimizer: Optimizer, group: Group) -> None:
+    """Let the script add a restored `group` once more. torch would raise an error if that line is repeated."""
+    add = vars(optimizer).get("add_param_group")
+    if not isinstance(add, _AddUnlessRestored):
+        add = _AddUnlessRestored(optimizer, optimizer.add_param_group)
+        optimizer.add_param_group = add  # type: ignore[method-assign]
+    add.restored.add(frozenset(group["params"]))
+
+
+class _AddUnlessRestored:
+    """Replaces the method `add` of `optimizer`."""
+
+    def __init__(self, optimizer: Optimizer, add: Callable[[Group], None]) -> None:
+        self.restored: set[frozenset[Tensor]] = set()  # the parameters of each such group
+        self._optimizer, self._add = optimizer, add
+
+    def __call__(self, param_group: Group) -> None:
+        given = param_group["params"]
+        param_group["params"] = [given] if isinstance(given, Tensor) else list(given)
+        parameters = frozenset(one[1] if isinstance(one, tuple) else one for one in param_group["params"])
+        if parameters not in self.restored or parameters.isdisjoint(_parameters_of(self._optimizer)):
+            self._add(param_group)
 
 
 def _numbers_of(optimizers: Sequence[Sequence[Group]]) -> Numbers:
     return {
-        (optimizer, place, name): value
+        (optimizer, place, name): value.item() if isinstance(value, Tensor) else value
         for optimizer, groups in enumerate(optimizers)
         for place, group in enumerate(groups)
         for name, value in group.items()
-        if isinstance(value, int | float)
+        if isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
     }
 
 

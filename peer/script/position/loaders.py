@@ -66,7 +66,11 @@ class KeptLoaders:
     @property
     def give_epoch(self) -> bool:
         """Return whether one of them resumes an unfinished epoch."""
-        return any(map(_saves_its_pass, self._all))
+        return any(map(saves_its_pass, self._all))
+
+    def forget_use(self) -> None:
+        """Note that they have loaded a saved state."""
+        self._used.clear()
 
     def __contains__(self, loader: object) -> bool:
         return any(loader is one for one in self._all)
@@ -76,7 +80,7 @@ class KeptLoaders:
         if loader not in self:
             return iter(loader)
         place = next(place for place, one in enumerate(self._all) if one is loader)
-        if is_new_pass and place in self.unfinished - self._used and _saves_its_pass(loader):
+        if is_new_pass and place in self.unfinished - self._used and saves_its_pass(loader):
             iter(loader)  # this takes the saved pass, which the script has left
         self._used.add(place)
         self.unfinished.add(place)
@@ -93,7 +97,7 @@ class KeptLoaders:
         self.unfinished.discard(place)
 
 
-def _saves_its_pass(loader: object) -> bool:
+def saves_its_pass(loader: object) -> bool:
     """Only torchdata's loader promises that. Any other may save only its seed, or the number of its passes."""
     return any(kind.__name__ == "StatefulDataLoader" for kind in type(loader).__mro__)
 

@@ -58,4 +58,4 @@ class Guidance(NamedTuple):
     has_loop_ended: bool = False  # by itself, in an earlier process
     wants_encores: bool = False  # also in finished phases and after the end
     loop_gives_epochs: bool = False  # as in `Edition`
-    restores_rates: bool = False  # as in `Edition`
+    keeps_phase_start: bool = False  # if a phase begins now, because the loop may go back to it

@@ -10,12 +10,12 @@ import math
 from collections.abc import Sequence
 from functools import partial
 
-from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from peer.core.messages import MAX_GROUPS, MAX_PLATEAUS, MAX_RATE, Plateau
 from peer.script.position.cursor import Cursor
 from peer.script.position.schedules import scheduler_of
+from peer.script.restoring import update_group
 
 ROUNDING = 1e-6  # Lightning passes the score as float32
 
@@ -78,7 +78,4 @@ def _load(scheduler: ReduceLROnPlateau, state: Plateau) -> None:
     scheduler.last_epoch, scheduler.best = state.steps, state.best
     scheduler.num_bad_epochs, scheduler.cooldown_counter = state.num_bad, state.cooldown
     for group, rate in zip(scheduler.optimizer.param_groups, state.rates, strict=False):  # a script may add groups
-        if isinstance(group["lr"], Tensor):
-            group["lr"].fill_(rate)
-        else:
-            group["lr"] = rate
+        update_group(group, {"lr": rate})

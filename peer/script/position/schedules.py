@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler
 
 from peer.core.run.position import Cadence
+from peer.script.restoring import update_group
 from peer.train.failures import Attempt
 
 SKIPPED = 0.05  # mixed precision may leave a scheduler out in this share of the steps
@@ -119,14 +120,14 @@ class Schedules:
 
     @property
     def _groups(self) -> list[dict[str, Any]]:
-        """They are looked up each time, because `load_state_dict` replaces them."""
+        """They are looked up each time, because a script may add some."""
         return [group for one in dict.fromkeys(one.optimizer for one in self._all) for group in one.param_groups]
 
     def _replay(self, counters: Sequence[int]) -> None:
         for scheduler, state in zip(self._all, self._first_states, strict=True):
             scheduler.load_state_dict(copy.deepcopy(state))
         for group, values in zip(self._groups, self._first_values, strict=False):  # a script may add groups
-            group.update(_scheduled_values(values))
+            update_group(group, _scheduled_values(values))
         self._step_to(counters)
 
     def _step_to(self, counters: Sequence[int]) -> None:

@@ -25,7 +25,7 @@ from peer.train.client.output import OutputSplitter
 from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.client.requests import A, AnyRequest, TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig, can_reconfigure
-from peer.train.client.worker_process import WorkerProcess
+from peer.train.client.worker_process import Answer, WorkerProcess
 from peer.train.failures import describe_exit
 
 State = Literal["stopped", "starting", "ready", "busy"]
@@ -144,7 +144,7 @@ class ProcessExecutor:
         try:
             if worker is not None and self.state in ("ready", "busy"):  # any other has nothing to save
                 patience = self._patience.to_end(self._close_timeout_s)
-                why = await worker.call(protocol.Close(worker.next_id()), patience)
+                why = await self._ask_to_close(worker, protocol.Close(worker.next_id()), patience)
                 if isinstance(why, protocol.CommandDone):
                     await worker.until_exit(patience)
                 elif worker.is_lost or worker.returncode:
@@ -152,6 +152,9 @@ class ProcessExecutor:
         finally:
             with trio.move_on_after(KILL_S, shield=True):
                 await self._end()
+
+    async def _ask_to_close(self, worker: WorkerProcess, command: protocol.Close, patience: SilenceTimeout) -> Answer:
+        return await worker.call(command, patience)
 
     async def _call(
         self, worker: WorkerProcess, command: protocol.Command, kind: Any, patience: SilenceTimeout | None = None

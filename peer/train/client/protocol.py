@@ -84,6 +84,8 @@ class Release(Command, frozen=True, tag=True):
 class Close(Command, frozen=True, tag=True):
     """Save a checkpoint and exit. Only a script answers, because its exit code is its own."""
 
+    is_urgent: bool = False  # it repeats an unanswered one, so a script must not wait for its next `swarm.step`
+
 
 AnyCommand = OpenTrainer | RunRequest | Hurry | ScoreAnswer | EndTraining | Release | Close
 
@@ -136,7 +138,11 @@ class BufferReport(WorkerMessage, frozen=True, tag=True):
 class ScriptRestart(WorkerMessage, frozen=True, tag=True):
     """The script has saved and ends, because its loop can reach the swarm's position only at its start."""
 
-    has_gone_back: bool = False
+
+class ScriptReturn(WorkerMessage, frozen=True, tag=True):
+    """The script's files have gone back. It restarts, unless it later reports that its loop `has_arrived` there."""
+
+    has_arrived: bool = False
 
 
 class ScoreQuestion(WorkerMessage, frozen=True, tag=True):
@@ -162,7 +168,7 @@ class CommandFailed(WorkerMessage, frozen=True, tag=True):
     is_unfit: bool = False  # the operator has to correct a local file
 
 
-ScriptNews = ScriptReport | PositionReport | BufferReport | ScriptRestart | ScoreQuestion
+ScriptNews = ScriptReport | PositionReport | BufferReport | ScriptRestart | ScriptReturn | ScoreQuestion
 AnyReport = CommandProgress | WorkerNotice | ScriptNews | CommandDone | CommandFailed
 
 

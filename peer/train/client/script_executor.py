@@ -4,10 +4,7 @@
     release    it has judged the version, so it saves, runs its last lines and ends as in plain Python
     later      our own worker stands in, because a restart of the script could overwrite its files
 
-That needs a wrapper, `RunRules.always_ends_process`, or `RunRules.ends_process` and `may_end`. Otherwise the last
-lines run at once, and the process then answers until the daemon stops.
-
-A process can answer after its last line only under `script_runner`. Behind a wrapper, it saves and ends there.
+A script without `with` runs its last lines first. It then answers under `script_runner`, or else in an exit handler.
 """
 
 from __future__ import annotations
@@ -22,7 +19,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from peer.config.editions import edition_of
 from peer.core.run.position import Directions, Position
 from peer.core.scores import SwarmScore
 from peer.core.versions.buffers import BufferChecksum
@@ -35,7 +31,7 @@ from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import AnyRequest, TrainerAck, TrainerOpened
 from peer.train.client.script_runner import with_runner
 from peer.train.client.settings import TrainConfig
-from peer.train.client.worker_process import WorkerProcess
+from peer.train.client.worker_process import Answer, WorkerProcess
 from peer.train.failures import describe_script_end
 
 STAND_IN = ("-P", "-u", "-m", "peer.script.stand_in")
@@ -56,7 +52,6 @@ class ScriptExecutor(ProcessExecutor):
         config: TrainConfig,
         script: Sequence[str],
         *,
-        may_end: bool = False,
         folder: Path | None = None,
         **options: Any,
     ) -> None:
@@ -69,7 +64,7 @@ class ScriptExecutor(ProcessExecutor):
         self.steps = 0  # of the loop after its newest round, also if a crash has undone some
         self.num_returns = 0  # how often the script has gone back
         self.constant_buffers: tuple[BufferChecksum, ...] | None = None
-        self.is_restarting = False  # the script has ended in order to skip or repeat epochs, which is no failure
+        self.is_restarting = False  # the script is on its way to another epoch, so its end is no failure
         self.environment: dict[str, str] = {}  # further variables of the script
         self.socket_folder = config.folder.parent / "script-sockets"
         self.socket_places = (self.socket_folder, config.memory) if config.memory else (self.socket_folder,)
@@ -83,9 +78,6 @@ class ScriptExecutor(ProcessExecutor):
         self._is_over = False  # the script was told that the model is final
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
         self._last_position: Position | None = None  # it counts only if the script has finished
-        rules = edition_of(config).run
-        has_wrapper = with_runner(script, folder) == list(script)
-        self._ends_process = has_wrapper or rules.always_ends_process or (may_end and rules.ends_process)
 
     @property
     def pid(self) -> int | None:
@@ -129,7 +121,7 @@ class ScriptExecutor(ProcessExecutor):
     @property
     def outcome(self) -> ScriptOutcome:
         report = self._report
-        awaits_exit_code = self._ends_process and self._script is not None
+        awaits_exit_code = self._script is not None
         failure = report.failure if report.end.has_failed else ""
         return ScriptOutcome(report.end.has_exited and not awaits_exit_code, failure)
 
@@ -145,7 +137,7 @@ class ScriptExecutor(ProcessExecutor):
     def is_release_due(self, *, has_judged: bool) -> bool:
         """Return whether `release` must come before `over`. `has_judged`: no version needs this site's figures."""
         is_released = self._has_ended and self._serving is None
-        return self._ends_process and not is_released and (has_judged or not self._config.has_versions)
+        return not is_released and (has_judged or not self._config.has_versions)
 
     def answer_score(self, value: float) -> None:
         """End the wait that `on_score_question` has reported."""
@@ -221,12 +213,19 @@ class ScriptExecutor(ProcessExecutor):
 
     async def _end_training(self, script: WorkerProcess) -> None:
         total_rounds, self._is_over = self._config.total_rounds, True
-        if self._ends_process and script is self._worker:
+        if script is self._worker:
             script.send(protocol.EndTraining(0, awaits_version=True))
             await trio.sleep(VERSION_WAIT_S)
         if script is self._worker and total_rounds == self._config.total_rounds:
             self._note_last_round()
             script.send(protocol.EndTraining(0))
+
+    async def _ask_to_close(self, worker: WorkerProcess, command: protocol.Close, patience: SilenceTimeout) -> Answer:
+        answer = await super()._ask_to_close(worker, command, patience)
+        if worker.is_lost and worker is self._script and self.is_in_loop:  # it may wait between two steps
+            worker.is_lost = False
+            answer = await worker.call(replace(command, is_urgent=True), self._patience.to_end(self._close_timeout_s))
+        return answer
 
     def _command_for(self, worker: WorkerProcess, request: AnyRequest) -> protocol.RunRequest:
         return replace(super()._command_for(worker, request), directions=self.directions(), score=self.score())
@@ -249,7 +248,8 @@ class ScriptExecutor(ProcessExecutor):
         self._release, self._worker, self.state = None, None, "stopped"
 
     def _take_news(self, news: protocol.ScriptNews) -> None:
-        if isinstance(news, protocol.PositionReport) and self._report.lacks_exit_code:
+        may_have_failed = self._report.lacks_exit_code and not self._report.has_begun_last_lines
+        if isinstance(news, protocol.PositionReport) and may_have_failed:
             self._last_position = news.position
         elif isinstance(news, protocol.PositionReport):
             self._take_position(news.position)
@@ -259,10 +259,11 @@ class ScriptExecutor(ProcessExecutor):
             self.on_score_question(news.round)
         elif isinstance(news, protocol.ScriptRestart):
             self.is_restarting = True
-            if news.has_gone_back:
-                self.num_returns += 1
-                self.steps, self.position = 0, None
             log.info("script_restarts")
+        elif isinstance(news, protocol.ScriptReturn):
+            self.is_restarting = not news.has_arrived
+            self.num_returns += not news.has_arrived
+            self.steps, self.position = 0, None
         else:
             self._take_report(news)
 
@@ -296,7 +297,7 @@ class ScriptExecutor(ProcessExecutor):
         failure = self._describe_exit(returncode) if returncode else report.failure
         end = replace(report.end, has_exited=not failure, has_failed=bool(failure))
         self._take_report(replace(report, end=end, failure=failure))
-        if report.end.has_exited and not self._ends_process:  # torchrun also has the code 1 after a later SIGTERM
+        if failure and report.lacks_exit_code:  # the script has saved the point from which it must resume
             return
         try:
             write_record(report.end_file, end)

@@ -31,6 +31,8 @@ _DRAIN_S = 0.5  # limit for reading a dead process's pipe, which its children ma
 _LAUNCHER_S = 60.0  # from the end of rank 0 to that of its launcher; torchrun gives the other ranks 30 s
 _REAP_S = 5.0  # SIGKILL is immediate, except in a system call that hangs (a dead network disk)
 
+Answer = protocol.CommandDone | protocol.CommandFailed | str
+
 
 def search_path(python: Path) -> str:
     """Return a PATH that begins with the programs of an interpreter's environment."""
@@ -164,9 +166,7 @@ class WorkerProcess:
             return None
         return pages * os.sysconf("SC_PAGE_SIZE")
 
-    async def call(
-        self, command: protocol.Command, patience: SilenceTimeout
-    ) -> protocol.CommandDone | protocol.CommandFailed | str:
+    async def call(self, command: protocol.Command, patience: SilenceTimeout) -> Answer:
         """Send `command` and return its answer. If the process ends, hangs or misbehaves, return the reason."""
         why = await self._watched(partial(self._ask, command, patience))
         return self._answer if self._answer is not None and self._answer.id == command.id else why

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import math
 import os
 import select
 import shutil
@@ -78,7 +79,7 @@ class DaemonChannel:
         self._in_command = False
         self._frames = protocol.FrameDecoder()
         self._waiting: deque[protocol.AnyCommand] = deque()
-        self._is_hurried = False
+        self._is_hurried = self._must_close = False
         self._score: float | None = None
 
     def commands(self) -> Iterator[protocol.AnyCommand]:
@@ -87,7 +88,8 @@ class DaemonChannel:
             while self._waiting:
                 self._in_command = True
                 yield self._waiting.popleft()
-                self._in_command = False
+                with self._polling:
+                    self._in_command = False
 
     def _read(self) -> bool:
         """Wait for data from the daemon, and queue its commands. Return False if it has closed the socket."""
@@ -101,6 +103,8 @@ class DaemonChannel:
             self._is_hurried = True
         elif isinstance(command, protocol.ScoreAnswer):
             self._score = command.value
+        elif isinstance(command, protocol.Close) and command.is_urgent:
+            self._must_close = True
         else:
             self._waiting.append(command)
 
@@ -109,7 +113,7 @@ class DaemonChannel:
 
     def _poll(self) -> None:
         with self._polling:
-            while self._readable.poll(0) and self._read():
+            while self._in_command and self._readable.poll(0) and self._read():
                 pass
 
     def is_hurried(self) -> bool:
@@ -118,15 +122,33 @@ class DaemonChannel:
         is_hurried, self._is_hurried = self._is_hurried, False
         return is_hurried
 
+    def is_closing(self) -> bool:
+        """Return whether a `Close` waits."""
+        self._poll()
+        return any(isinstance(one, protocol.Close) for one in list(self._waiting))
+
+    def must_close(self) -> bool:
+        """Return whether an urgent `Close` has arrived. Any thread may ask."""
+        self._poll()
+        return self._must_close
+
+    def wait_for_command(self, most_s: float) -> bool:
+        """Return whether a command has arrived in that time."""
+        return self._wait_until(lambda: bool(self._waiting), most_s)
+
+    def _wait_until(self, condition: Callable[[], bool], most_s: float) -> bool:
+        for _ in range(math.ceil(most_s / PROGRESS_INTERVAL_S)):
+            self._poll()
+            if condition():
+                return True
+            self._pause(PROGRESS_INTERVAL_S)
+        return False
+
     def ask_for_score(self, round: int | None) -> float | None:
         """Return the sites' mean score, or None if the daemon stops this process or does not answer."""
         self._score = None
         self.send(protocol.ScoreQuestion(round))
-        for _ in range(int(SCORE_WAIT_S / PROGRESS_INTERVAL_S)):
-            self._poll()
-            if self._score is not None or any(isinstance(one, protocol.Close) for one in list(self._waiting)):
-                break
-            self._pause(PROGRESS_INTERVAL_S)
+        self._wait_until(lambda: self._score is not None or self.is_closing(), SCORE_WAIT_S)
         return self._score
 
     def send(self, report: protocol.WorkerMessage) -> None:

@@ -1,14 +1,19 @@
-"""A lone script is stopped and killed at random steps, and trains as if it had been left alone."""
+"""A lone script is stopped and killed at random steps, and trains as if it had been left alone.
+
+It also goes back in its running process, and then trains as after a restart.
+"""
 
 import contextlib
+import json
 import math
 import random
 from contextlib import aclosing
 
 import pytest
 import trio
+from msgspec.structs import replace
 
-from peer.core.run.position import Directions, Position
+from peer.core.run.position import Directions, Position, Restart
 from peer.core.timers import Backoff
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -27,6 +32,7 @@ EXACT = [
     *(f"stateful {loop} 24" for loop in ("batches", "epochs")),
     "stateful batches 40",
     "averages",
+    "tensor_rate",
 ]
 REPEATING = [  # these loops repeat an unfinished epoch
     *(f"schedulers epochs {when}" for when in ("step", "milestones")),
@@ -153,6 +159,106 @@ async def test_lightning_keeps_the_layers_that_it_has_unfrozen(tmp_path, monkeyp
     assert found == expected
 
 
+class Return:
+    """Directs a script to keep a waypoint from the step `lost` on, and to go back from `turn` to `goal`."""
+
+    def __init__(self, device, lost, turn, goal):
+        self._device, self._lost, self._turn, self._goal = device, lost, turn, goal
+        self._line = None
+        self.round = 0
+
+    def __call__(self):
+        device = self._device
+        if device.steps >= self._turn and self._line is None:  # this is the round's mix
+            self._line = replace(device.position, round=self.round + 1, steps=self._goal)
+        if self._line is None:
+            return Directions(keeps_waypoint=self._lost is not None and device.steps >= self._lost, may_repeat=True)
+        way = Restart.FROM_START if device.waypoint is None else Restart.FROM_WAYPOINT
+        return Directions(
+            self._line, compares=True, restart=Restart.NONE if device.num_returns else way, may_repeat=True
+        )
+
+
+async def gone_back(folder, case, lost, turn, goal, monkeypatch):
+    """Return the script's steps and its last line, and the number of its starts."""
+    monkeypatch.setenv("CASE", case)
+    async with aclosing(Device(folder, "restarts.py", local_steps=EPOCH // 2, edition=2)) as device:
+        device.directions = way = Return(device, lost, turn, goal)
+        supervisor = TrainerSupervisor(device, restart=Backoff(0.01, 0.01), rng=random.Random(0))
+        with trio.fail_after(OTHERS_GUARD_S):
+            await supervisor.open()
+            while not device.has_loop_ended:
+                await supervisor.retry_until_done(Train(way.round))
+                await supervisor.retry_until_done(Mix(way.round, way.round + 1, 0))
+                way.round += 1
+                assert not supervisor.progress.num_crashes, device.lines[-20:]
+            await device.release()
+            await device.last_line()
+    assert (device.num_returns, supervisor.progress.num_crashes) == (1, 0)
+    return [line for line in device.lines if line.startswith(("step ", "final"))], device.num_starts
+
+
+async def check_return(folder, case, lost, turn, goal, monkeypatch):
+    found, num_starts = await gone_back(folder / "running", case, lost, turn, goal, monkeypatch)
+    monkeypatch.setenv("RESTARTS", "1")
+    expected, num_restarts = await gone_back(folder / "restarted", case, lost, turn, goal, monkeypatch)
+    undone = -turn % EPOCH if " epochs" in case else 0  # a plain loader finishes its epoch
+    assert found[:turn] + found[turn + undone :] == expected
+    assert len(expected) > STEPS + 1
+    assert (num_starts, num_restarts) == (1, 2)
+
+
+GOING_BACK = [
+    *(f"unfreezing {loop} {when}" for loop in ("batches", "epochs") for when in ("before", "after")),
+    *(f"schedulers {loop} {when}" for loop in ("batches", "epochs") for when in ("step", "after_step", "epoch")),
+    *(f"accumulation {loop}" for loop in ("batches", "range")),
+    "tensor_rate",
+    "averages",
+]
+WAYS = {  # the steps of the waypoint, of the turn and of the goal
+    "to a waypoint": (6, 27, 6),
+    "to the start": (None, 30, 0),
+    "into the epoch that has added a group": (15, 33, 15),
+    "beyond the waypoint": (9, 30, 18),
+    "beyond the start": (None, 21, 3),
+}
+
+
+@pytest.mark.quick_cases(3)
+@pytest.mark.parametrize("case", GOING_BACK)
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_loop_goes_back_in_its_process_as_by_a_restart(tmp_path, monkeypatch, case, way):
+    await check_return(tmp_path, case, *WAYS[way], monkeypatch)
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("loop", ["batches", "range"])
+@pytest.mark.parametrize(
+    ("lost", "goal", "num_starts"), [(6, 18, 1), (15, 15, 1), (12, 12, 1), (6, 6, 2), (None, 0, 2)]
+)
+async def test_only_a_goal_in_an_earlier_phase_needs_a_restart(tmp_path, monkeypatch, loop, lost, goal, num_starts):
+    lines, found = await gone_back(tmp_path, f"phases {loop}", lost, 30, goal, monkeypatch)
+    assert (lines[30 : 60 - goal], found) == (lines[goal:30], num_starts)
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("case", ["unkept scheduler", "unkept optimizer", "leaving", "schedulers steps step"])
+async def test_any_other_loop_goes_back_by_a_restart(tmp_path, monkeypatch, case):
+    lines, num_starts = await gone_back(tmp_path, case, None, 24, 0, monkeypatch)
+    assert (lines[24:48], num_starts) == (lines[:24], 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("loop", ["batches", "epochs"])
+async def test_a_kept_loader_has_whole_epochs_after_going_back(tmp_path, monkeypatch, loop, way):
+    lost, turn, goal = WAYS[way]
+    lines, num_starts = await gone_back(tmp_path, f"stateful {loop} 24", lost, turn, goal, monkeypatch)
+    *last_epochs, _ = lines[-1 - 2 * EPOCH :]
+    rows = [row for line in last_epochs for row in json.loads(line.split(maxsplit=2)[2])[0]]
+    assert (sorted(rows), lines[-1].split()[1], num_starts) == (sorted(2 * list(range(24))), str(STEPS), 1)
+
+
 def last_lines_device(folder, swarm=None, edition=1):
     device = Device(folder, "last_lines.py", edition=edition)
     device.directions = lambda: Directions(swarm)
@@ -179,9 +285,8 @@ async def steps_of_this_start(device):
         (1, 1, Position(steps=12.0, follows_rows=False, has_ended=True), 0),
         (1, 1, Position(steps=90.0, follows_rows=False), 0),
         (1, 2, None, 2),
-        (2, 3, None, 0),  # earlier editions repeat an ended loop only after a NameError
     ],
-    ids=["the others have ended", "they have longer loops", "in the second phase", "after its own end"],
+    ids=["the others have ended", "they have longer loops", "in the second phase"],
 )
 async def test_no_loop_of_a_returning_script_is_empty(tmp_path, monkeypatch, loop, edition, rounds, swarm, steps):
     monkeypatch.setenv("LOOP", loop)

@@ -53,7 +53,6 @@ class Device(ScriptExecutor):
         super().__init__(
             config(folder, **changes),
             script=["python", str(SCRIPTS / script)],
-            may_end=True,
             on_line=self.lines.append,
             on_notice=self._note,
         )

@@ -2,7 +2,7 @@
 """Scripts with the habits that a restart must keep. `CASE` names a function and its arguments.
 
 Each step prints its number, its batch, its rates and the parameters that have a gradient. `FAULT` has the name of a
-signal or "wait", a place in the loop, and a step.
+signal or "wait", a place in the loop, and a step. `DEVICE` has the model. With `RESTARTS`, no loop goes back by itself.
 """
 
 import json
@@ -18,11 +18,15 @@ from torch.optim import SGD, Adam, lr_scheduler, swa_utils
 from torch.utils.data import DataLoader
 
 import murmuration
+from peer.script.position.cursor import Cursor
 
 EPOCHS, BATCHES, BATCH_SIZE = 6, 6, 4
 ROWS = BATCHES * BATCH_SIZE
 torch.manual_seed(0)
-x = torch.randn(ROWS, 4)
+DEVICE = os.environ.get("DEVICE", "cpu")
+if "RESTARTS" in os.environ:
+    Cursor.can_go_back = False
+x = torch.randn(ROWS, 4).to(DEVICE)
 y = x[:, :1] * x[:, 1:2]
 
 
@@ -35,7 +39,7 @@ def maybe_fail(swarm, place):
 
 
 def new_model():
-    return nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 1))
+    return nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 1)).to(DEVICE)
 
 
 def backward(model, rows):
@@ -48,7 +52,7 @@ def update(swarm, model, optimizers, rows):
     maybe_fail(swarm, "step")
     for optimizer in optimizers:
         optimizer.step()
-    rates = [group["lr"] for optimizer in optimizers for group in optimizer.param_groups]
+    rates = [float(group["lr"]) for optimizer in optimizers for group in optimizer.param_groups]
     trained = [name for name, one in model.named_parameters() if one.grad is not None]
     print("step", swarm.steps, json.dumps([rows.tolist(), rates, trained]), flush=True)
     model.zero_grad()
@@ -96,7 +100,7 @@ def all_schedulers(optimizers, total):
 
 def schedulers(loop, when):
     """Each scheduler has a layer of its own."""
-    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(15)), nn.Linear(4, 1))
+    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(15)), nn.Linear(4, 1)).to(DEVICE)
     optimizers = [SGD(layer.parameters(), 0.05, momentum=0.9) for layer in model]
     schedules = all_schedulers(iter(optimizers), EPOCHS * BATCHES if "step" in when else EPOCHS + 1)
 
@@ -212,6 +216,74 @@ def stateful(loop, rows_in_loader):
     return swarm, model, loss
 
 
+def tensor_rate():
+    """The script keeps the tensors of its rate and its moments, as a CUDA graph does, and also its group."""
+    model, rate = new_model(), torch.tensor(0.01, device=DEVICE)
+    optimizer = Adam(model.parameters(), rate, fused=True)
+    schedule = lr_scheduler.ExponentialLR(optimizer, 0.9)
+    backward(model, torch.arange(BATCH_SIZE))
+    optimizer.step()  # the warm-up of a graph
+    model.zero_grad()
+    (group,), moments = optimizer.param_groups, [list(one.values()) for one in optimizer.state.values()]
+    with join(model, [optimizer, schedule]) as swarm:
+        for epoch, batches in epochs_of(swarm, "batches", DataLoader(range(ROWS), BATCH_SIZE)):
+            for rows in batches:
+                loss = backward(model, rows)
+                update(swarm, model, [optimizer], rows)
+                swarm.step(loss)
+            maybe_fail(swarm, "end")
+            schedule.step()
+            rate.mul_(0.5 if epoch == 2 else 1.0)
+            assert optimizer.param_groups[0] is group
+            assert group["lr"] is rate
+            for first, state in zip(moments, optimizer.state.values(), strict=True):
+                assert set(map(id, first)) == set(map(id, state.values()))
+    return swarm, model, loss
+
+
+def unkept(lacking):
+    """`keep` lacks an object that changes the rate."""
+    model = new_model()
+    optimizer = SGD(model.parameters(), 0.01)
+    schedule = lr_scheduler.ExponentialLR(optimizer, 0.9) if lacking == "scheduler" else None
+    with join(model, [optimizer] if schedule else []) as swarm:
+        for step in swarm.range(EPOCHS * BATCHES):
+            rows = torch.tensor([step % ROWS])
+            loss = backward(model, rows)
+            update(swarm, model, [optimizer], rows)
+            swarm.step(loss)
+            schedule.step() if schedule else optimizer.param_groups[0].update(lr=0.01 / (step + 2))
+    return swarm, model, loss
+
+
+def leaving():
+    """The script leaves its loop just when it should go back."""
+    model = new_model()
+    optimizer = SGD(model.parameters(), 0.01)
+    with join(model, [optimizer]) as swarm:
+        for step in swarm.range(EPOCHS * BATCHES):
+            rows = torch.tensor([step % ROWS])
+            loss = backward(model, rows)
+            update(swarm, model, [optimizer], rows)
+            swarm.step(loss)
+            if step == 23:
+                break
+    return swarm, model, loss
+
+
+class Shadow:
+    """Keeps the tensors that it loads, as diffusers' moving average does."""
+
+    def __init__(self, model):
+        self.shadow_params = [one.detach().clone() for one in model.parameters()]
+
+    def state_dict(self):
+        return {"shadow_params": self.shadow_params}
+
+    def load_state_dict(self, state):
+        self.shadow_params = state["shadow_params"]
+
+
 class Meter:
     """It has no state before the first step."""
 
@@ -223,17 +295,19 @@ class Meter:
 
 
 def averages():
-    model, meter = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1)), Meter()
+    model, meter = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1)).to(DEVICE), Meter()
     ema = swa_utils.AveragedModel(model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.9))
-    of_epochs = swa_utils.AveragedModel(model)
+    of_epochs, shadow = swa_utils.AveragedModel(model), Shadow(model)
     optimizer = Adam(model.parameters(), 0.01)
-    with join(model, [optimizer, meter], average=[ema, of_epochs]) as swarm:
+    with join(model, [optimizer, meter], average=[ema, of_epochs, shadow]) as swarm:
         for _, batches in epochs_of(swarm, "batches", DataLoader(range(ROWS), BATCH_SIZE)):
             for rows in batches:
                 loss = backward(model, rows)
                 update(swarm, model, [optimizer], rows)
                 swarm.step(loss)
                 ema.update_parameters(model)
+                for averaged, parameter in zip(shadow.shadow_params, model.parameters(), strict=True):
+                    averaged.lerp_(parameter.detach(), 0.1)
                 meter.total = getattr(meter, "total", 0) + loss
             maybe_fail(swarm, "end")
             of_epochs.update_parameters(model)
@@ -273,12 +347,12 @@ def with_lightning():
     module = Module()
     module.model = new_model()
     callbacks = [Finetuning(), murmuration.lightning_callback(unfreezes=True)]
-    trainer = lightning.Trainer(max_epochs=EPOCHS, callbacks=callbacks, barebones=True, accelerator="cpu")
+    trainer = lightning.Trainer(max_epochs=EPOCHS, callbacks=callbacks, barebones=True, accelerator=DEVICE)
     trainer.fit(module, DataLoader(range(ROWS), BATCH_SIZE))
     return module, module, None
 
 
 name, *arguments = os.environ["CASE"].split()
 swarm, model, figure = globals()[name](*arguments)
-weights = torch.cat([one.flatten().float() for one in model.state_dict().values()])
+weights = torch.cat([one.flatten().float().cpu() for one in model.state_dict().values()])
 print("final", swarm.steps, zlib.crc32(weights.numpy().tobytes()), figure.item() if name == "averages" else "")

@@ -1,0 +1,68 @@
+"""The saved form of a script's `LoopState`. Imports torch."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+
+from peer.script.copies import tensors_in
+from peer.script.position.hyperparameters import Hyperparameters
+from peer.script.position.place import Place
+from peer.script.position.schedules import Mark
+from peer.script.restoring import Placement
+
+NUM_FIELDS = 10  # in the file, before the placement
+OLD_DEVICES = ("mps", *(f"{kind}:{index}" for kind in ("cuda", "mps", "xpu") for index in range(16)))
+
+
+class Moment(NamedTuple):
+    """All that is saved. Releases before 0.10.0 saved only the first two fields."""
+
+    place: Place
+    states: list[Any] | None  # None: the script has had no step, so its objects may have no state
+    hyperparameters: Hyperparameters | None = None
+    at_next_step: Hyperparameters | None = None
+    at_epoch_start: Hyperparameters | None = None
+    phase_start: Mark = Mark()
+    unfinished_loaders: tuple[int, ...] = ()
+    trained: tuple[str, ...] = ()
+    before_loop: tuple[tuple[Any, float], ...] = ()  # the items of `Numbers`
+
+    @property
+    def newest(self) -> Hyperparameters | None:
+        """The last record. The earlier ones add the parameters that it omits."""
+        records = [one for one in (self.at_epoch_start, self.hyperparameters, self.at_next_step) if one]
+        trainable = {name: flag for one in records for name, flag in one.trainable.items()}
+        return records[-1]._replace(trainable=trainable) if records else None
+
+    def dumped(self, device: str) -> bytes:
+        """The file names none of our classes, so they can move. `device` is that of the model."""
+        place, states, *records = self
+        plain = [None if one is None else tuple(one) for one in records]
+        fields = place.steps, states, dataclasses.asdict(place), *plain
+        # An optimizer moves its moments itself. A second copy of them may not fit on the GPU.
+        moments = [one.get("state") for one in states or () if isinstance(one, dict) and "param_groups" in one]
+        file = io.BytesIO()
+        torch.save((*fields, Placement.of(fields, device, on_cpu=tensors_in(moments))._asdict()), file)
+        return file.getvalue()
+
+    @classmethod
+    def loaded(cls, dumped: bytes, device: str) -> Moment:
+        # Schedules save more than tensors. This device has written the bytes itself.
+        load = partial(torch.load, weights_only=False)
+        fields = load(io.BytesIO(dumped), map_location="cpu")
+        if len(fields) > NUM_FIELDS:
+            fields = Placement(**fields[NUM_FIELDS]).moved(fields[:NUM_FIELDS], device)
+        elif device != "cpu":  # releases before 0.11.0 saved no placement
+            del fields
+            fields = load(io.BytesIO(dumped), map_location=dict.fromkeys(OLD_DEVICES, device))
+        steps, states, *rest = fields
+        if len(rest) < 2:  # releases before 0.9.0 saved only the steps
+            return cls(Place(**rest[0]) if rest else Place(steps), states)
+        place, records, phase_start, plain = rest[0], rest[1:4], rest[4], rest[5:]
+        now, at_next_step, at_epoch_start = (one and Hyperparameters(*one) for one in records)
+        return cls(Place(**place), states, now, at_next_step, at_epoch_start, Mark(*phase_start), *plain)
