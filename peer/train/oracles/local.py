@@ -107,7 +107,8 @@ class LocalOracle(GradientOracle):
         self._still = [layer for _, layer in frozen_layers(model)]
         self._freezable = batch_norm.averaged_layers(model, space) if task.freezes_statistics else []
         self._is_frozen = False  # the statistics of those layers
-        self._usual_norm: Tensor | None = None  # of their gradient, in the store, [1]
+        self._usual_norm: Tensor | None = None  # of their gradient, on the model's device, [1]
+        self._stored_norm: Tensor | None = None  # gets that norm at the end of a round
         team = sets.loader
         usual = config.batch_size if sets.is_stream else task.batch_size_for(config.batch_size, len(sets.train))
         self.batch_size = (team.batch_size if team is not None else None) or usual
@@ -166,7 +167,13 @@ class LocalOracle(GradientOracle):
     def plan_freeze(self, store: Store, round: int) -> None:
         if self._freezable:
             self._is_frozen = round >= FREE_ROUNDS
-            self._usual_norm = store.state(USUAL_NORM, store["x"][:, 0])
+            self._stored_norm = store.state(USUAL_NORM, store["x"][:, 0])
+            self._usual_norm = self._stored_norm.to(self._device)
+
+    def end_round(self) -> None:
+        super().end_round()
+        if self._stored_norm is not None and self._usual_norm is not None:
+            self._stored_norm.copy_(self._usual_norm)
 
     @torch.no_grad()
     def _fit(self, x: Tensor) -> None:
@@ -231,7 +238,7 @@ class LocalOracle(GradientOracle):
             norm = torch.linalg.vector_norm(gradient)
             usual.copy_(next_usual_norm(usual[0], norm, is_frozen=self._is_frozen))
             if self._is_frozen:
-                gradient /= excess_of(norm, usual[0].to(norm.device))
+                gradient /= excess_of(norm, usual[0])
 
     @cached_property
     def _statistics(self) -> LocalStatistics | None:

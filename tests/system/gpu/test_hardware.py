@@ -11,8 +11,11 @@ from peer.cli.device.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
 from peer.train.client.event_requests import BeginSteps, ContinueSteps, FinishSteps
+from peer.train.client.requests import Mix
 from peer.train.failures import describe_error
 from peer.train.hardware.devices import choose_device
+from peer.train.models.frozen_statistics import FREE_ROUNDS
+from peer.train.oracles.local import USUAL_NORM
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.team import team
@@ -36,6 +39,31 @@ def test_memory_waits_and_copies_are_those_of_a_plain_loop(gpu, tmp_path):
     assert 0.8 * plain.peak_bytes < ours.peak_bytes <= 1.3 * plain.peak_bytes
     assert ours.waits <= plain.waits
     assert ours.copied_bytes <= 1.1 * plain.copied_bytes  # the batch
+
+
+FROZEN = """
+    statistics = "frozen"
+    def model(): return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 2))
+    def data(path): return TensorDataset(*pairs(512))
+"""
+
+
+@pytest.mark.parametrize("gpu", ["cuda"])
+def test_frozen_statistics_add_no_wait_to_a_step(gpu, tmp_path):
+    import pretend_gpu
+
+    trainer = Trainer(team(tmp_path, FROZEN, device=gpu, local_steps=4))
+    trainer.open()
+    waits = []
+    trainer.learner.model.register_forward_pre_hook(lambda *_: waits.append(pretend_gpu.counts["waits"]))
+    norms = []
+    for number in range(FREE_ROUNDS + 1):
+        waits.clear()
+        trainer.train(number)
+        assert waits[3] - waits[2] == 2, "for the inputs and the targets"
+        norms.append(float(trainer.learner.state.store[USUAL_NORM]))
+        trainer.do(Mix(number, number + 1, 0, ()))
+    assert 0 < norms[0] != norms[-2] == norms[-1]
 
 
 WIDE = """
