@@ -10,7 +10,7 @@ import trio
 from peer.config.editions import edition_of
 from peer.core.pooling.agreement import PoolView, awaited, dissent, longer_list
 from peer.core.pooling.posts import PoolCall
-from peer.core.pooling.results import MAX_RESULTS, PoolResult, input_stamp
+from peer.core.pooling.results import MAX_RESULTS, PoolResult, distance_of_means, input_stamp
 from peer.core.sources import Source
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -30,6 +30,7 @@ from peer.versions.posts import PostBoard
 from peer.versions.retries import Retries
 
 REUSED_TOPIC = "pooled twice"
+MAX_DEVIATIONS = 10  # from the first result; a mean beyond that is of another quantity, and not of validation rows
 
 log = structlog.get_logger()
 
@@ -71,8 +72,6 @@ class PoolService:
         call, policy = request.call, self._board.policy
         if not policy.allows(Source.POOLED):
             raise TrainerError(f"no value leaves this site, because {policy.why_hidden}; use constants instead")
-        if request.is_reused:
-            self._note_reuse(call)
         stamp = await self._device.node.offload(input_stamp, call.function, request.value)
         self._note_input(request, stamp)
         if call.name not in self._files.results:
@@ -87,7 +86,11 @@ class PoolService:
                 f"this site has {call.form or 'no values'}, but the swarm has fixed {result.call.with_form}; "
                 f"correct this site, or {RENAME}"
             )
-        await self._compare_input(result, stamp)
+        if request.is_reused:
+            await self._check_reuse(request, result)
+            self._note_reuse(call)
+        else:
+            await self._compare_input(result, stamp)
         self._show_notices()
         log.info("pooled_result", call=str(call), sites=self._member.names(result.inputs))
         return result.value
@@ -107,9 +110,15 @@ class PoolService:
         has_joined = self._script is not None and self._script.has_joined
         return frozenset(self._inputs.keys() & self._files.results.keys()) if has_joined else None
 
+    async def _check_reuse(self, request: PoolRequest, result: PoolResult) -> None:
+        edition = edition_of(self._board.settings.genesis.method)
+        if not edition.rejects_reused_names or request.call.function != "pooled_mean_std":
+            return
+        distance = await self._device.node.offload(distance_of_means, request.value, result.value)
+        if distance > MAX_DEVIATIONS:
+            raise TrainerError(f"a mean is {distance:,.1f} deviations from the first result; {REUSED}")
+
     def _note_reuse(self, call: PoolCall) -> None:
-        if edition_of(self._board.settings.genesis.method).rejects_reused_names:
-            raise TrainerError(REUSED)
         says = f"The script has called {call} again with other data, and has got the result of its first call."
         self._notices.say(REUSED_TOPIC, says, f"If these data need their own result, {RENAME}.")
 

@@ -9,11 +9,12 @@ from msgspec.structs import replace
 
 from peer.config.swarm_file import MembershipSettings
 from peer.core.pooling.posts import PoolCall
+from peer.core.pooling.results import PooledMoments
 from peer.daemon import Daemon
 from peer.errors import TrainerError
 from peer.learning.trainer_setup import train_config
 from peer.planning.plan import SwarmRequest, plan_swarm
-from peer.train.client.pool_socket import REUSED, PoolRequest
+from peer.train.client.pool_socket import PoolRequest
 from peer.train.client.script_executor import ScriptExecutor
 from tests.node.version_worlds import identity_of
 from tests.node.worlds import MemoryNetwork, inline, peer_file
@@ -112,13 +113,27 @@ async def test_a_result_outlasts_its_founder_its_store_and_new_inputs(sites, aut
 
 
 @pytest.mark.parametrize("edition", [1, 2])
-async def test_a_reused_name_fails_only_from_edition_2(sites, autojump_clock, edition):
+async def test_a_reused_name_gets_the_first_result_unless_a_mean_is_far_in_edition_2(sites, autojump_clock, edition):
     north, *_ = sites(1)
     north.swarm = replace(north.swarm, method=replace(north.swarm.method, edition=edition))
     await north.start()
-    assert await north.gather(1) == [1]
-    assert await north.gather(2, is_reused=True) == (REUSED if edition == 2 else [1])
-    assert ("result of its first call" in north.notices) == (edition == 1)
+
+    async def scale(*columns, is_reused=True):
+        value = encode(PooledMoments((2,), (), list(columns)))
+        call = PoolCall("pooled_mean_std", "inputs", "rows")
+        return await north.daemon.pool.answer(PoolRequest(call, value, "", is_reused=is_reused))
+
+    assert await north.gather(1) == await north.gather(2, is_reused=True) == [1]
+    assert "result of its first call" in north.notices
+    first = await scale((4, 0.0, 16.0), (4, 100.0, 4.0), is_reused=False)  # the deviations are 2 and 1
+    assert await scale((1, -20.0, 0.0), (0, 0.0, 0.0)) == first, "a column without values has no mean"
+    assert "other inputs" not in north.notices
+    far = (1, 0.0, 0.0), (1, 89.0, 0.0)
+    if edition == 1:
+        assert await scale(*far) == first
+    else:
+        with pytest.raises(TrainerError, match=r"11\.0 deviations .* another name"):
+            await scale(*far)
 
 
 async def test_different_calls_fail_at_both_sites_until_one_is_corrected(sites, autojump_clock):

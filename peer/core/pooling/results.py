@@ -90,6 +90,13 @@ def _joined(parts: Sequence[tuple[int, float, float]]) -> tuple[int, float, floa
     return total, mean, squares
 
 
+def distance_of_means(value: bytes, result: bytes) -> float:
+    """Return how many of the result's deviations the farthest mean of a site's `value` is from the result's."""
+    own, pooled = decode(value, type=PooledMoments), decode(result, type=PooledMoments)
+    columns = zip(own.columns, pooled.means, pooled.deviations, strict=True)
+    return max((abs(mean - centre) / deviation for (count, mean, _), centre, deviation in columns if count), default=0)
+
+
 def input_stamp(function: PoolFunction, value: bytes) -> bytes:
     """Return a short hash of a site's value. Moments are rounded, because their last bits depend on the rows' order."""
     if function == "pooled_mean_std":

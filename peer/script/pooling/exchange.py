@@ -19,9 +19,13 @@ from peer.errors import TrainerError
 from peer.script.gloo import new_gloo_group
 from peer.script.observer.interpreter import running_modules
 from peer.script.process import is_distributed
-from peer.train.client.pool_socket import POOL_VARIABLE, REUSED, PoolAnswer, PoolRequest, request_result
+from peer.train.client.pool_socket import POOL_VARIABLE, PoolAnswer, PoolRequest, request_result
 from peer.train.hardware.defaults import own_defaults
 from peer.train.team.running import MODULE
+
+FIRST_RESULT = (
+    "has had other data before, and a swarm returns the first result; if these data need their own, choose another name"
+)
 
 _local_calls: list[PoolCall] = []  # the last one that had no daemon
 _inputs: dict[str, bytes] = {}  # by name, the `input_stamp` of the first call that has not failed
@@ -86,7 +90,7 @@ def _answer(request: PoolRequest) -> PoolAnswer:
     if any(name.startswith(MODULE) for name in running_modules()):
         return PoolAnswer(error="only a training script can pool values; use constants in a task's Python file")
     if is_reused:  # the local result is right
-        warnings.warn(f"murmuration.{request.call} will fail in a new swarm: {REUSED}", stacklevel=5)
+        warnings.warn(f"murmuration.{request.call} {FIRST_RESULT}", stacklevel=5)
     _local_calls[:] = [request.call]
     return PoolAnswer(combined(request.call.function, [request.value]))
 

@@ -117,7 +117,7 @@ def test_the_memory_does_not_grow_with_the_data(monkeypatch, shape, axis):
 
 
 @pytest.mark.parametrize("function", [all_gather, pooled_mean_std])
-def test_a_name_for_other_data_warns_without_a_daemon_and_fails_with_one(monkeypatch, function):
+def test_a_name_for_other_data_warns_without_a_daemon_and_is_marked_for_one(monkeypatch, function):
     first = function("x", [1, 2])
     with pytest.warns(UserWarning, match="another name") as caught:
         assert function("x", [1]) != first
