@@ -29,7 +29,26 @@ ROOTS = ("/bin", "/lib", "/lib32", "/lib64")
 def needed() -> list[Path]:
     """Return the folders and files that this Python needs, none within another."""
     system = [Path(name) for name in (*SYSTEM, *ROOTS) if Path(name).exists() and not Path(name).is_symlink()]
-    return outermost([*system, *map(Path, (*filter(None, sys.path), sys.prefix, sys.base_prefix))])
+    folders = map(Path, (*filter(None, sys.path), sys.prefix, sys.base_prefix))
+    return outermost([*system, *folders, *map(_folder_of, _way_to(Path(sys.executable)))])
+
+
+def _way_to(file: Path) -> list[Path]:
+    """Return the path of a file before and after each link on the way is followed."""
+    link = next((one for one in (*reversed(file.parents), file) if one.is_symlink()), None)
+    if link is None:
+        return [file]
+    target = os.path.normpath(link.parent / link.readlink())
+    return [file, *_way_to(target / file.relative_to(link))]
+
+
+def _folder_of(python: Path) -> Path:
+    """Return the installation around a path of Python, or else its folder.
+
+    A link that is mounted alone becomes a file, and Python would then look for its library beside that file.
+    """
+    installation = Path(sys.base_prefix).resolve()
+    return next((folder for folder in python.parents if folder.resolve() == installation), python.parent)
 
 
 def pretrained_models() -> Path:
@@ -65,11 +84,10 @@ FOLDER = "/device"
 """The mount point of the device's folder in its container."""
 PORT = 4001
 HOME = "/tmp"  # noqa: S108  the container's own
+HOME_MOUNT = f"{HOME}:exec"  # compiled code is cached there, and Docker's default is noexec
 SHARED_MEMORY = "8gb"  # a limit; the workers of a `DataLoader` need more than Docker's 64 MB
-NO_HOST = {
-    "com.docker.network.bridge.inhibit_ipv4": "true",
-    "com.docker.network.bridge.enable_ip_masquerade": "false",
-}
+NO_HOST_ADDRESS = "com.docker.network.bridge.inhibit_ipv4"
+NO_HOST = {NO_HOST_ADDRESS: "true", "com.docker.network.bridge.enable_ip_masquerade": "false"}
 
 
 class Program(NamedTuple):
@@ -146,7 +164,7 @@ def compose_file(
         "command": ["run", FOLDER],
         "user": user,
         "environment": environment,
-        "tmpfs": [HOME],
+        "tmpfs": [HOME_MOUNT],
         "stop_grace_period": "30s",
         "depends_on": [ROUTER],
     }
@@ -212,7 +230,7 @@ def _with_script(script: SiteScript, volumes: Sequence[str], environment: Mappin
         "command": ["run", FOLDER, "--", *map(_literal, script.command)],
         "working_dir": _literal(script.folder),
         "environment": {**environment, **script.environment},
-        "tmpfs": [] if Path(HOME) in own else [HOME],
+        "tmpfs": [] if Path(HOME) in own else [HOME_MOUNT],
         "shm_size": SHARED_MEMORY,
         "volumes": [*(volume for volume in volumes if volume not in replaced), *binds],
     }

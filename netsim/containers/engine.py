@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
+import re
 import shlex
 import shutil
 import signal
@@ -20,9 +22,9 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 from netsim.containers import compose_file
-from netsim.containers.compose_file import NETWORKS, ROUTER, Program, home_of
+from netsim.containers.compose_file import NETWORKS, NO_HOST_ADDRESS, ROUTER, Program, home_of
 from netsim.local_swarm import LocalDaemon
-from netsim.namespaces.spaces import LabError, call
+from netsim.namespaces.spaces import LabError, call, not_installed
 
 MAKING_S = 300.0
 CLEANUP_SCRIPT = """
@@ -44,29 +46,27 @@ def why_not() -> str:
         compose()
     except LabError as error:
         return str(error)
-    return "" if shutil.which("ip") else "`ip` is not installed (Debian package iproute2)"
+    return "" if shutil.which("ip") else not_installed("ip", "iproute2")
 
 
 @functools.cache
 def compose() -> tuple[str, ...]:
     """Return the compose command: Docker's plugin, or the older `docker-compose`. Raises `LabError`."""
     if shutil.which("docker") is None:
-        raise LabError("`docker` is not installed (Debian packages docker.io and docker-compose)")
+        raise LabError(not_installed("docker", "docker.io docker-compose"))
     try:
         call("docker", "compose", "version")
     except LabError:
         if shutil.which("docker-compose") is None:
-            raise LabError("neither `docker compose` nor `docker-compose` is installed") from None
+            raise LabError(not_installed("docker compose", "docker-compose")) from None
         return ("docker-compose",)
     return ("docker", "compose")
 
 
 def free_networks(count: int, *, with_homes: bool = False) -> tuple[IPv4Network, ...]:
     """Return unused networks; `with_homes`: their home networks are unused too. Raises `LabError` if too few."""
-    names = call("docker", "network", "ls", "--quiet").split()
-    template = "{{range .IPAM.Config}}{{.Subnet}} {{end}}"
-    taken = call("docker", "network", "inspect", "--format", template, *names).split()
-    used = [network for text in taken if (network := IPv4Network(text) if "." in text else None)]
+    taken = re.findall(r'"subnet": *"([\d./]+)"', _networks(), re.IGNORECASE)
+    used = [IPv4Network(text) for text in taken]
     free = [
         network
         for network in NETWORKS[1:]
@@ -77,13 +77,41 @@ def free_networks(count: int, *, with_homes: bool = False) -> tuple[IPv4Network,
     return tuple(free[:count])
 
 
+def check_isolation() -> None:
+    """Raise `LabError` if the engine has taken the routers' addresses in the new networks, as Podman does."""
+    if NO_HOST_ADDRESS not in _networks():
+        raise LabError(
+            f"this engine ignores the option {NO_HOST_ADDRESS}, so packets would bypass the emulated network;"
+            " use Docker's engine instead of Podman, or --in namespaces"
+        )
+
+
+def _networks() -> str:
+    """Return the JSON of all networks. Its fields differ between Docker and Podman."""
+    names = call("docker", "network", "ls", "--quiet").split()
+    return call("docker", "network", "inspect", *names)
+
+
+def user() -> str:
+    """Return the ids that this user's files have in a container. A rootless engine shows them as those of root."""
+    is_rootless = not _info().isdisjoint(("rootless", "rootless: true"))  # Docker's line, and Podman's
+    return "0:0" if is_rootless else f"{os.getuid()}:{os.getgid()}"
+
+
+def _info() -> set[str]:
+    """Return the lines of `docker info`, or none without an engine. Podman rejects Docker's fields in --format."""
+    try:
+        return {line.strip() for line in call("docker", "info").splitlines()}
+    except LabError:
+        return set()
+
+
 def cgroup_parent() -> str:
     """Return the cgroup that gives a container the CPU share of a host process, or "" if the default does.
 
     With cgroup v1, all containers together get the share of a single process.
     """
-    driver = call("docker", "info", "--format", "{{.CgroupDriver}} {{.CgroupVersion}}").split()
-    return "/" if driver == ["cgroupfs", "1"] else ""
+    return "/" if _info() >= {"Cgroup Driver: cgroupfs", "Cgroup Version: 1"} else ""
 
 
 class Project:

@@ -21,7 +21,7 @@ from peer.errors import ConfigError
 HOST = "DOCKER_HOST"
 TOOLS = ("dockerd", "containerd", "unshare", "iptables")
 STARTING_S = 60.0
-START_ONE = "start one with `sudo systemctl start docker`"
+START_ONE = "start one with `sudo systemctl start docker`, or a rootless one with `systemctl --user start docker`"
 SCRIPT = """
 (
     unshare --net --mount --propagation private sh -c 'ip link set lo up; exec "$@"' sh dockerd \\

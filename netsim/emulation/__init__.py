@@ -1,6 +1,7 @@
 """Run a scenario of `murmuration sim` with real daemons, in real time.
 
     command      `murmuration emulate`
+    remedies     the commands that an error names if this machine refuses a backend
     campaign     checks before the runs, the progress display, and `--write`
     differences  the settings that daemons honour, and those that are named or rejected
     graphs       the graph and the physical paths of the daemons

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import shlex
 import shutil
 import time
@@ -29,10 +28,11 @@ from netsim.containers.router import SETUP_FILE, LinkChange, RouterSetup, send_c
 from netsim.distributions import draw
 from netsim.emulation.population import LivePopulation
 from netsim.local_swarm import LocalDaemon
+from netsim.namespaces import rootless
 from netsim.namespaces.cables import qualities_of
 from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import PUBLIC, LinkPlan, Plan, placed
-from netsim.namespaces.spaces import LabError, call, new_run, why_not
+from netsim.namespaces.spaces import LabError, call, new_run, not_installed, why_not
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.population import distribution
 from peer.config.net_settings import NetSettings
@@ -322,12 +322,13 @@ class ContainerBackend(EmulatedLinks):
             services,
             self._networks,
             router_folder=str(self._home / ROUTER),
-            user=f"{os.getuid()}:{os.getgid()}",
+            user=engine.user(),
             project=self.project.name,
             cgroup_parent=engine.cgroup_parent(),
         )
         home_routers = [service.home_router for service in services if service.home_router]
         self.project.make(text, home_routers)
+        engine.check_isolation()
         self._wait_for(ROUTER, self._routes)
         for name in home_routers:
             self._wait_for(name, partial(self._translates, name))
@@ -393,8 +394,8 @@ def _container_refusals(scenario: Scenario) -> Iterator[Refusal]:
     if reason := engine.why_not():
         yield "--in compose", reason
     for number, one in enumerate(scenario.peers.classes):
-        if one.nat is not None and shutil.which("nft") is None:
-            yield f"peers.classes[{number}].nat", "`nft` is not installed (Debian package nftables)"
+        if one.nat is not None and shutil.which("nft", path=rootless.search_path()) is None:
+            yield f"peers.classes[{number}].nat", not_installed("nft", "nftables")
 
 
 @contextlib.contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import shutil
 from collections.abc import Callable, Iterable, Sequence
@@ -12,6 +11,7 @@ from pathlib import Path
 
 from rich.console import Console
 
+from netsim.containers import engine
 from netsim.containers.compose_file import NETWORKS, ROUTER, ComposeService, Program, compose_file
 from netsim.demo.results import Display
 from netsim.emulation.backends import (
@@ -100,8 +100,7 @@ def write_project(population: LivePopulation, folder: Path, fill: Callable[[Sequ
         )
         for peer, name in enumerate(population.names)
     ]
-    user = f"{os.getuid()}:{os.getgid()}"
-    text = compose_file(PROGRAM, services, networks, router_folder=f"./{ROUTER}", user=user)
+    text = compose_file(PROGRAM, services, networks, router_folder=f"./{ROUTER}", user=engine.user())
     sides = [int(peer >= count // 2) for peer in range(count)]
     title = f"{population.scenario.name!r}, seed {population.seed}"
     head = HEAD.format(title=title, first=population.names[0], sides=sides)

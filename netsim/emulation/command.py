@@ -10,8 +10,10 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from netsim.containers import engine
 from netsim.containers.temporary_engine import found_or_started
-from netsim.namespaces import rootless
+from netsim.emulation import remedies
+from netsim.namespaces import rootless, spaces
 from peer.cli.scripts import ArgumentsWithScript
 from peer.errors import ConfigError, need
 
@@ -102,7 +104,8 @@ def _emulate(
     *,
     keeps: bool,
 ) -> None:
-    _get_rights(world)
+    if write is None:
+        _prepare(world, remedies.as_simulation(source, seeds, settings))
     from netsim.emulation.campaign import emulate_all, tasks_for, write_network
 
     tasks = tasks_for(source, world, seeds, settings, runs_here=write is None)
@@ -124,12 +127,15 @@ def _rehearse(
     out: Path,
     write: Path | None,
 ) -> None:
-    from netsim.emulation.rehearsal.campaign import check_runs, rehearse_all, usual_world, write_sites
+    from netsim.emulation.rehearsal.campaign import check_runs, needs_lines, rehearse_all, usual_world, write_sites
     from netsim.emulation.rehearsal.plans import plan_runs
 
     plans = plan_runs(source, script, sites, seeds, settings)
     world = world or usual_world(plans)
-    _get_rights(world)
+    if write is None and needs_lines(plans):
+        _prepare(world, remedies.as_processes("disasters", plans[0].sites, seeds, ["variant=kill"], script))
+    elif write is None:
+        _prepare(world, remedies.as_processes(source, plans[0].sites, seeds, settings, script))
     check_runs(plans, source, world, runs_here=write is None)
     if write is not None:
         write_sites(plans[-1], write)
@@ -139,14 +145,21 @@ def _rehearse(
         rehearse_all(plans, world, out, Console())
 
 
-def _get_rights(world: str) -> None:
-    """Run this command again in a user namespace, if it needs one. Raises `ConfigError` if there can be none."""
-    if world != "namespaces" or not rootless.is_needed():
+def _prepare(world: str, instead: str) -> None:
+    """Run this command again in a user namespace, if it needs one.
+
+    Raises `ConfigError` if this machine cannot have the backend. `instead` names a command that needs none.
+    """
+    if world == "processes":
         return
-    if reason := rootless.why_not():
-        raise ConfigError(f"--in namespaces: {reason}; --in compose has the same network in Docker")
     arguments = click.get_current_context().meta[ARGUMENTS]
-    rootless.run_again([sys.executable, "-P", "-m", "peer.cli.main", "emulate", *arguments])
+    if world == "namespaces" and rootless.is_needed():
+        if reason := rootless.why_not():
+            raise ConfigError(f"--in namespaces: {reason}\n{remedies.with_rights(arguments)}\n{instead}")
+        rootless.run_again([sys.executable, "-P", "-m", "peer.cli.main", "emulate", *arguments])
+    reason = spaces.why_not() if world == "namespaces" else engine.why_not()
+    if reason:
+        raise ConfigError(f"--in {world}: {reason}\n{instead}")
 
 
 def _engine(world: str, *, keeps: bool = False) -> AbstractContextManager[None]:

@@ -45,11 +45,15 @@ def why_not() -> str:
     return ""
 
 
+def search_path() -> str:
+    """Return the user's PATH with the folders of the system's tools."""
+    return os.pathsep.join([*os.get_exec_path(), *SYSTEM_TOOLS])
+
+
 def run_again(command: Sequence[str]) -> NoReturn:
     """Replace this process by `command` in a new user namespace."""
-    path = os.pathsep.join([*os.get_exec_path(), *SYSTEM_TOOLS])
     sys.stdout.flush()
-    os.execvpe(UNSHARE[0], _inside(command), {**os.environ, "PATH": path})  # noqa: S606  our own command
+    os.execvpe(UNSHARE[0], _inside(command), {**os.environ, "PATH": search_path()})  # noqa: S606  our own command
 
 
 def _inside(command: Sequence[str]) -> list[str]:

@@ -165,8 +165,13 @@ def why_not() -> str:
         return "making network namespaces needs root"
     for tool in TOOLS:
         if shutil.which(tool) is None:
-            return f"`{tool}` is not installed (Debian packages iproute2, nftables, conntrack)"
+            return not_installed(tool, "iproute2 nftables conntrack")
     return _trial()
+
+
+def not_installed(tool: str, packages: str) -> str:
+    """Return the line for a missing program, with the command that installs it."""
+    return f"`{tool}` is not installed (Debian, Ubuntu: sudo apt-get install {packages})"
 
 
 def _trial() -> str:

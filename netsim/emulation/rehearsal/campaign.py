@@ -49,9 +49,14 @@ COLUMN_GAP = 3  # characters
 
 def usual_world(plans: Sequence[RunPlan]) -> str:
     """Return the simplest backend that has the network of all runs."""
-    refusals = LIVE_WORLDS["processes"].refusals
-    needs_network = any(any(refusals(plan.scenario)) or lost_on_loopback(plan.scenario) for plan in plans)
+    needs_network = needs_lines(plans) or any(lost_on_loopback(plan.scenario) for plan in plans)
     return "namespaces" if needs_network else "processes"
+
+
+def needs_lines(plans: Sequence[RunPlan]) -> bool:
+    """Return whether plain processes cannot do one of the runs, not even without its latencies."""
+    refusals = LIVE_WORLDS["processes"].refusals
+    return any(any(refusals(plan.scenario)) for plan in plans)
 
 
 def check_runs(plans: Sequence[RunPlan], source: str, world: str, *, runs_here: bool = True) -> None:

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from netsim.containers import compose_file, engine
 from netsim.containers.engine import ContainerDaemon
+from netsim.namespaces.spaces import LabError
 from tests.waiting import GUARD_S
 
 RUN = """
@@ -91,3 +93,58 @@ def test_signals_go_through_docker(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         "kill --signal TERM mur-1",
         "kill mur-1",
     ]
+
+
+def answer_with(text: str, tools: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `docker` print a text. Like Podman's, it rejects the fields of Docker's templates."""
+    (tools / "docker").write_text(f"#!/bin/sh\ncase $* in *--format*) exit 125;; esac\ncat <<'END'\n{text}\nEND\n")
+    (tools / "docker").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tools), prepend=os.pathsep)
+
+
+@pytest.mark.parametrize(
+    ("info", "user", "parent"),
+    [
+        (" Cgroup Driver: cgroupfs\n Cgroup Version: 1\n Name: rootless", "1000:100", "/"),
+        (" Cgroup Driver: systemd\n Security Options:\n  seccomp\n  rootless", "0:0", ""),
+        ("  rootlessNetworkCmd: pasta\n  security:\n    rootless: false", "1000:100", ""),
+        ("  security:\n    rootless: true", "0:0", ""),
+    ],
+    ids=["docker", "rootless docker", "podman", "rootless podman"],
+)
+def test_devices_run_as_the_owner_of_their_folders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, info: str, user: str, parent: str
+) -> None:
+    answer_with(info, tmp_path, monkeypatch)
+    monkeypatch.setattr(os, "getuid", lambda: 1000)
+    monkeypatch.setattr(os, "getgid", lambda: 100)
+    assert (engine.user(), engine.cgroup_parent()) == (user, parent)
+
+
+def test_an_engine_that_drops_the_option_of_the_networks_is_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    of_docker = '"Subnet": "198.18.1.0/24", "Subnet": "fd00::/64", "com.docker.network.bridge.inhibit_ipv4": "true"'
+    answer_with(of_docker, tmp_path, monkeypatch)
+    assert str(*engine.free_networks(1)) == "198.18.2.0/24"
+    engine.check_isolation()
+    answer_with('"subnet": "198.18.1.0/24"', tmp_path, monkeypatch)
+    assert str(*engine.free_networks(1)) == "198.18.2.0/24"
+    with pytest.raises(LabError, match=r"Podman.*--in namespaces"):
+        engine.check_isolation()
+
+
+def test_each_link_on_the_way_to_python_stays_a_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The layout of uv, which also has a link to the folder of the newest patch release."""
+    root = tmp_path.resolve()
+    for folder in ("env/bin", "local/bin", "uv/3.12.1/bin"):
+        (root / folder).mkdir(parents=True)
+    (root / "uv/3.12.1/bin/python").touch()
+    (root / "uv/3.12").symlink_to("3.12.1")
+    (root / "local/bin/python").symlink_to(root / "uv/3.12/bin/python")
+    (root / "env/bin/python").symlink_to("../../local/bin/python")
+    for name, path in {"executable": "env/bin/python", "prefix": "env", "base_prefix": "uv/3.12.1"}.items():
+        monkeypatch.setattr(sys, name, str(root / path))
+    monkeypatch.setattr(sys, "path", [])
+    mounted = {str(path.relative_to(root)) for path in compose_file.needed() if path.is_relative_to(root)}
+    assert mounted == {"env", "local/bin", "uv/3.12", "uv/3.12.1"}

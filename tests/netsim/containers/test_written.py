@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from ipaddress import IPv4Network
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import msgspec
 import pytest
 import yaml
 
+from netsim.containers import engine
 from netsim.containers.home_router import commands
 from netsim.containers.router import SETUP_FILE, RouterSetup
 from netsim.emulation import command
@@ -17,6 +19,12 @@ from peer.config.reading import read_peer_file
 from tests.netsim.emulation.scenarios import behind, of_a_team, small
 
 LINKS = "\n[links]\nlatency_s = { name = 'constant', value = 0.02 }\n"
+
+
+@pytest.fixture(autouse=True)
+def _rootless_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(engine, "call", lambda *_: "rootless")
+    monkeypatch.setattr(os, "getgid", lambda: 100)
 
 
 @pytest.fixture
@@ -44,6 +52,13 @@ def test_devices_find_each_other_and_their_data(written: Path) -> None:
         assert settings.data.path is not None
         assert (written / mounted[str(settings.data.path)]).read_text() == settings.data.path.read_text()
         assert (written / mounted["/device"] / "patients.py").is_file()
+
+
+def test_a_device_can_open_its_folder_and_load_compiled_code(written: Path) -> None:
+    device = yaml.safe_load((written / "compose.yaml").read_text())["services"]["peer-0000"]
+    deployed = yaml.safe_load((Path(__file__).parents[3] / "deploy/compose.yaml").read_text())["services"]["peer"]
+    assert device["user"] == "0:0"
+    assert device["tmpfs"] == deployed["tmpfs"] == ["/tmp:exec"]
 
 
 def test_a_device_behind_a_nat_is_alone_with_its_router(tmp_path: Path) -> None:

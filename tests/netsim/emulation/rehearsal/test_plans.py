@@ -6,6 +6,7 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
+from netsim.containers import engine
 from netsim.emulation.rehearsal.campaign import check_runs, usual_world
 from netsim.emulation.rehearsal.plans import plan_runs
 from netsim.emulation.rehearsal.population import ScriptPopulation
@@ -149,13 +150,15 @@ def test_a_partition_on_loopback_is_rejected_before_any_run(capsys):
     assert not Path("runs").exists()
 
 
-def test_a_container_gets_the_command_as_it_is_and_mounts_its_folder_and_data(tmp_path, tmp_path_factory):
+def test_a_container_gets_the_command_as_it_is_and_mounts_its_folder_and_data(tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(engine, "call", lambda *_: "")
     outside = tmp_path_factory.mktemp("outside")
     script = ["python", "train.py", "$HOME", f"--data={outside}", "{site}"]
     assert exit_code_of(["emulate", "disasters", "--in", "compose", "--write", "net", "--", *script]) == 0
     service = yaml.safe_load(Path("net/compose.yaml").read_text())["services"]["peer-0001"]
     assert service["command"] == ["run", "/device", "--", "python", "train.py", "$$HOME", f"--data={outside}", "1"]
     assert service["working_dir"] == str(tmp_path)
+    assert service["tmpfs"] == ["/tmp:exec"]
     binds = {one["target"]: one["read_only"] for one in service["volumes"] if isinstance(one, dict)}
     assert binds == {str(tmp_path): False, str(outside): True}
 
