@@ -27,6 +27,7 @@ from netsim.experiments.campaign import (
     run_specs,
 )
 from netsim.experiments.cores import usable_cores
+from netsim.experiments.earlier_studies import source_for
 from netsim.experiments.report.conclusion import conclusion, unequal_waits
 from netsim.experiments.report.curves import (
     MeanEstimate,
@@ -507,8 +508,8 @@ def simulate(
 ) -> Runs:
     """See `murmuration.simulate`."""
     grid = {key: (value,) for key, value in settings.items()} | {key: tuple(values) for key, values in over.items()}
-    read = load_scenario(str(scenario), seeds, grid)
-    tasks = run_specs(read, grid, str(scenario))
+    source = source_for(str(scenario), seeds, grid)
+    tasks = run_specs(load_scenario(source, seeds, grid), grid, source)
     need_packages(tasks, "", report=True)
     console = Console(quiet=not progress)
     results = run_with_progress(tasks, out, workers=workers, threads=1, dask="", console=console, is_command=False)
