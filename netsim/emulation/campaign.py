@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import shutil
 from collections.abc import Callable, Iterable, Sequence
@@ -12,6 +11,7 @@ from pathlib import Path
 
 from rich.console import Console
 
+from netsim.containers import engine
 from netsim.containers.compose_file import NETWORKS, ROUTER, ComposeService, Program, compose_file
 from netsim.demo.results import Display
 from netsim.emulation.backends import (
@@ -28,6 +28,7 @@ from netsim.emulation.population import LivePopulation, make_folders
 from netsim.emulation.run import Emulation, fill_folders
 from netsim.emulation.stage import NUM_BOOTSTRAP, LivePeer
 from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
+from netsim.experiments.earlier_studies import source_for
 from netsim.experiments.running import final_figure, parse_setting, print_line
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.plan import PUBLIC
@@ -100,8 +101,7 @@ def write_project(population: LivePopulation, folder: Path, fill: Callable[[Sequ
         )
         for peer, name in enumerate(population.names)
     ]
-    user = f"{os.getuid()}:{os.getgid()}"
-    text = compose_file(PROGRAM, services, networks, router_folder=f"./{ROUTER}", user=user)
+    text = compose_file(PROGRAM, services, networks, router_folder=f"./{ROUTER}", user=engine.user())
     sides = [int(peer >= count // 2) for peer in range(count)]
     title = f"{population.scenario.name!r}, seed {population.seed}"
     head = HEAD.format(title=title, first=population.names[0], sides=sides)
@@ -135,6 +135,7 @@ def tasks_for(
     Raises `ConfigError` with the path of the key for a setting that real daemons do not support.
     """
     changed: dict[str, Sequence[object]] = {key: (value,) for key, value in map(parse_setting, settings)}
+    source = source_for(source, seeds, changed)
     read = load_scenario(source, seeds, changed)
     if read.variants and not read.variant:
         changed.setdefault("variant", tuple(name for name in read.variants if name not in BASELINES))
