@@ -6,7 +6,7 @@ import pytest
 
 from netsim.scenario.reading import scenario_of, with_settings
 from peer.config.changes import changed, differing, effective_settings
-from peer.config.editions import NEWEST, Edition, changes_for_edition, edition_of, edition_values
+from peer.config.editions import EDITIONS, NEWEST, Edition, changes_for_edition, edition_of, edition_values
 from peer.config.reading import settings_of
 from peer.config.swarm_file import MethodSettings, SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.template import swarm_toml
@@ -53,6 +53,21 @@ def new_swarm(**options):
 def test_a_released_edition_never_changes():
     assert edition_values(file_with(edition=1, **FEATURES)) == FIRST_EDITION
     assert not edition_values(file_with(edition=1, **FEATURES) | {"task": {"name": "table"}})
+
+
+def test_each_edition_keeps_its_flags():
+    first = {
+        *("shares_runs", "shares_position", "remembers_sites", "renews_squares", "loader_gives_epochs"),
+        *("lean_checkpoints", "separates_buffers", "splits_equal_rows", "fits_ridges", "turns_follow_sizes"),
+        "compresses_squares",
+    }
+    second = first | {"repeats_epochs", "loop_gives_epochs", "mixes_frozen_statistics", "rejects_reused_names"}
+    found = {}
+    for number, edition in EDITIONS.items():
+        flags = {name: on for name, on in (vars(edition) | edition.run._asdict()).items() if isinstance(on, bool)}
+        assert flags.keys() == second
+        found[number] = {name for name, on in flags.items() if on}
+    assert found == {0: set(), 1: first, 2: second}
 
 
 def test_a_file_without_the_key_gets_nothing():

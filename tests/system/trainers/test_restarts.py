@@ -4,7 +4,6 @@ It also goes back in its running process, and then trains as after a restart.
 """
 
 import contextlib
-import json
 import math
 import random
 from contextlib import aclosing
@@ -18,7 +17,7 @@ from peer.core.timers import Backoff
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import Mix, Train
-from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture
+from tests.system.trainers.test_script import SCRIPTS, Device, _fork  # noqa: F401  a fixture
 from tests.train.samples import slot_of
 from tests.waiting import OTHERS_GUARD_S, until
 
@@ -182,7 +181,12 @@ class Return:
 async def gone_back(folder, case, lost, turn, goal, monkeypatch):
     """Return the script's steps and its last line, and the number of its starts."""
     monkeypatch.setenv("CASE", case)
+    has_ranks = case.startswith(("ddp", "fsdp"))
     async with aclosing(Device(folder, "restarts.py", local_steps=EPOCH // 2, edition=2)) as device:
+        if has_ranks:
+            monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+            monkeypatch.setenv("MEETING", f"{folder}-meeting")
+            device._command = ("torchrun", str(SCRIPTS / "ranks_in_epochs.py"))
         device.directions = way = Return(device, lost, turn, goal)
         supervisor = TrainerSupervisor(device, restart=Backoff(0.01, 0.01), rng=random.Random(0))
         with trio.fail_after(OTHERS_GUARD_S):
@@ -195,15 +199,16 @@ async def gone_back(folder, case, lost, turn, goal, monkeypatch):
             await device.release()
             await device.last_line()
     assert (device.num_returns, supervisor.progress.num_crashes) == (1, 0)
-    return [line for line in device.lines if line.startswith(("step ", "final"))], device.num_starts
+    *steps, last = (line for line in device.lines if line.startswith(("step ", "final")))
+    return [*steps, " ".join(last.split()[:3])], device.num_starts  # the meter has no state before its first step
 
 
-async def check_return(folder, case, lost, turn, goal, monkeypatch):
+async def check_return(folder, case, lost, turn, goal, monkeypatch, num_words=None):
     found, num_starts = await gone_back(folder / "running", case, lost, turn, goal, monkeypatch)
     monkeypatch.setenv("RESTARTS", "1")
     expected, num_restarts = await gone_back(folder / "restarted", case, lost, turn, goal, monkeypatch)
-    undone = -turn % EPOCH if " epochs" in case else 0  # a plain loader finishes its epoch
-    assert found[:turn] + found[turn + undone :] == expected
+    del found[turn : turn + (-turn % EPOCH if " epochs" in case else 0)]  # a plain loader finishes its epoch
+    assert [line.split()[:num_words] for line in found] == [line.split()[:num_words] for line in expected]
     assert len(expected) > STEPS + 1
     assert (num_starts, num_restarts) == (1, 2)
 
@@ -232,6 +237,13 @@ async def test_a_loop_goes_back_in_its_process_as_by_a_restart(tmp_path, monkeyp
 
 
 @pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("case", ["ddp epochs", "fsdp batches", "fsdp epochs"])
+@pytest.mark.parametrize("way", ["to a waypoint", "to the start"])
+async def test_all_ranks_go_back_together(tmp_path, monkeypatch, case, way):
+    await check_return(tmp_path, case, *WAYS[way], monkeypatch)
+
+
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("loop", ["batches", "range"])
 @pytest.mark.parametrize(
     ("lost", "goal", "num_starts"), [(6, 18, 1), (15, 15, 1), (12, 12, 1), (6, 6, 2), (None, 0, 2)]
@@ -251,12 +263,9 @@ async def test_any_other_loop_goes_back_by_a_restart(tmp_path, monkeypatch, case
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("loop", ["batches", "epochs"])
-async def test_a_kept_loader_has_whole_epochs_after_going_back(tmp_path, monkeypatch, loop, way):
-    lost, turn, goal = WAYS[way]
-    lines, num_starts = await gone_back(tmp_path, f"stateful {loop} 24", lost, turn, goal, monkeypatch)
-    *last_epochs, _ = lines[-1 - 2 * EPOCH :]
-    rows = [row for line in last_epochs for row in json.loads(line.split(maxsplit=2)[2])[0]]
-    assert (sorted(rows), lines[-1].split()[1], num_starts) == (sorted(2 * list(range(24))), str(STEPS), 1)
+async def test_a_kept_loader_gives_the_steps_of_a_restart_after_going_back(tmp_path, monkeypatch, loop, way):
+    """Its shuffling differs, because a restart resets the random numbers."""
+    await check_return(tmp_path, f"stateful {loop} 24", *WAYS[way], monkeypatch, num_words=2)
 
 
 def last_lines_device(folder, swarm=None, edition=1):

@@ -1,6 +1,7 @@
 """Real interpreters end in each way, and get the verdict, the files and the exit handlers of plain Python."""
 
 import math
+import os
 import stat
 import sys
 from contextlib import aclosing
@@ -12,6 +13,7 @@ import pytest
 import trio
 
 from peer.errors import TrainerError
+from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Mix, Train
 from peer.train.client.script_executor import ScriptExecutor
@@ -26,6 +28,7 @@ pytestmark = pytest.mark.processes
 LAUNCHERS = {
     "python": ["python"],
     "wrapper": ["sh", "-c", 'true | python "$@"', "sh"],  # its standard input is a pipe, as under srun
+    "module": ["python", "-m"],
     "pipe": ["sh", "-c", 'python "$@" | cat', "sh"],  # it hides the exit code
     "torchrun": ["torchrun", "--standalone", "--nproc-per-node", "2"],
 }
@@ -35,11 +38,13 @@ FAILURES = {"code": "exited with code 3|ChildFailedError", "exception": "ValueEr
 @pytest.fixture(autouse=True)
 def _in_own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(SCRIPTS.parents[2]), prepend=os.pathsep)
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
 
 
 def device_for(launcher, style, ending, edition=2):
-    command = [*LAUNCHERS[launcher], str(SCRIPTS / "endings.py"), style, ending]
+    script = "tests.train.scripts.endings" if launcher == "module" else str(SCRIPTS / "endings.py")
+    command = [*LAUNCHERS[launcher], script, style, ending]
     return aclosing(ScriptExecutor(config(Path("state").absolute(), edition=edition), command))
 
 
@@ -57,6 +62,11 @@ async def train(device, until=3):
     return trained
 
 
+async def finish(device):
+    await device.release()
+    await device.over()
+
+
 def written():
     """Return the steps in the script's buffered log, and the runs of its exit handler."""
     steps = Path("steps-0").read_text()
@@ -70,6 +80,7 @@ def written():
         ("python", "with"),
         ("wrapper", "bare"),
         ("python", "bare"),
+        pytest.param("module", "bare", marks=pytest.mark.slow),
         pytest.param("wrapper", "with", marks=pytest.mark.slow),
         pytest.param("torchrun", "with", marks=pytest.mark.slow),
         pytest.param("torchrun", "bare", marks=pytest.mark.slow),
@@ -81,7 +92,7 @@ async def test_each_ending_gets_its_verdict(launcher, style, ending):
         if ending == "return":
             trained = await train(device)
             assert (trained.steps, values(trained.path)[-1].round().item()) == (12, 12)
-            assert math.isnan(trained.accuracy) == (style == "bare" and launcher != "python")
+            assert math.isnan(trained.accuracy) == (style == "bare" and launcher == "torchrun")
             await device.release()
             await device.over()
             if math.isnan(trained.accuracy):
@@ -106,6 +117,7 @@ async def test_an_exception_fails_a_script_whose_wrapper_hides_the_code():
 async def test_a_loop_in_another_thread_outlasts_the_last_line():
     async with device_for("python", "thread", "return") as device:
         assert (await train(device)).steps == 12
+        await finish(device)
         assert device.outcome.has_finished
 
 
@@ -126,7 +138,7 @@ async def test_a_wrapper_ends_after_the_last_lines_if_no_version_comes(monkeypat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["SIGTERM", "return"], ids=["signal", "stop"])
-async def test_an_older_swarm_resumes_an_interrupted_loop_and_keeps_the_process(ending):
+async def test_an_older_swarm_resumes_an_interrupted_loop_and_ends_the_process(ending):
     async with device_for("python", "bare", ending, edition=0) as device:
         await train(device, until=1)
         if ending == "SIGTERM":
@@ -135,10 +147,10 @@ async def test_an_older_swarm_resumes_an_interrupted_loop_and_keeps_the_process(
         await device.aclose()
         before, _ = written()
         await train(device)
-        assert device.outcome.has_finished
-        assert not device.is_release_due(has_judged=True)
         assert (await device.do(Train(3))).accuracy > 6
-    assert written() == ([*before, *range(5, 12)], 2)
+        await finish(device)
+        assert device.outcome.has_finished
+        assert written() == ([*before, *range(5, 12)], 2)
 
 
 def test_the_socket_is_private_and_knows_the_processes_of_a_batch_queue(tmp_path):
@@ -179,22 +191,123 @@ async def test_a_warning_signal_after_an_exhausted_loop_needs_no_with():
     Path("train.py").write_text(SHORT_LOOP + "signal.raise_signal(signal.SIGUSR1)")
     async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=1), ["python", "train.py"])) as device:
         await train(device)
+        await finish(device)
         assert device.outcome == ScriptOutcome(has_finished=True)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("edition", "errors"), [(1, ["Key", "Name", ""]), (2, ["Key", ""])])
-async def test_last_lines_that_read_a_variable_of_the_loop_get_an_encore(monkeypatch, edition, errors):
-    Path("train.py").write_text(SHORT_LOOP + "swarm.finish()\nprint(step, os.environ['RESULTS'])")
-    for start, error in enumerate(errors):
-        settings = config(Path("state").absolute(), edition=edition)
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    ("last_line", "failures", "loops"),
+    [
+        ("open('results/loss', 'w')", ["FileNotFoundError", "FileNotFoundError", ""], 1),
+        ("open('results/loss', 'w'), step", ["FileNotFoundError", "FileNotFoundError", "NameError", ""], 2),
+        ("open('results/loss', 'w'), 1 / len(steps)", ["FileNotFoundError", "FileNotFoundError", "Zero", ""], 2),
+        ("open('results/loss', 'w'), steps or exit(3)", ["FileNotFoundError", "FileNotFoundError", "code 3", ""], 2),
+    ],
+)
+async def test_an_ended_loop_runs_again_only_if_its_last_lines_need_that(last_line, failures, loops):
+    loop = SHORT_LOOP.replace("for step", "steps = []\nfor step") + "    steps.append(step)\n"
+    Path("train.py").write_text(f"{loop}steps and print(file=open('loops', 'a'))\nswarm.finish()\n{last_line}")
+    for start, failure in enumerate(failures):
+        if start == 2:
+            Path("results").mkdir()
+        settings = config(Path("state").absolute(), edition=2)
         async with aclosing(ScriptExecutor(settings, ["python", "train.py"])) as device:
             await train(device, until=3 + start)
-            if device.is_release_due(has_judged=True):
-                await device.release()
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(device.over)
-                await until(lambda: device.outcome != ScriptOutcome(), within_s=OTHERS_GUARD_S)
-                nursery.cancel_scope.cancel()
-            assert device.outcome.failure.partition("Error")[0] == error
-        monkeypatch.setenv("RESULTS", "here")
+            await finish(device)
+            assert failure in device.outcome.failure
+            assert device.outcome.has_finished == (not failure)
+    assert len(Path("loops").read_text()) == loops
+
+
+JUDGED = """
+import sys, torch, murmuration
+
+def main(_=None):
+    model = torch.nn.Linear(2, 1)
+    swarm = murmuration.join(model, samples=160, evaluate=lambda model: 0.5)
+    for step in {loop}:
+        swarm.step(1.0)
+
+if __name__ == "__main__":
+    {call}
+"""
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    ("loop", "call", "after", "has_finished"),
+    [
+        ("swarm.range(7)", "main()", "exit 3", False),
+        ("range(7)", "main()", "", True),
+        ("range(swarm.steps, 7)", "sys.exit(main())", "", True),
+        ("swarm.range(7)", "sys.exit(main() or 3)", "", False),
+        ("range(7)", "torch.multiprocessing.spawn(main)", "", True),
+    ],
+)
+async def test_a_script_judges_behind_a_wrapper_whose_code_decides(loop, call, after, has_finished):
+    Path("train.py").write_text(JUDGED.format(loop=loop, call=call))
+    command = ["sh", "-c", f"python train.py\n{after}"]
+    async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=1), command)) as device:
+        assert (await train(device)).accuracy == 0.5
+        assert device.position.has_ended
+        assert device.outcome == ScriptOutcome()
+        await finish(device)
+        assert (device.outcome.has_finished, "code 3" in device.outcome.failure) == (has_finished, not has_finished)
+    assert bool(list(Path("state/script").glob("*.end"))) == has_finished
+
+
+@pytest.mark.slow
+async def test_an_exit_handler_waits_for_the_version_only_for_a_while():
+    limit = "import peer.script.leader\npeer.script.leader.EXIT_WAIT_S = 1.0"
+    Path("train.py").write_text(limit + JUDGED.format(loop="range(7)", call="main()"))
+    async with aclosing(ScriptExecutor(config(Path("state").absolute()), ["env", "python", "train.py"])) as device:
+        await train(device, until=2)
+        await device.over()
+        with pytest.raises(TrainerError):
+            await device.do(WriteModel())
+        assert (device.outcome.has_finished, device.has_left) == (True, True)
+        assert (await train(device, until=4)).steps == 7
+
+
+WAITING = """
+import time, torch, murmuration
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+try:
+    swarm = murmuration.join(model, samples=160, keep=[optimizer])
+    for step in swarm.range(20):
+        print("rate", step, optimizer.param_groups[0]["lr"])
+        swarm.step(1.0)
+        if step == {step}:
+            optimizer.param_groups[0]["lr"] /= 2
+            print("waits")
+            time.sleep(600)
+finally:
+    print("finally")
+"""
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    ("place", "step", "rate"), [("between rounds", 4, 0.5), ("in a round", 4, 0.5), ("later", 6, 1.0)]
+)
+async def test_a_stop_unwinds_a_script_that_waits_after_its_step(place, step, rate):
+    Path("train.py").write_text(WAITING.format(step=step))
+    lines, settings = [], config(Path("state").absolute(), edition=2)
+    device = ScriptExecutor(settings, ["python", "train.py"], close_timeout_s=2.0, on_line=lines.append)
+    device._patience.to_end = lambda silence_s: SilenceTimeout(silence_s)  # the slow start must not lengthen the wait
+    async with aclosing(device), trio.open_nursery() as nursery:
+        await train(device, until=1)
+        if place != "between rounds":
+            nursery.start_soon(device.do, Train(1))
+            await until(lambda: "waits" in lines, within_s=OTHERS_GUARD_S)
+            nursery.cancel_scope.cancel()
+    assert lines[-2:] == ["waits", "finally"]
+    lines.clear()
+    async with aclosing(device), trio.open_nursery() as nursery:
+        assert (await device.open()).steps == 5
+        nursery.start_soon(device.do, Train(1))
+        await until(lambda: lines, within_s=OTHERS_GUARD_S)
+        nursery.cancel_scope.cancel()
+    assert lines[0] == f"rate 5 {rate}"

@@ -111,11 +111,9 @@ async def test_a_finished_script_gets_a_new_trainer_without_a_restart(tmp_path):
 
 
 @pytest.mark.parametrize("edition", [0, 1, 2])
-def test_a_plain_run_ends_its_script_from_edition_2_or_behind_a_wrapper(tmp_path, edition):
+def test_a_plain_run_ends_its_script_in_each_edition(tmp_path, edition):
     device = script_executor.ScriptExecutor(config(tmp_path, edition=edition), ["python", __file__])
-    assert device.is_release_due(has_judged=True) == (edition == 2)
-    wrapped = script_executor.ScriptExecutor(config(tmp_path, edition=edition), ["srun", "python", __file__])
-    assert wrapped.is_release_due(has_judged=True)
+    assert device.is_release_due(has_judged=True)
 
 
 async def test_an_error_of_evaluate_after_the_last_line_is_logged(tmp_path):

@@ -37,7 +37,8 @@ class Row:
 
 def describe(_=None):
     main, kind = sys.modules[__name__], type(pickle.loads(pickle.dumps(Row())))
-    print(sys.argv, sys.path, __name__, main.__file__, __spec__, __package__, kind, Row.__annotations__, flush=True)
+    spec = __spec__ and (__spec__.name, __spec__.origin)
+    print(sys.argv, sys.path, __name__, main.__file__, spec, __package__, kind, Row.__annotations__, flush=True)
 
 if __name__ == "__main__":
     print(sys.flags, sys.warnoptions, sys.orig_argv, type(__builtins__), type(__loader__), __doc__, flush=True)
@@ -89,6 +90,9 @@ def test_the_runner_reports_the_code_before_python_ends(tmp_path, line, seen):
         ("code/train.py spawn", ""),
         ("-O -W error -uXutf8 ./link.py -m 1", "assert False"),
         ("-P code/train.py", ""),
+        ("-m parts.train spawn", ""),
+        ("-u -m parts", "sys.exit(3)"),
+        ("-m missing", ""),
         ("code/train.py", "sys.exit(3)"),
         ("code/train.py", "sys.exit('no data')"),
         ("code/train.py", "neighbour.fail()"),
@@ -103,12 +107,17 @@ def test_a_script_cannot_tell_the_runner_from_plain_python(tmp_path, monkeypatch
     (tmp_path / "code/train.py").write_text(f"{OBSERVED}    {line}\n")
     (tmp_path / "code/neighbour.py").write_text("def fail():\n    raise ValueError('no shard')\n")
     (tmp_path / "link.py").symlink_to("code/train.py")
+    if words.split()[0] != "-O" and "-m" in words.split():
+        (tmp_path / "parts").mkdir()
+        for name in ("parts/train.py", "parts/__main__.py"):
+            (tmp_path / name).symlink_to("../code/train.py")
+        (tmp_path / "neighbour.py").touch()
     command = [sys.executable, *words.split()]
     assert with_runner(command) != command
     assert run(with_runner(command)) == run(command)
 
 
-@pytest.mark.parametrize("words", ["python -m train.py", "python -c train.py", "python no.py", "torchrun train.py"])
+@pytest.mark.parametrize("words", ["python -m", "python -c train.py", "python no.py", "torchrun train.py"])
 def test_other_commands_get_no_runner(tmp_path, monkeypatch, words):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
@@ -128,6 +137,45 @@ def test_an_end_without_unwinding_runs_only_the_exit_handlers(tmp_path):
     printed, errors, code = run(with_runner(script_with(text, tmp_path)))
     (folder,) = printed.split()
     assert (Path(folder).exists(), errors.count("handler"), code) == (False, 1, 0)
+
+
+@pytest.mark.parametrize("call", ["main()", "thread = threading.Thread(target=main); thread.start(); thread.join()"])
+def test_such_an_end_flushes_open_files_and_waits_for_no_thread(tmp_path, call):
+    main = f"""
+def main():
+    log = open({str(tmp_path / "log")!r}, "w")
+    log.write("line")
+    threading.Thread(target=threading.Event().wait).start()
+    atexit.register(lambda: print(__import__("threading") is threading))
+    interpreter.end_without_unwinding()
+"""
+    printed, errors, code = run(with_runner(script_with(PROGRAM + main + call, tmp_path)))
+    assert (printed.strip(), errors, code, (tmp_path / "log").read_text()) == ("True", "handler", 0, "line")
+
+
+@pytest.mark.parametrize("is_spawned", [False, True])
+@pytest.mark.parametrize(("line", "has_returned"), [("pass", True), ("sys.exit(0)", False), ("1 / 0", False)])
+def test_an_exit_handler_sees_whether_the_script_has_run_to_its_end(tmp_path, is_spawned, line, has_returned):
+    text = f"""
+import atexit, multiprocessing, sys
+from peer.script.observer.interpreter import MainCall
+
+def main():
+    call = MainCall()
+    atexit.register(lambda: print(call.has_returned()))
+    {line}
+
+if __name__ == "__main__":
+    multiprocessing.get_context("spawn").Process(target=main).start() if {is_spawned} else main()
+"""
+    assert run(script_with(text, tmp_path))[0].strip() == str(has_returned)
+
+
+def test_a_worker_returns_the_scripts_classes_if_multiprocessing_was_imported_first(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("import multiprocessing")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    text = "import sys\nprint(sys.modules['__mp_main__'] is sys.modules['__main__'])"
+    assert run(with_runner(script_with(text, tmp_path)))[0].strip() == "True"
 
 
 @pytest.mark.parametrize("first", [Event.SIGNAL_ENDS_LOOP, Event.STOP, Event.FAILS])

@@ -308,15 +308,3 @@ def test_wrong_calls_name_the_right_loop():
         swarm.epochs(range(3))
     with pytest.raises(TrainerError, match=r"inside `for epoch in swarm\.epochs"):
         list(swarm.batches([1]))
-
-
-@pytest.mark.parametrize(("new_rate", "num_notices"), [(None, 0), (7.0, 1)])
-def test_a_restart_says_once_that_it_has_replaced_a_new_rate(new_rate, num_notices):
-    site = Site(by_epochs_and_batches, TYPICAL, 3, edition=2)
-    site.train(0, None)
-    site.interrupt(Event.STOP)
-    if new_rate:
-        site.schedulers[0].optimizer.param_groups[0]["lr"] = new_rate
-    site.train(1, None)  # each step checks its rate
-    site.train(2, None)
-    assert (site.taken, site.notices.count("script_rates_restored")) == (list(range(9)), num_notices)

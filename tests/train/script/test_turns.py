@@ -332,26 +332,25 @@ def test_a_restart_uses_up_no_pass_of_a_kept_loader(loop):
 
 
 @pytest.mark.parametrize("saved_at", [7, 10])
-@pytest.mark.parametrize(
-    ("new_rate", "restores_rates", "expected"), [(0.1, False, 0.05), (0.001, False, 0.001), (0.001, True, 0.05)]
-)
-def test_an_older_swarm_keeps_a_new_rate_of_the_lines_after_join(saved_at, new_rate, restores_rates, expected):
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+@pytest.mark.parametrize(("new_rate", "expected"), [(0.5, 0.25), (0.125, 0.125)])
+def test_a_restart_keeps_a_new_rate_of_the_lines_after_join(saved_at, kind, new_rate, expected):
     def rates(rate, saved=None):
         optimizer = SGD([torch.zeros(1)], 1.0)
         state = LoopState([optimizer])
         if saved:
             state.load(saved)
-        state.cursor.guidance = Guidance(restores_rates=restores_rates)
+        state.cursor.guidance = Guidance()
         (group,) = optimizer.param_groups
-        group["lr"] = rate
+        group["lr"] = kind(rate)
         for _ in state.cursor.epochs(3):
             for _ in LOADER:
                 if state.steps == 2:
                     group["lr"] /= 2
                 state.step()
-                yield group["lr"], state.dump()
+                yield float(group["lr"]), state.dump()
 
-    *_, (_, saved) = islice(rates(0.1), saved_at)
+    *_, (_, saved) = islice(rates(0.5), saved_at)
     assert {rate for rate, _ in rates(new_rate, saved)} == {expected}
 
 
