@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import io
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -16,7 +15,6 @@ from peer.script.position.schedules import Mark
 from peer.script.restoring import Placement
 
 NUM_FIELDS = 10  # in the file, before the placement
-OLD_DEVICES = ("mps", *(f"{kind}:{index}" for kind in ("cuda", "mps", "xpu") for index in range(16)))
 
 
 class Moment(NamedTuple):
@@ -53,13 +51,11 @@ class Moment(NamedTuple):
     @classmethod
     def loaded(cls, dumped: bytes, device: str) -> Moment:
         # Schedules save more than tensors. This device has written the bytes itself.
-        load = partial(torch.load, weights_only=False)
-        fields = load(io.BytesIO(dumped), map_location="cpu")
+        fields = torch.load(io.BytesIO(dumped), map_location="cpu", weights_only=False)
         if len(fields) > NUM_FIELDS:
             fields = Placement(**fields[NUM_FIELDS]).moved(fields[:NUM_FIELDS], device)
         elif device != "cpu":  # releases before 0.11.0 saved no placement
-            del fields
-            fields = load(io.BytesIO(dumped), map_location=dict.fromkeys(OLD_DEVICES, device))
+            fields = Placement.in_file(dumped).moved(fields, device)
         steps, states, *rest = fields
         if len(rest) < 2:  # releases before 0.9.0 saved only the steps
             return cls(Place(**rest[0]) if rest else Place(steps), states)

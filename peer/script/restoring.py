@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class Placement(NamedTuple):
-    """The devices of a model, and of the plain tensors in a state that is saved with it."""
+    """The devices of a model, and of the tensors in a state that is saved with it."""
 
     of_model: str
     of_tensors: tuple[str, ...]
@@ -37,19 +37,34 @@ class Placement(NamedTuple):
         staying, tensors = set(map(id, on_cpu)), _TensorSearch(state).found
         return cls(of_model, tuple("cpu" if key in staying else str(one.device) for key, one in tensors.items()))
 
+    @classmethod
+    def in_file(cls, dumped: bytes) -> Placement:
+        """Read it from the result of `torch.save`. That fails for sharded tensors, which then stay in main memory."""
+        devices: dict[int, str] = {}
+
+        def note(storage: Any, device: str) -> Any:
+            devices[storage.data_ptr()] = device
+            return storage
+
+        with Attempt():
+            tensors = _TensorSearch(torch.load(io.BytesIO(dumped), note, weights_only=False)).found.values()
+            return cls("", tuple(devices.get(one.untyped_storage().data_ptr(), "cpu") for one in tensors))
+        return cls("", ())
+
     def moved(self, state: T, of_model: str) -> T:
         """Return the loaded `state` with its tensors on their devices. They follow a model that is elsewhere now."""
         tensors = _TensorSearch(state).found if self.of_tensors else {}
         if not tensors or len(tensors) != len(self.of_tensors):
             return state
-        copies: dict[int, Any] = {id(one): one for one in tensors_in(state)}
+        copies: dict[int, Any] = dict(tensors)
         for (key, tensor), device in zip(tensors.items(), self.of_tensors, strict=True):
-            copies[key] = _on(tensor, device if device == "cpu" or of_model == self.of_model else of_model)
+            if device != "cpu":
+                copies[key] = _on(tensor, device if of_model == self.of_model else of_model)
         return copy.deepcopy(state, copies)
 
 
 class _TensorSearch(pickle.Pickler):
-    """Finds the plain tensors in any object that can be saved, in the order in which they are saved."""
+    """Finds the tensors in any object that can be saved, in the order in which they are saved."""
 
     def __init__(self, state: object) -> None:
         super().__init__(io.BytesIO())
@@ -59,8 +74,7 @@ class _TensorSearch(pickle.Pickler):
     def persistent_id(self, value: object) -> int | None:
         if not isinstance(value, Tensor):
             return None
-        if type(value) in (Tensor, nn.Parameter):
-            self.found[id(value)] = value
+        self.found[id(value)] = value
         return id(value)
 
 

@@ -68,7 +68,7 @@ def test_each_kept_tensor_returns_to_its_device_or_follows_the_model(gpu, now, i
     dumped = stepped(torch.nn.Linear(1, 1).to(gpu), saved).dump()
     if is_old:
         file = io.BytesIO()
-        torch.save(torch.load(io.BytesIO(dumped), weights_only=False)[:-1], file)
+        torch.save((1, [saved.state]), file)
         dumped = file.getvalue()
     holder = Holder()
     LoopState([holder], model=torch.nn.Linear(1, 1).to(now)).load(dumped)
