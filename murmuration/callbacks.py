@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from peer.errors import TrainerError
+from peer.evaluation.metrics import name_of
 from peer.script.joining import join_swarm
 from peer.script.moving_average import averages_of, is_copy_of, is_named_average
 from peer.script.observer.batches import TrainerLosses
@@ -26,6 +27,7 @@ from peer.train.failures import Attempt
 from peer.train.oracles.base import ignore
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor, nn
 
 SCORE = "swarm_score"  # the metric with `swarm.score`; the sites send their scores only if the script monitors it
@@ -177,6 +179,9 @@ class TransformersSwarm(SwarmCallback):
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._show_local()
 
+    def on_substep_end(self, *_: Any, **__: Any) -> None:
+        self._losses.copy_outputs()
+
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not self._step(self._losses.take(args)):
             control.should_training_stop = True
@@ -216,7 +221,7 @@ class TransformersSwarm(SwarmCallback):
         with swapped(model, ignore) if has_loaded_best else nullcontext():
             self._finish()
         self._loads_best = False
-        self._losses.hook.remove()
+        self._losses.close()
 
 
 def _monitors_score(args: Any) -> bool:
@@ -268,6 +273,26 @@ def _with_worst_scores(saving: Any) -> dict[str, Any]:
     return state | {"best_model_score": worst, "kth_value": worst, "best_k_models": scores}
 
 
+class _EvaluateOnDevice(partial[float]):
+    """Gives `evaluate` the model on its training device also after `fit`, whose end moves it to the CPU.
+
+    It is a `partial`, so that the name of its function still shows whether a higher score is better.
+    """
+
+    def __init__(self, evaluate: Evaluate) -> None:
+        self.__name__ = name_of(evaluate)
+        self.device: torch.device | None = None  # from the end of `fit` on
+
+    def __call__(self, model: Any) -> float:
+        if self.device is None:
+            return super().__call__(model)
+        before = next(model.parameters()).device
+        try:
+            return super().__call__(model.to(self.device))
+        finally:
+            model.to(before)
+
+
 class LightningSwarm(SwarmCallback):
     """The hooks of `lightning.Callback`."""
 
@@ -275,7 +300,8 @@ class LightningSwarm(SwarmCallback):
     _steps_before: int | None = None  # at the start of this batch
 
     def __init__(self, options: CallbackOptions) -> None:
-        super().__init__(options)
+        self._evaluate = None if options.evaluate is None else _EvaluateOnDevice(options.evaluate)
+        super().__init__(options._replace(evaluate=self._evaluate))
         self._checkpoints = _CheckpointGuard()
 
     def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
@@ -386,7 +412,9 @@ class LightningSwarm(SwarmCallback):
     def on_train_end(self, *_: Any) -> None:
         self._finish()
 
-    def on_fit_end(self, *_: Any) -> None:
+    def on_fit_end(self, trainer: Any, *_: Any) -> None:
+        if self._evaluate is not None:
+            self._evaluate.device = trainer.strategy.root_device
         self._finish()  # Lightning skips `on_train_end` if a resumed loop has no steps left
 
 

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from peer.script.observer.interpreter import running_variables
 from peer.train.failures import Attempt
 from peer.train.models.layout import inner_of
 
@@ -92,23 +93,44 @@ class SampleCounter:
 
 
 class TrainerLosses:
-    """Reads the losses that `model` returns to the Trainer of transformers, until `hook` is removed."""
+    """Reads the losses that `model` returns to the Trainer of transformers, until `close`.
+
+    `torch.compile` also compiles the model's hooks. Any computation there would add a graph, and `fullgraph=True`
+    forbids leaving the compiler. So a compiled hook only hands over the graph's output, and `copy_outputs` copies it.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self._losses: list[Tensor] = []
+        self._outputs: list[Tensor] = []  # of graphs, in this batch
         self._are_losses_scaled = False
-        # A lambda, because a deep copy of the model would also copy the object of a bound method.
-        self.hook = model.register_forward_hook(lambda *call: self._note_loss(*call), with_kwargs=True)
+        # Lambdas, because a deep copy of the model would also copy the object of a bound method.
+        self._hooks = [model.register_forward_hook(lambda *call: self._note_loss(*call), with_kwargs=True)]
+        if (wrapper := _outermost(model)) is not model:  # with several processes, the Trainer scales outputs in place
+            self._hooks.append(wrapper.register_forward_hook(lambda *_: self.copy_outputs()))
+
+    def close(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
 
     def _note_loss(self, model: nn.Module, _inputs: Any, named: Mapping[str, Any], outputs: Any) -> None:
         """Note the loss of a batch. Under `DataParallel`, each GPU calls this with its part of the batch."""
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else None
         if model.training and loss is not None:
             self._are_losses_scaled = named.get("num_items_in_batch") is not None
-            self._losses.append(loss.detach().sum() if self._are_losses_scaled else loss.detach().mean())
+            if torch.compiler.is_compiling():
+                self._outputs.append(loss)
+            else:  # no call of ours, because the compiler would take that function
+                self._losses.append(loss.detach().sum() if self._are_losses_scaled else loss.detach().mean())
+
+    def copy_outputs(self) -> None:
+        """Call this after each batch, because a CUDA graph overwrites its outputs in the next one."""
+        while self._outputs:
+            loss = self._outputs.pop().detach()
+            self._losses.append(loss.sum() if self._are_losses_scaled else loss.mean())
 
     def take(self, args: Any) -> Tensor | float:
         """Return the loss of the last step, as the Trainer logs it."""
+        self.copy_outputs()
         losses, self._losses = self._losses, []
         if not losses:
             return math.nan
@@ -122,6 +144,17 @@ class TrainerLosses:
 def _innermost(layer: nn.Module) -> nn.Module:
     inner = inner_of(layer)
     return layer if inner is None else _innermost(inner)
+
+
+def _outermost(model: nn.Module) -> nn.Module:
+    """Return `model` with the most wrappers among the variables of the running functions. A callback gets none."""
+    inner = _innermost(model)
+    found = [model]
+    for _, value in running_variables():
+        with Attempt():  # its `__init__` may still be running
+            if issubclass(type(value), nn.Module) and _innermost(value) is inner:
+                found.append(value)
+    return max(found, key=lambda one: len(list(one.modules())))
 
 
 def _tensors_in(value: object) -> Iterator[Tensor]:

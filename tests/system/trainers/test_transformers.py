@@ -155,3 +155,69 @@ def test_the_loss_of_two_gpus_is_the_one_that_the_trainer_logs(tmp_path, monkeyp
     assert isinstance(trainer.model_wrapped, nn.DataParallel)
     assert reported == pytest.approx([entry["loss"] for entry in trainer.state.log_history if "loss" in entry])
     assert len(reported) == 2
+
+
+class ScalingTrainer(transformers.Trainer):
+    """Changes the model's output in place, as the Trainer does with several processes."""
+
+    def compute_loss(self, *arguments, **named):
+        return super().compute_loss(*arguments, **named).mul_(2)
+
+
+class Square(nn.Linear):
+    def forward(self, labels):
+        return {"loss": (super().forward(labels[:, None]) - 1).square().mean()}
+
+
+def overwriting(graph):
+    """Run `graph` as a CUDA graph does, which overwrites its outputs in the next call."""
+    outputs = []
+
+    def run(*inputs):
+        for one in outputs:
+            one.data.fill_(torch.nan)
+        outputs[:] = graph(*inputs)
+        return tuple(outputs)
+
+    return run
+
+
+def compiled_run(folder, how, fullgraph):
+    """Return the number of graphs, and the logged losses without the Trainer's factor."""
+    torch.compiler.reset()
+    torch.manual_seed(0)
+    graphs, model = [], Square(1, 1)
+    options = {"backend": lambda graph, _: graphs.append(graph) or overwriting(graph), "fullgraph": fullgraph}
+    settings = transformers.TrainingArguments(
+        folder,
+        max_steps=2,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=3,
+        logging_steps=1,
+        save_strategy="no",
+        report_to=[],
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    kind, factor = (transformers.Trainer, 1) if how == "in place" else (ScalingTrainer, 2)
+    samples = [{"labels": float(label)} for label in range(12)]
+    trainer = kind(model, settings, train_dataset=samples, callbacks=[murmuration.callback()])
+    if how == "in place":
+        model.compile(**options)
+    else:  # as `torch_compile=True` does
+        trainer.accelerator.prepare_model = lambda model, **_: torch.compile(model, **options)
+    trainer.train()
+    return len(graphs), [entry["loss"] / factor for entry in trainer.state.log_history if "loss" in entry]
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it, unless warnings are errors
+@pytest.mark.parametrize("fullgraph", [False, True])
+@pytest.mark.parametrize("how", ["wrapped", "in place"])
+def test_the_callback_adds_no_compiled_graph_and_keeps_no_output(tmp_path, monkeypatch, how, fullgraph):
+    reported = []
+    swarm = ScriptSession(LoopState())
+    swarm.step = lambda loss: reported.append(float(loss))
+    monkeypatch.setattr(callbacks, "join_swarm", lambda *_, **__: swarm)
+    num_graphs, logged = compiled_run(tmp_path, how, fullgraph)
+    assert num_graphs == 1
+    assert reported == pytest.approx(logged)
