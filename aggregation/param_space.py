@@ -40,6 +40,11 @@ M = TypeVar("M", bound=Callable[..., Any])
 
 LARGE_ENTRIES = 1 << 18  # the gradient of a tensor of this size does not fit in the cache, so each pass over it counts
 
+UNSEEN = 1e-30
+"""An observer for quantization has the range from +inf to -inf until it sees a batch, and some never see one. The flat
+vector has these ends as +UNSEEN and -UNSEEN, because a model that is not finite counts as diverged."""
+_UNSEEN_SIGNS = {"min_val": 1.0, "max_val": -1.0}
+
 
 def _without_gradients(method: M) -> M:
     """Wrap `method` in `torch.no_grad()`. Torch's decorator would import torch together with this module."""
@@ -71,6 +76,12 @@ class Segment:
     def shared_name(self) -> str:
         """The name in the hash and in shared files."""
         return self.alias or self.name
+
+    @cached_property
+    def unseen_sign(self) -> float:
+        """The sign of the first value of an observer's minimum or maximum. It is 0 for any other tensor."""
+        layer, _, last = self.name.rpartition(".")
+        return _UNSEEN_SIGNS.get(last, 0.0) if layer and self.kind == "buffer" else 0.0
 
     @property
     def size(self) -> int:
@@ -163,7 +174,7 @@ class ParamSpace:
         """Return the exchanged tensors of `model` as [D] float32 on its device (a copy; into `out` when given)."""
         x = self.empty(model) if out is None else self._fits(out)
         for segment, tensor in self._pairs(model):
-            x[segment.span].copy_(tensor.detach().reshape(-1))
+            x[segment.span].copy_(_as_exchanged(segment, tensor.detach()).reshape(-1))
         return x
 
     @_without_gradients
@@ -190,7 +201,7 @@ class ParamSpace:
             if borrows and isinstance(tensor, torch.nn.Parameter) and tensor.dtype == values.dtype:
                 tensor.data = values
             else:
-                tensor.copy_(values)
+                tensor.copy_(_as_in_model(segment, values))
 
     @_without_gradients
     def clear_gradients(self, model: torch.nn.Module, out: Tensor | None = None) -> None:
@@ -238,7 +249,7 @@ class ParamSpace:
         self._fits(x)
         for segment in self.segments:
             if segment.kind == "buffer":
-                x[segment.span].copy_(attrgetter(segment.name)(model).reshape(-1))
+                x[segment.span].copy_(_as_exchanged(segment, attrgetter(segment.name)(model)).reshape(-1))
 
     def local_state(self, model: torch.nn.Module) -> dict[str, Tensor]:
         """Return the state of `model` that is not exchanged (a checkpoint needs it): name -> live tensor."""
@@ -386,6 +397,19 @@ def _is_mask(name: str, buffer: Tensor) -> bool:
     """Return whether a buffer has entries that are not finite in float32, the type of the flat vector."""
     is_observer = name.endswith((".min_val", ".max_val"))  # torch's ranges for quantization are infinite only at first
     return not (is_observer or buffer.is_meta or bool(buffer.float().isfinite().all()))
+
+
+def _as_exchanged(segment: Segment, tensor: Tensor) -> Tensor:
+    if not (sign := segment.unseen_sign):
+        return tensor
+    return tensor.float().masked_fill(tensor == sign * math.inf, sign * UNSEEN)
+
+
+def _as_in_model(segment: Segment, values: Tensor) -> Tensor:
+    if not (sign := segment.unseen_sign):
+        return values
+    is_unseen = (values - sign * UNSEEN).abs() < UNSEEN / 2  # a mix rounds it
+    return values.masked_fill(is_unseen, sign * math.inf)
 
 
 @_without_gradients

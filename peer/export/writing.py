@@ -33,7 +33,7 @@ class PreparedExport(NamedTuple):
     is_merged: bool = False
     notice: str = ""
     examples: Sequence[Batch] = ()  # for ONNX
-    keeps_tied_names: bool = False  # safetensors then has a copy under each name, as `load_state_dict` needs it
+    is_of_script: bool = False
 
 
 def prepare_export(
@@ -68,7 +68,7 @@ def prepare_export(
         if not hasattr(model, "save_pretrained") and form == HUGGINGFACE:
             form = "safetensors"
     examples = example_batches(stored.task, data or DataSettings()) if form == ONNX else ()
-    return PreparedExport(model, form, merge, notice, examples, keeps_tied_names=isinstance(stored.task, ScriptWeights))
+    return PreparedExport(model, form, merge, notice, examples, is_of_script=isinstance(stored.task, ScriptWeights))
 
 
 def is_sentence_classifier(task: LocalTask) -> bool:
@@ -88,7 +88,10 @@ def write_file(ready: PreparedExport, path: Path, classes: Sequence[str]) -> Non
         return
     if ready.form == "state-dict":
         state = ready.model.state_dict()
-        getattr(state, "_metadata", {})[EXPORT_MARK] = {}  # `load_state_dict` ignores entries of unknown modules
+        metadata = getattr(state, "_metadata", {})
+        if ready.is_of_script:  # its layers are placeholders, whose versions would select old formats of the real ones
+            metadata.clear()
+        metadata[EXPORT_MARK] = {}  # `load_state_dict` ignores entries of unknown modules
         torch.save(state, path)
         return
     odd = [name for name, entry in ready.model.state_dict().items() if not isinstance(entry, Tensor)]
@@ -99,7 +102,7 @@ def write_file(ready: PreparedExport, path: Path, classes: Sequence[str]) -> Non
     path.touch()
     usual_mode = path.stat().st_mode
     metadata = {"format": "pt", EXPORT_MARK: "1"}
-    if ready.keeps_tied_names:
+    if ready.is_of_script:  # `load_state_dict` needs a tied tensor under each of its names
         tensors = {name: tensor.clone() for name, tensor in ready.model.state_dict().items()}
         safetensors.torch.save_file(tensors, str(path), metadata=metadata)
     else:

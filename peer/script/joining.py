@@ -28,6 +28,7 @@ from peer.script.state import LoopState, Stateful
 from peer.train.client.notices import LATER_JOIN
 from peer.train.client.script_socket import connect_to_daemon, take_socket_path
 from peer.train.hardware.defaults import own_defaults
+from peer.train.models.changes import check_sizes_known
 from peer.train.models.layout import unwrapped
 from peer.train.models.watch import trained_parameters
 from peer.train.trainer.worker import end_with_daemon
@@ -67,6 +68,7 @@ def join_swarm(
         raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
     check_no_local_results()
     model = as_one_module(model)
+    check_sizes_known(model)
     state = LoopState(keep, averages, model=unwrapped(model), is_resumed=is_resumed)
     trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
     freezer = ScriptFreezer(model) if statistics == "frozen" else None

@@ -15,6 +15,7 @@ from aggregation.selectors import frozen_layers
 from peer.core.versions.buffers import MAX_BUFFERS, BufferChecksum
 from peer.train.models.layout import unwrapped, written_names
 from peer.train.models.losses import loss_buffers, saved_loss_buffers
+from peer.train.models.quantizers import integers_to_load, quantizer_buffers
 
 MAX_READ = 1 << 18  # entries of one buffer
 LAYER_NUMBER = re.compile(r"(?<=\.)\d+(?=\.)")
@@ -34,15 +35,19 @@ def local_buffers(model: nn.Module, space: ParamSpace) -> dict[str, Tensor]:
 
 
 def loss_file(model: nn.Module, space: ParamSpace) -> bytes:
-    """Return a safetensors file with the local buffers of all losses, which `load_state_dict` needs in an export."""
-    saved = saved_loss_buffers(unwrapped(model))
+    """Return a safetensors file with the local buffers of losses and quantizers, which an export needs to load."""
+    plain = unwrapped(model)
+    saved = saved_loss_buffers(plain)
     local = set(map(id, local_buffers(model, space).values())) if saved else set()
-    copies = {name: one.detach().to("cpu", copy=True).contiguous() for name, one in saved.items() if id(one) in local}
-    return safetensors.torch.save(copies)
+    needed = {name: one for name, one in saved.items() if id(one) in local}
+    needed |= integers_to_load(plain, {one.shared_name for one in space.segments})
+    return safetensors.torch.save(
+        {name: one.detach().to("cpu", copy=True).contiguous() for name, one in needed.items()}
+    )
 
 
 class ConstantBuffers:
-    """Finds the local buffers that the steps do not change. Those of a loss are meant to differ between sites."""
+    """Finds the local buffers that the steps do not change. Those of losses and quantizers follow a site's data."""
 
     def __init__(self, model: nn.Module, space: ParamSpace) -> None:
         self._model, self._space = model, space
@@ -60,11 +65,12 @@ class ConstantBuffers:
 
     def _checksums(self) -> list[BufferChecksum]:
         """The same buffer of all numbered layers gets one checksum."""
-        of_losses = loss_buffers(unwrapped(self._model))
+        plain = unwrapped(self._model)
+        expected_to_differ = loss_buffers(plain) | quantizer_buffers(plain)
         groups: dict[str, dict[str, Tensor]] = defaultdict(dict)
         for name, buffer in local_buffers(self._model, self._space).items():
             is_readable = type(buffer) is Tensor and not (buffer.is_meta or buffer.is_quantized)
-            if is_readable and name not in of_losses:
+            if is_readable and name not in expected_to_differ:
                 groups[LAYER_NUMBER.sub("*", name)][name] = buffer
         return [
             BufferChecksum.of(
@@ -81,7 +87,9 @@ def _summary(buffer: Tensor) -> str:
     if buffer.layout != torch.strided:
         sparse = buffer.to_sparse().coalesce()
         return f"{_summary(sparse.indices())} {_summary(sparse.values())}"
-    flat = buffer.detach().reshape(-1)[:: buffer.numel() // MAX_READ | 1].cpu()
+    flat = (
+        buffer.detach().reshape(-1)[:: buffer.numel() // MAX_READ | 1].to("cpu", copy=True)
+    )  # `numpy` would bar a resize
     if flat.is_complex():
         flat = torch.cat([flat.real, flat.imag])
     if not flat.is_floating_point():

@@ -5,12 +5,14 @@ Shapes: D exchanged parameters, M models.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import torch
 from torch import Tensor
 
+from aggregation.errors import SpaceError
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.steps.gradient_step import Direction, Oracle
@@ -20,10 +22,14 @@ from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.script.process import swapped
 from peer.script.scores import ScoreDirection
 from peer.script.script import Script
-from peer.train.client.notices import DOUBTED_SCORE, NoticeHook
+from peer.train.client.notices import DOUBTED_SCORE, UNLIKE_MASKS, NoticeHook
 from peer.train.client.protocol import MAX_TEXT
 from peer.train.failures import describe_error, traceback_tail
+from peer.train.models.changes import check_tensors
 from peer.train.models.modes import rewriting
+from peer.train.models.pruning import binary_masks, settle_mask_
+from peer.train.models.quantizers import quantizers_in, renew_zero_point
+from peer.train.models.watch import named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, ignore
 from peer.train.oracles.site_statistics import SiteStatistics
 
@@ -39,6 +45,10 @@ class ScriptLoop(GradientOracle):
         self.direction = ScoreDirection(script.function or script.metric, script.higher_is_better)
         self.is_trained = False  # the evaluated models have had local steps
         self.statistics = SiteStatistics(script.model, space, is_used=script.has_local_statistics)
+        self.masks = binary_masks(script.model, space)
+        self._unlike_masks: set[str] = set()
+        self._pruned_shares = ""  # in the notice about them
+        self._quantizers = list(quantizers_in(script.model).values())
         self._on_notice = on_notice
         self._doubt = ""
         self.stretch = 1.0  # the factor of this round's progress
@@ -57,7 +67,8 @@ class ScriptLoop(GradientOracle):
     def step(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx, direction: Direction | None = None) -> Tensor:  # noqa: ARG002
         """Copy the script's model into `st["x"]` [1, D], unless `H` is 0. Return the mean loss, float64 [1]."""
         if H.any():
-            self._take_model(st["x"][0], ctx.space)
+            with self.naming_changes():
+                self._take_model(st["x"][0], ctx.space)
         return torch.tensor([self.mean_loss], dtype=torch.float64)
 
     @property
@@ -84,9 +95,29 @@ class ScriptLoop(GradientOracle):
 
     def load(self, x: Tensor, space: ParamSpace | None = None) -> None:
         """Give the script the model `x` [D], or a piece with `space`. It gets its own statistics if it has asked."""
-        with rewriting(self._model):
+        with self.naming_changes(), rewriting(self._model):
             (space or self._space).unflatten_(self._model, x)
+            self._settle_masks()
+            for quantizer in self._quantizers:
+                renew_zero_point(quantizer)
         self.statistics.apply()
+
+    @contextmanager
+    def naming_changes(self) -> Iterator[None]:
+        """Name the remedy if the block fails because the script has changed its tensors."""
+        try:
+            yield
+        except (SpaceError, AttributeError):
+            check_tensors(self._model, self._space)
+            raise
+
+    def _settle_masks(self) -> None:
+        masks = {name: self._model.get_buffer(written) for name, written in self.masks.items()}
+        self._unlike_masks.update(name for name, mask in masks.items() if settle_mask_(mask))
+        shares = named([f"{name} ({1 - masks[name].float().mean():.0%} pruned)" for name in sorted(self._unlike_masks)])
+        if shares != self._pruned_shares:
+            self._pruned_shares = shares
+            self._on_notice(UNLIKE_MASKS, f"The swarm has replaced unlike pruning masks by their majority: {shares}.")
 
     def accuracy(self, x: Tensor) -> Accuracy:
         try:
@@ -125,6 +156,8 @@ class ScriptLoop(GradientOracle):
         """Return the script's score for the model `x` [D]. Raises `TrainerError` if it has no `evaluate`."""
         if self._evaluate is None:
             raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
+        if self.has_exited:  # a parameter that the last lines have pruned would not get the values of `x`
+            check_tensors(self._model, self._space)
         if not self.has_local_model:
             self.load(x)
             return self._evaluate(self._model)

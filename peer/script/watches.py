@@ -9,15 +9,17 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.fx import GraphModule
 
 from peer.script.master_weights import MasterWeights
 from peer.script.moving_average import MovingAverage, is_copy_of, is_named_average, weights_in
 from peer.script.observer.interpreter import running_variables
 from peer.script.observer.optimizers import live_optimizers
 from peer.script.state import LoopState
-from peer.train.client.notices import LOCAL_AVERAGE, SECOND_ITERATE, UNMIXED, NoticeHook, Topic
+from peer.train.client.notices import LATE_QUANTIZERS, LOCAL_AVERAGE, SECOND_ITERATE, UNMIXED, NoticeHook, Topic
 from peer.train.failures import Attempt
 from peer.train.models.layout import is_quantized
+from peer.train.models.quantizers import quantizers_in
 from peer.train.models.watch import OverwriteMonitor, fingerprint_of, named
 
 NEAR = 0.5  # of a weight's norm; momenta and squares are much further away from it
@@ -31,6 +33,7 @@ class LoopWatch:
         self._model, self._state, self._on_notice = model, state, on_notice
         self._masters, self._mixes = MasterWeights(model), OverwriteMonitor(model)
         self._checks: dict[Topic, Callable[[], str]] = {}  # from the first step on
+        self._quantizers = QuantizerWatch(model)
 
     def note_step(self) -> None:
         """Raises `ConfigError` if the script undoes the mixes."""
@@ -40,6 +43,7 @@ class LoopWatch:
             self._checks[UNMIXED] = partial(unmixed.check, self._masters)
             self._checks[LOCAL_AVERAGE] = LocalAverageWatch(model, kept, self._state.averages).check
             self._checks[SECOND_ITERATE] = IterateWatch(model, self._masters).check
+            self._checks[LATE_QUANTIZERS] = self._quantizers.check
         self._mixes.check()
 
     def note_trained(self) -> None:
@@ -142,6 +146,25 @@ class IterateWatch:
         if str(key).endswith("0") or not len(other) == len(own) >= MIN_ENTRIES:  # Prodigy's p0 only sets its rate
             return False
         return bool((other - own).norm() < NEAR * (own - own.mean()).norm()) and not self._masters.has(value)
+
+
+class QuantizerWatch:
+    """Finds quantizers that `model` gets after `join`. FX puts them into another module with the same parameters."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._is_done = bool(quantizers_in(model))
+
+    def check(self) -> str:
+        """Return a sentence about them, or "". It returns a sentence only once."""
+        if self._is_done:
+            return ""
+        own = set(self._model.parameters())
+        graphs = {id(one): one for _, one in running_variables() if issubclass(type(one), GraphModule)}
+        sharing = [one for one in graphs.values() if not own.isdisjoint(one.parameters())]
+        self._is_done = any(map(quantizers_in, [self._model, *sharing]))
+        says = "The model got its quantizers after `join`. No site mixes their ranges, and the export lacks them."
+        return says if self._is_done else ""
 
 
 def _names_in_script() -> Iterator[tuple[Tensor, str]]:

@@ -15,6 +15,7 @@ from peer.script.adapters import adapter_file
 from peer.script.files import find_layout, read_layout
 from peer.train.local_task import LocalConfig, LocalTask
 from peer.train.models.layout import add_tensor, module_for
+from peer.train.models.quantizers import COUNTER, INTEGERS
 
 MAX_NAMED = 30
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"  # the names that peft expects
@@ -53,8 +54,8 @@ class ScriptWeights(LocalTask):
     def buffer_note(self) -> str:
         """The sentences that name the local buffers that an export has and lacks, or ""."""
         notes = []
-        if self._losses:
-            names = listed(sorted(self._losses), MAX_NAMED)
+        if of_losses := [name for name in self._losses if not name.endswith((*INTEGERS, COUNTER))]:
+            names = listed(sorted(of_losses), MAX_NAMED)
             notes.append(
                 f"The export has the exporting site's buffers of the loss, which can describe its data: {names}."
             )
@@ -81,7 +82,7 @@ class ScriptWeights(LocalTask):
     def as_exported(self, model: nn.Module) -> nn.Module:
         """Return `model` with the names and types of a Flower app's arrays, or else with all names of tied tensors.
 
-        Only this adds the local buffers of losses, so that they reach no other use of the model.
+        Only this adds the local buffers of losses and quantizers, so that they reach no other use of the model.
         """
         if not self.arrays:
             tensors = model.state_dict(keep_vars=True)

@@ -162,7 +162,8 @@ class ScriptInPieces(ScriptSteps):
         return _Sent(piece, local_C, common_C.copy_(common_D[piece.span]))
 
     def _read(self, piece: Piece, out_C: Tensor) -> Tensor:
-        return piece.space.flatten(self._learner.model, out=out_C)
+        with self.loop.naming_changes():
+            return piece.space.flatten(self._learner.model, out=out_C)
 
     def _begin_ahead(self, gossip_step: int, at: float, site: Weighting) -> TrainerAck:  # noqa: ARG002  the request
         if not self._is_begun:  # each hop repeats the request

@@ -23,6 +23,7 @@ from peer.script.script import Script
 from peer.train.client.notices import SHARED_BUFFERS
 from peer.train.client.requests import Handlers, OutgoingFile, TrainerAck, TrainerOpened
 from peer.train.client.version_requests import StartTaken, TakeHalfStart, TakeStart, WriteHalfStart
+from peer.train.models.quantizers import quantizer_buffers
 from peer.train.trainer.part import MixInput, Part
 from peer.train.trainer.parts.deltas import ChangeFormat
 from peer.train.trainer.rounds import Trainer
@@ -48,6 +49,7 @@ class StartCheck(Part):
         self._saver = trainer.saver
         self._has_own_checkpoint = script.is_resumed
         self._has_common_start = False
+        self._of_quantizers = set(quantizer_buffers(script.model))
 
     def handlers(self) -> Handlers:
         return {TakeStart: self._take_start, WriteHalfStart: self._write_half, TakeHalfStart: self._take_half}
@@ -119,7 +121,7 @@ class StartCheck(Part):
 
     def _is_notable(self, segment: Segment, start_D: Tensor) -> bool:
         """Return whether a buffer differs by more than rounding, and the steps will not estimate it again."""
-        if segment.name.rpartition(".")[2] in ESTIMATED:
+        if segment.name.rpartition(".")[2] in ESTIMATED or segment.name in self._of_quantizers:
             return False
         own = self._learner.x[segment.span]
         return not torch.allclose(own, start_D[segment.span], atol=ROUNDING * float(own.abs().mean()))

@@ -79,6 +79,14 @@ SHARED_LOSS = Topic(
     "If they depend on a site's data, use `murmuration swarm new NEW_DIR --from DIR --newest-edition`, which keeps "
     "them local.",
 )
+UNLIKE_MASKS = Topic(
+    "pruning masks",
+    "Ignore this if the share is right. Otherwise prune by `l1_unstructured`, or by one seed at all sites.",
+)
+LATE_QUANTIZERS = Topic(
+    "quantization",
+    "Prepare the model and run one forward pass before `join`, pass that model, and train in a new swarm.",
+)
 SMALL_DISK = Topic("small disk", "Make room on it, or lower store.keep in peer.toml.")
 SWINGS = Topic("swing", SCRIPT_FLAWS["swings"].remedy)
 FAR_WORSE = Topic("worse than own", SCRIPT_FLAWS["far worse"].remedy)

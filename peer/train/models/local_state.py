@@ -10,6 +10,7 @@ constant buffers of a loss, because a restarted script may compute them from new
 
 from __future__ import annotations
 
+import contextlib
 import io
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
@@ -27,7 +28,10 @@ EXTRA = "_extra_state"  # torch's name for the result of `get_extra_state`
 
 
 class LocalState(Mapping[str, Tensor]):
-    """The current tensors of `model` outside of `space`. It looks them up each time, because code may replace them."""
+    """The current tensors of `model` outside of `space`. It looks them up each time, because code may replace them.
+
+    A tensor keeps its last value if code removes it, as `convert` does in the last lines of a script.
+    """
 
     def __init__(self, model: nn.Module, space: ParamSpace, personal: Iterable[Tensor] = ()) -> None:
         self._personal = set(map(id, personal))
@@ -41,7 +45,8 @@ class LocalState(Mapping[str, Tensor]):
             state = space.local_state(unwrapped(model))
             self._paths = {name: written[name] for name in state if written[name] not in exchanged}
         if space.base:
-            self._paths = {name: path for name, path in self._paths.items() if not is_frozen(self[name])}
+            self._paths = {name: path for name, path in self._paths.items() if not is_frozen(attrgetter(path)(model))}
+        self._last: dict[str, Tensor] = {name: attrgetter(path)(model) for name, path in self._paths.items()}
         self._of_losses = {name: self[name].clone() for name in loss_buffers(unwrapped(model)) if name in self._paths}
 
     def __iter__(self) -> Iterator[str]:
@@ -57,8 +62,9 @@ class LocalState(Mapping[str, Tensor]):
             file = io.BytesIO()
             torch.save(self._other(), file)
             return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
-        tensor: Tensor = attrgetter(self._paths[name])(self._model)
-        return tensor
+        with contextlib.suppress(AttributeError):
+            self._last[name] = attrgetter(self._paths[name])(self._model)
+        return self._last[name]
 
     def copied(self) -> dict[str, Tensor]:
         """Return tensors that local steps do not change. Parameters are shared, unless they are `personal`."""
@@ -78,7 +84,7 @@ class LocalState(Mapping[str, Tensor]):
     def load(self, saved: Mapping[str, Tensor]) -> None:
         """Write the tensors in `saved` into the model."""
         for name, path in self._paths.items():
-            if name in saved and saved[name] is not self[name]:
+            if name in saved and saved[name] is not self[name] and _has_layer(self._model, path):
                 _put(self._model, path, saved[name])
         if OTHER not in saved:
             return
@@ -86,6 +92,8 @@ class LocalState(Mapping[str, Tensor]):
         other = torch.load(io.BytesIO(saved[OTHER].numpy().tobytes()), map_location="cpu", weights_only=False)
         plain = unwrapped(self._model)
         for name, value in other.items():
+            if not _has_layer(plain, name):  # a script has added it after `join`
+                continue
             if name.endswith(EXTRA):
                 plain.get_submodule(name.rpartition(".")[0]).set_extra_state(value)
             elif is_frozen(_put(plain, name, value)):
@@ -108,6 +116,15 @@ class LocalState(Mapping[str, Tensor]):
 
 def _is_odd(buffer: Tensor) -> bool:
     return buffer.layout != torch.strided or buffer.is_complex()
+
+
+def _has_layer(model: nn.Module, name: str) -> bool:
+    """Return whether `model` has the layer of the tensor `name`."""
+    try:
+        model.get_submodule(name.rpartition(".")[0])
+    except AttributeError:
+        return False
+    return True
 
 
 def _put(model: nn.Module, name: str, value: Tensor) -> Tensor:

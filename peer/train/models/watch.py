@@ -17,6 +17,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from aggregation.param_space import ParamSpace, plain_parts
 from peer.errors import ConfigError
+from peer.train.models.changes import remedy_for
 from peer.train.models.layout import local_part, unwrapped
 
 NUM_SAMPLED = 64  # entries of each tensor
@@ -70,9 +71,9 @@ class FrozenMonitor:
         """Return the frozen parameters that have changed since the last call. Raises `ConfigError` for trained ones."""
         parameters = self._parameters()
         if added := [name for name, one in parameters.items() if name not in self._known and one.requires_grad]:
+            remedy = remedy_for(self._model, added)
             raise ConfigError(
-                f"the model got new parameters during training, which no member mixes: {named(added)}; "
-                "build the whole model first, with its adapters and lazy layers"
+                f"the model has renamed or new parameters, which no member mixes: {named(added)}; {remedy}"
             )
         frozen = {name: parameters[name] for name in self.frozen if name in parameters}
         if thawed := [name for name, one in frozen.items() if one.requires_grad or one.grad is not None]:

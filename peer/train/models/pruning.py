@@ -1,0 +1,38 @@
+"""Keeps the masks of `torch.nn.utils.prune` binary. Imports torch.
+
+A mask is a buffer of floats, so a mix averages it. Sites prune by their local weights, so their masks differ. The mean
+would only scale the disputed weights, and torch's next pruning would skip each entry that is not exactly 1.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from aggregation.param_space import ParamSpace
+
+ORIGINAL, MASK = "_orig", "_mask"  # torch adds these to the name of a pruned parameter
+ROUNDING = 1e-5  # of a weighted sum
+
+
+def binary_masks(model: nn.Module, space: ParamSpace) -> dict[str, str]:
+    """Return the local name of each exchanged mask by its shared name. A mask with other values is a usual buffer."""
+    parameters = dict(model.named_parameters(remove_duplicate=False))
+    buffers = (one for one in space.segments if one.kind == "buffer" and one.name.endswith(MASK))
+    masks = (one for one in buffers if one.name.removesuffix(MASK) + ORIGINAL in parameters)
+    return {one.shared_name: one.name for one in masks if _is_binary(model.get_buffer(one.name))}
+
+
+def settle_mask_(mask: Tensor) -> bool:
+    """Replace a mean of masks by their majority, in place. Return whether they have differed.
+
+    A tie prunes the entry, because one of two equal sites may reach its pruning later than the other.
+    """
+    majority = (mask > 0.5 + ROUNDING).to(mask.dtype)
+    have_differed = not torch.allclose(mask, majority, rtol=0, atol=ROUNDING)
+    mask.copy_(majority)
+    return have_differed
+
+
+def _is_binary(mask: Tensor) -> bool:
+    return bool(((mask == 0) | (mask == 1)).all())
