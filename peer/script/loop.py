@@ -22,12 +22,12 @@ from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.script.process import swapped
 from peer.script.scores import ScoreDirection
 from peer.script.script import Script
-from peer.train.client.notices import DOUBTED_SCORE, UNLIKE_MASKS, NoticeHook
+from peer.train.client.notices import DOUBTED_SCORE, LATE_PRUNING, UNLIKE_MASKS, NoticeHook
 from peer.train.client.protocol import MAX_TEXT
 from peer.train.failures import describe_error, traceback_tail
 from peer.train.models.changes import check_tensors
 from peer.train.models.modes import rewriting
-from peer.train.models.pruning import binary_masks, settle_mask_
+from peer.train.models.pruning import binary_masks, pruned_later, settle_mask_
 from peer.train.models.quantizers import quantizers_in, renew_zero_point
 from peer.train.models.watch import named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, ignore
@@ -101,6 +101,8 @@ class ScriptLoop(GradientOracle):
             for quantizer in self._quantizers:
                 renew_zero_point(quantizer)
         self.statistics.apply()
+        if names := pruned_later(self._model, self._space):  # after the last round, no check of the steps follows
+            self._on_notice(LATE_PRUNING, f"The script has pruned {named(names)}, which no longer gets the mixes.")
 
     @contextmanager
     def naming_changes(self) -> Iterator[None]:

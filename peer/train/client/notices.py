@@ -83,6 +83,9 @@ UNLIKE_MASKS = Topic(
     "pruning masks",
     "Ignore this if the share is right. Otherwise prune by `l1_unstructured`, or by one seed at all sites.",
 )
+LATE_PRUNING = Topic(
+    "pruning", "Prune after the `with` block, or call `prune.identity` before `join` and train in a new swarm."
+)
 LATE_QUANTIZERS = Topic(
     "quantization",
     "Prepare the model and run one forward pass before `join`, pass that model, and train in a new swarm.",

@@ -23,6 +23,14 @@ def binary_masks(model: nn.Module, space: ParamSpace) -> dict[str, str]:
     return {one.shared_name: one.name for one in masks if _is_binary(model.get_buffer(one.name))}
 
 
+def pruned_later(model: nn.Module, space: ParamSpace) -> list[str]:
+    """Return the exchanged tensors that pruning has renamed. Their old names have only a product with the mask."""
+    parameters = dict(model.named_parameters(remove_duplicate=False))
+    return [
+        one.shared_name for one in space.segments if one.name not in parameters and one.name + ORIGINAL in parameters
+    ]
+
+
 def settle_mask_(mask: Tensor) -> bool:
     """Replace a mean of masks by their majority, in place. Return whether they have differed.
 

@@ -17,7 +17,7 @@ from peer.script.local_buffers import ConstantBuffers
 from peer.script.script import Script
 from peer.script.state import LoopState
 from peer.script.watches import LoopWatch
-from peer.train.client.notices import LATE_QUANTIZERS, UNLIKE_MASKS
+from peer.train.client.notices import LATE_PRUNING, LATE_QUANTIZERS, UNLIKE_MASKS
 from peer.train.client.version_requests import TakeStart, WriteModel
 from peer.train.models.changes import check_sizes_known
 from peer.train.models.layout import space_of
@@ -93,10 +93,12 @@ def test_a_change_in_the_loop_names_its_remedy(tmp_path, build, change, words):
     assert mentions(str(error.value), words)
 
 
-def test_a_model_that_the_last_lines_have_pruned_scores_no_version(tmp_path):
+def test_a_model_that_is_pruned_after_its_last_round_gets_a_notice_and_scores_no_version(tmp_path):
     model = network()
     one = site(tmp_path, model, evaluate=lambda _: 1.0)
     prune.l1_unstructured(model[1], "weight", 0.5)
+    one.trainer.show()
+    assert "1.weight" in dict(one.notices)[LATE_PRUNING]
     one.trainer.note_exit(can_evaluate=True)
     one.trainer.learner.oracle.accuracy(one.trainer.learner.x)
     assert "evaluate_failed" in dict(one.notices)
