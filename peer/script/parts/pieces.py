@@ -125,7 +125,11 @@ class ScriptInPieces(ScriptSteps):
             return
         piece = sent.piece
         local_C = self._read(piece, sent.common)
+        masks = [one.span for one in piece.space.segments if one.shared_name in self.loop.masks]
+        pruned = [(span, local_C[span] < sent.local[span]) for span in masks]  # during the exchange
         correct(local_C, sent.local, base(store)[0, piece.span], piece.space)
+        for span, is_pruned in pruned:  # `correct` has replaced all buffers
+            local_C[span].masked_fill_(is_pruned, 0)
         self.loop.load(local_C, piece.space)
         if not self.has_loop_ended:
             with store.within(piece.span) as part:

@@ -21,7 +21,7 @@ from peer.train.client.notices import LATE_PRUNING, LATE_QUANTIZERS, UNLIKE_MASK
 from peer.train.client.version_requests import TakeStart, WriteModel
 from peer.train.models.changes import check_sizes_known
 from peer.train.models.layout import space_of
-from tests.train.script.sites import Site, new_swarm, play
+from tests.train.script.sites import Site, lower_thresholds, new_swarm, play
 from tests.train.script.test_exports import in_each_form, stored_model
 from tests.wording import mentions
 
@@ -133,6 +133,25 @@ def test_a_mask_with_fractions_keeps_them(tmp_path):
     prune.custom_from_mask(model[1], "weight", torch.full((6, 4, 1, 1), 0.25))
     play([site(tmp_path, model, lambda: None)], new_swarm())
     assert model[1].weight_mask.unique().tolist() == [0.25]
+
+
+def test_a_piece_keeps_the_pruning_of_the_steps_during_its_exchange(tmp_path, monkeypatch):
+    lower_thresholds(monkeypatch, changes_from=1000)
+    model, swarm = nn.Sequential(*(nn.Linear(32, 32) for _ in range(3))), new_swarm(local_steps=8, pieces=True)
+    for layer in model:
+        prune.identity(layer, "weight")
+
+    def loop():
+        for step in range(32):
+            for layer in model:
+                layer.weight_mask[step] = 0
+            one.trainer._background.wait()
+            yield 1.0
+
+    one = Site(tmp_path, swarm, Script(model, 8), loop())
+    play([one], swarm, rounds=2 * one.trainer.learner.turns.count + 1)
+    assert one.trainer.learner.turns.has_pieces
+    assert not any(layer.weight_mask[:8].any() for layer in model)
 
 
 def test_observers_without_a_batch_prevent_neither_the_common_start_nor_mixes(tmp_path):
