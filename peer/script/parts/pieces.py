@@ -125,7 +125,11 @@ class ScriptInPieces(ScriptSteps):
             return
         piece = sent.piece
         local_C = self._read(piece, sent.common)
+        masks = [one.span for one in piece.space.segments if one.shared_name in self.loop.masks]
+        pruned = [(span, local_C[span] < sent.local[span]) for span in masks]  # during the exchange
         correct(local_C, sent.local, base(store)[0, piece.span], piece.space)
+        for span, is_pruned in pruned:  # `correct` has replaced all buffers
+            local_C[span].masked_fill_(is_pruned, 0)
         self.loop.load(local_C, piece.space)
         if not self.has_loop_ended:
             with store.within(piece.span) as part:
@@ -162,7 +166,8 @@ class ScriptInPieces(ScriptSteps):
         return _Sent(piece, local_C, common_C.copy_(common_D[piece.span]))
 
     def _read(self, piece: Piece, out_C: Tensor) -> Tensor:
-        return piece.space.flatten(self._learner.model, out=out_C)
+        with self.loop.naming_changes():
+            return piece.space.flatten(self._learner.model, out=out_C)
 
     def _begin_ahead(self, gossip_step: int, at: float, site: Weighting) -> TrainerAck:  # noqa: ARG002  the request
         if not self._is_begun:  # each hop repeats the request
