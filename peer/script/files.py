@@ -72,6 +72,7 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     frozen: tuple[TensorSpec, ...] | None = None  # the parameters in `base`; None before version 0.10.0
     unmixed: tuple[str, ...] = ()  # the statistics in `base` that the script changes
     has_local_statistics: bool = False  # its final model has the site's own ones
+    masks: tuple[str, ...] = ()  # the binary ones of pruning
 
     @property
     def space(self) -> ParamSpace:

@@ -87,9 +87,8 @@ def _summary(buffer: Tensor) -> str:
     if buffer.layout != torch.strided:
         sparse = buffer.to_sparse().coalesce()
         return f"{_summary(sparse.indices())} {_summary(sparse.values())}"
-    flat = (
-        buffer.detach().reshape(-1)[:: buffer.numel() // MAX_READ | 1].to("cpu", copy=True)
-    )  # `numpy` would bar a resize
+    sample = buffer.detach().reshape(-1)[:: buffer.numel() // MAX_READ | 1]
+    flat = sample.to("cpu", copy=True)  # `numpy` would bar a resize of the buffer itself
     if flat.is_complex():
         flat = torch.cat([flat.real, flat.imag])
     if not flat.is_floating_point():

@@ -80,6 +80,7 @@ from peer.train.models.layout import (
     with_huge_tensors,
 )
 from peer.train.models.losses import loss_buffers, saved_loss_buffers
+from peer.train.models.quantizers import integers_to_load
 from peer.train.models.statistics import BoundedSpace, bounds_in_module
 from peer.train.oracles.base import ProgressHook, ignore
 from peer.train.tensors import take_flat_values
@@ -182,8 +183,10 @@ class ScriptTrainer:
             path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))
             content = read_hashed(path, params.get("start_sha256", ""))
             plain = unwrapped(model)
+            integers = integers_to_load(plain, {one.shared_name for one in space.segments})
+            local = loss_buffers(plain) | saved_loss_buffers(plain) | integers
             try:
-                take_flat_values(x, space, content, path.name, loss_buffers(plain) | saved_loss_buffers(plain))
+                take_flat_values(x, space, content, path.name, local)
             except TrainerError as error:
                 raise TrainerError(f"{error}. {NEW_SWARM}") from error
             loop.load(x)
@@ -242,6 +245,7 @@ class ScriptTrainer:
             frozen=described(model, space).tensors[len(space.segments) :],
             unmixed=self._loop.statistics.unmixed,
             has_local_statistics=self._loop.statistics.is_used,
+            masks=tuple(self._loop.masks),
         )
 
     @property

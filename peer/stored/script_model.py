@@ -15,6 +15,7 @@ from peer.script.adapters import adapter_file
 from peer.script.files import find_layout, read_layout
 from peer.train.local_task import LocalConfig, LocalTask
 from peer.train.models.layout import add_tensor, module_for
+from peer.train.models.pruning import settle_mask_
 from peer.train.models.quantizers import COUNTER, INTEGERS
 
 MAX_NAMED = 30
@@ -45,6 +46,7 @@ class ScriptWeights(LocalTask):
         self.arrays = layout.arrays
         self.adapter = layout.adapter
         self._tied = layout.tied
+        self._masks = layout.masks
         self._knows_losses = bool(layout.losses)
         self._losses = safetensors.torch.load(layout.losses) if layout.losses and not layout.arrays else {}
         self._lacking = [name for name in layout.local if name not in self._losses]
@@ -86,6 +88,8 @@ class ScriptWeights(LocalTask):
         """
         if not self.arrays:
             tensors = model.state_dict(keep_vars=True)
+            for name in self._masks:  # the last mix may have had unlike ones
+                settle_mask_(tensors[name])
             for alias, original in self._tied:
                 if original in tensors:
                     add_tensor(model, alias, tensors[original])

@@ -128,6 +128,13 @@ def test_sites_with_unlike_masks_continue_with_one_binary_mask(tmp_path, samples
         assert "1.weight_mask (50% pruned)" in dict(one.notices)[UNLIKE_MASKS]
 
 
+def test_the_export_has_a_binary_mask_after_a_last_mix_of_unlike_ones(tmp_path):
+    stored = stored_model(tmp_path, with_masks(network()))
+    stored.model.get_buffer("1.weight_mask")[:3] = 0.5
+    exported = prepare_export(stored, None, merge=False).model
+    assert exported.get_buffer("1.weight_mask").flatten().tolist() == [0] * 12 + [1] * 12
+
+
 def test_a_mask_with_fractions_keeps_them(tmp_path):
     model = network()
     prune.custom_from_mask(model[1], "weight", torch.full((6, 4, 1, 1), 0.25))
