@@ -1,6 +1,6 @@
 """A script's handle on its swarm. Imports torch.
 
-With several processes, DDP or `fully_shard` runs the steps. Only rank 0 talks to the daemon (`leader.py`). The other
+With several processes, DDP or `fully_shard` runs the steps. Only rank 0 talks to the daemon (`answering.py`). The other
 ranks wait for its command in `join` and after each step. They may run on other machines, which have no daemon.
 """
 

@@ -75,7 +75,7 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "",
         "the script had ended, so it could not judge this version",
         "Test the export on the rows there. If a site has joined after the end, train again at all sites with "
-        "`murmuration run DIR --new-run -- COMMAND`. Behind a wrapper, a script needs `with` to judge.",
+        "`murmuration run DIR --new-run -- COMMAND`. Several processes judge only inside `with`.",
         may_be_outage=True,
     ),
 }

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import trio
 
-from peer.script import leader, session, stand_in
+from peer.script import answering, leader, session, stand_in
 from peer.script.observer import interpreter
 from peer.script.process import ScriptProcess
 from peer.script.script import Script
@@ -75,7 +75,7 @@ def _leave():
 def scripts_in_threads():
     """Replace all that a session needs from its process."""
     with (
-        patch.object(leader, "DaemonChannel", _Channel),
+        patch.object(answering, "DaemonChannel", _Channel),
         patch.multiple(
             interpreter,
             SignalWatch=lambda: SimpleNamespace(take=str),
