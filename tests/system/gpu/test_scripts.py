@@ -8,6 +8,7 @@ import pytest
 import torch
 import trio
 
+from tests.system.trainers.conftest import no_version_comes  # noqa: F401  a fixture
 from tests.system.trainers.test_script import SCRIPTS, Device
 from tests.train.samples import values
 from tests.waiting import OTHERS_GUARD_S

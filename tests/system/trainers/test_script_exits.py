@@ -122,8 +122,7 @@ async def test_a_loop_in_another_thread_outlasts_the_last_line():
 
 
 @pytest.mark.slow
-async def test_a_wrapper_ends_after_the_last_lines_if_no_version_comes(monkeypatch):
-    monkeypatch.setattr("peer.train.client.script_executor.VERSION_WAIT_S", 0.0)
+async def test_a_wrapper_ends_after_the_last_lines_if_no_version_comes():
     async with device_for("wrapper", "with", "return", edition=1) as device:
         await train(device)
         await device.over()

@@ -30,7 +30,6 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptExecutor:
     fork_trainers(monkeypatch)
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setenv("MEETING", str(tmp_path / "meeting"))
-    monkeypatch.setattr("peer.train.client.script_executor.VERSION_WAIT_S", 0.0)
     lines: list[str] = []
     device = ScriptExecutor(config(tmp_path / "state"), script=["torchrun", str(SCRIPT)], on_line=lines.append)
     device.lines = lines  # type: ignore[attr-defined]

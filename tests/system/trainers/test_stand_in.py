@@ -75,7 +75,6 @@ async def test_the_last_lines_wait_for_the_version_but_get_the_last_model(tmp_pa
 
 
 async def test_the_last_lines_do_not_wait_for_a_late_version(tmp_path, monkeypatch):
-    monkeypatch.setattr(script_executor, "VERSION_WAIT_S", 0.0)
     async with aclosing(Device(tmp_path, "finite.py", edition=1, has_versions=True)) as device:
         await device.open()
         last = (await device.rounds(0, 4))[-1]
