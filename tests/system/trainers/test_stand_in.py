@@ -59,7 +59,8 @@ async def test_a_stand_in_mixes_as_the_script_would_and_keeps_its_local_tensors(
         assert (ended.num_starts, ended.lines) == (1, serving.lines)
 
 
-async def test_the_last_lines_wait_for_the_version_but_get_the_last_model(tmp_path):
+async def test_the_last_lines_wait_for_the_version_but_get_the_last_model(tmp_path, monkeypatch):
+    monkeypatch.setattr(script_executor, "VERSION_WAIT_S", math.inf)
     async with aclosing(Device(tmp_path, "finite.py", edition=1, has_versions=True)) as device:
         await device.open()
         version = tmp_path / "version"
@@ -74,7 +75,7 @@ async def test_the_last_lines_wait_for_the_version_but_get_the_last_model(tmp_pa
     assert device.lines == [f"final {last.accuracy:.6f} after 12 steps"]
 
 
-async def test_the_last_lines_do_not_wait_for_a_late_version(tmp_path, monkeypatch):
+async def test_the_last_lines_do_not_wait_for_a_late_version(tmp_path):
     async with aclosing(Device(tmp_path, "finite.py", edition=1, has_versions=True)) as device:
         await device.open()
         last = (await device.rounds(0, 4))[-1]
@@ -94,7 +95,7 @@ async def test_only_the_next_daemon_repeats_last_lines_that_have_failed(tmp_path
         monkeypatch.setenv("LAST", line)
         async with aclosing(Device(tmp_path, "finite.py", edition=edition)) as device:
             await device.rounds((await device.open()).round, 4)
-            await (end(device) if edition else device.last_line())
+            await end(device)
             await device.open()
             assert failure in device.outcome.failure
             assert (device.outcome.has_finished, device.num_starts) == (not failure, 1)

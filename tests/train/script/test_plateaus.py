@@ -64,7 +64,8 @@ def test_a_restarted_script_still_sends_its_state():
     saved.plateaus.note_read(0.4)
     restarted, _ = loop_after(0.9, 0.9)
     restarted.load(saved.dump())
-    assert restarted.plateaus.states(in_epochs=False) == (Plateau(1, (1.0,), 0.3, 0, 0, 0, 3, in_epochs=False),)
+    restarted.step()
+    assert restarted.plateaus.states(in_epochs=False) == (Plateau(1, (1.0,), 0.3, 0, 0, 0, 4, in_epochs=False),)
 
 
 @pytest.mark.parametrize(("steps_in_round", "is_repeated"), [(1, False), (2, True)])
