@@ -114,7 +114,7 @@ class Attendance:
         if not self._config.weighs_sides:
             return by_median
         others, latest = self._side_of(ahead), self._latest(steps.values())
-        if latest <= self._config.newest_to_mix(own_step):
+        if latest <= self._config.newest_to_mix(own_step) and not (others and self._has_just_kept_model):
             return by_median
         if not others:
             return self._behind_mates(steps.keys() - ahead, ahead, latest, by_median)
@@ -127,6 +127,11 @@ class Attendance:
             self.left_out |= ahead - self.mates
             return None
         return CatchUp(latest, True, mates, others)
+
+    @property
+    def _has_just_kept_model(self) -> bool:
+        """Whether the other side still lacks this model. It may have begun its next round without a wait."""
+        return not self.has_kept_pace and self.last_catch_up is not None and self.last_catch_up.keeps_model
 
     def _behind_mates(
         self, near: Set[PeerId], ahead: Set[PeerId], latest: int, by_median: CatchUp | None

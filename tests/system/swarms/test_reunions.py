@@ -6,6 +6,7 @@ import trio
 from peer.core.rounds.attendance import Attendance, CatchUp
 from peer.learning.trainer_setup import train_config
 from peer.script.files import forget_script
+from peer.script.position.cursor import Cursor
 from peer.status.outages import NEW_RUN
 from peer.train.client.script_executor import VERSION_WAIT_S
 from tests.node import script_worlds, worlds
@@ -62,7 +63,9 @@ def test_the_swarm_goes_back_after_each_of_two_stops():
     [(TWO, Event("stop", (1,), 0, 18), 0.0), (TWO * 2, Event("kill", (2, 3), 0, EPOCHS), 2.0)],
     ids=["before the script has ended", "two sites while their scripts load"],
 )
-def test_a_daemon_that_stops_while_its_script_goes_back_still_repeats_the_epochs(rows, event, after_s):
+def test_a_daemon_that_stops_while_its_script_restarts_still_repeats_the_epochs(monkeypatch, rows, event, after_s):
+    monkeypatch.setattr(Cursor, "can_go_back", False)
+
     async def interrupt(sites):
         await script_worlds.until(lambda: sites[-1].is_going_back, sites)
         await trio.sleep(after_s)
