@@ -5,7 +5,6 @@
     observer/          all hooks and searches: optimizers, batches, loaders, the loop's start, signals and the end
     plan               a pure function from the settings and these facts to the features of a round
     position/, state   the place in the loop, the schedulers, loaders and frozen layers there, and their saved state
-    way_back           goes back without a restart
     pooling/           `all_gather` and its helpers, which reach `peer/pooling/` in the daemon by a second socket
     stand_in           mixes from the checkpoint when the script's process has ended
 

@@ -29,6 +29,7 @@ from peer.script.lifecycle import NO_STEP, Event, Lifecycle, Phase
 from peer.script.local_buffers import ConstantBuffers
 from peer.script.observer import interpreter
 from peer.script.position.place import Guidance
+from peer.script.position.way_back import UnkeptRates, WayBack
 from peer.script.process import (
     RankCommand,
     ScriptProcess,
@@ -41,9 +42,8 @@ from peer.script.session import NO_EVALUATE, RoundsOver, ScriptSession
 from peer.script.stand_in import handover_of
 from peer.script.trainer import ScriptTrainer
 from peer.script.watches import LoopWatch
-from peer.script.way_back import WayBack, are_rates_kept
 from peer.train.client import protocol
-from peer.train.client.notices import MISSED, Topic
+from peer.train.client.notices import LEFT_AFTER_RETURN, MISSED, Topic
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import Train, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig, can_reconfigure
@@ -84,6 +84,7 @@ class AnsweringSession(ScriptSession):
         self._saved: SavedLoop | None = None
         self._buffers: ConstantBuffers | None = None  # from the moment when the checkpoint is loaded
         self._rehearsal: RehearsedLoop | None = None
+        self._unkept: UnkeptRates | None = None
         self._channel.progress("joining")
         self._answer()
         if self._life.phase is Phase.STOPPED:
@@ -115,7 +116,11 @@ class AnsweringSession(ScriptSession):
                 self._note_end_of_loop()
                 self._save()
                 self._restart()
+            elif cursor.may_lack_items and not cursor.is_exhausted:
+                self._save()
+                self._restart()
             else:
+                self._check_early_end()
                 self._end_loop(command, is_current=True)
                 self._answer()
         self._leave_loop()
@@ -154,8 +159,8 @@ class AnsweringSession(ScriptSession):
             with contextlib.suppress(InterruptedCommand):  # the next real step raises it again
                 self._channel.progress("training")
 
-    def _step_on_way_back(self) -> None:
-        if self._channel.is_closing():
+    def _step_on_way_back(self, way_back: WayBack) -> None:
+        if self._channel.is_closing() or way_back.is_too_long:
             self._give_up()
         with contextlib.suppress(InterruptedCommand):
             self._channel.progress("training")
@@ -204,6 +209,15 @@ class AnsweringSession(ScriptSession):
         cursor = self._state.cursor
         return self._begins_at_steps and not (cursor.has_stepped or cursor.encore.num_dropped) and bool(cursor.steps)
 
+    def _check_early_end(self) -> None:
+        cursor = self._state.cursor
+        if cursor.turned_at is not None and not cursor.is_exhausted:
+            says = (
+                f"The script has gone back from step {cursor.turned_at}, and has left its loop at step {cursor.steps}."
+            )
+            self.notice(LEFT_AFTER_RETURN, says)
+            cursor.turned_at = None
+
     def _note_signal(self) -> str:
         """Return the name of a new one, or ""."""
         if name := self._signals.take():
@@ -251,6 +265,7 @@ class AnsweringSession(ScriptSession):
         """After a round's first step, the saved state is that of the round's start."""
         assert self._saved is not None, "the trainer is open"
         self._saved.save_phase_start()
+        self._unkept = self._unkept or UnkeptRates(self._site.optimizers.working, self._state.parts)
         keeps_one = self._trainer.following.directions.keeps_waypoint
         if self._trainer.has_one_step and self._saved.follow_waypoint(keeps_one):
             self._report()
@@ -407,7 +422,7 @@ class AnsweringSession(ScriptSession):
             self._life.phase is Phase.LOOP
             and cursor.can_go_back
             and trainer.following.is_goal_in_phase(command.request.round // trainer.learner.config.gossip_steps)
-            and are_rates_kept(self._site.optimizers.working(), self._state.parts)
+            and not (self._unkept and self._unkept.have_changed())
         )
         self._save()
         stays = self._saved.go_back(command.directions.restart, may_stay=may_stay)

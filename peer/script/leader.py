@@ -150,8 +150,9 @@ class LeaderSession(AnsweringSession):
             failure = f"{name} has interrupted the script's last lines"
         else:
             failure = self._failure or self._interruption(is_exiting=True)
-        if not (is_in_loop or failure) and code != 0 and not isinstance(error, OSError):  # an epoch mends no file
-            self._request_encores()
+        is_stopped = self._life.phase is Phase.STOPPED or isinstance(command, protocol.Close)
+        if code != 0 and not (failure or is_stopped or isinstance(error, OSError)):
+            self._request_encores()  # the script may read a variable of an empty loop
         if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
             failure = describe_error(error)
         elif is_in_loop and not (code or failure) and self._has_no_steps:
@@ -165,8 +166,10 @@ class LeaderSession(AnsweringSession):
         if isinstance(command, protocol.Close):
             self._site = self._site.alone()
             self._close_after_loop(command, is_interrupted=code != 0 or bool(failure))
-        elif code != 0 and is_in_loop:
-            self._request_encores()
+        elif code and is_in_loop and not self._has_ranks and self._state.note_exhausted():
+            self._save()
+        elif not code and is_in_loop:
+            self._check_early_end()
         return failure
 
     def _request_encores(self) -> None:

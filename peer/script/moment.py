@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import torch
 
 from peer.script.copies import tensors_in
-from peer.script.position.hyperparameters import Hyperparameters
+from peer.script.position.hyperparameters import Hyperparameters, Numbers
 from peer.script.position.place import Place
 from peer.script.position.schedules import Mark
 from peer.script.restoring import Placement
 
-NUM_FIELDS = 10  # in the file, before the placement
+NUM_FIELDS = 11  # in the file, before the placement
 
 
 class Moment(NamedTuple):
@@ -28,7 +28,8 @@ class Moment(NamedTuple):
     phase_start: Mark = Mark()
     unfinished_loaders: tuple[int, ...] = ()
     trained: tuple[str, ...] = ()
-    before_loop: tuple[tuple[Any, float], ...] = ()  # the items of `Numbers`
+    before_loop: tuple[tuple[Any, float], ...] = ()  # only from release 0.10.0: the end of the first stretch
+    stretches: tuple[tuple[Numbers, Numbers], ...] = ()
 
     @property
     def newest(self) -> Hyperparameters | None:

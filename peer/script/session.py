@@ -21,11 +21,11 @@ from peer.script.moving_average import MovingAverage, following
 from peer.script.observer.interpreter import end_without_unwinding
 from peer.script.observer.source import loop_start, reading_place
 from peer.script.position.loaders import Batches
+from peer.script.position.way_back import WayBack
 from peer.script.process import Modules, RankCommand, as_one_module, unwrap_model
 from peer.script.ranks import FollowerRank
 from peer.script.script import Evaluate, score_of
 from peer.script.state import LoopState
-from peer.script.way_back import WayBack
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.modes import evaluating
 
@@ -58,6 +58,8 @@ class ScriptSession:
             if (loop := loop_start(depth=1)) is not None:
                 self._begins_at_steps = True
                 cursor.start(loop.epoch_steps, repeats_epoch=True, turns=loop.turns)
+            else:
+                cursor.new_rates.end_stretch()
             cursor.prevent_empty_loop()
         return cursor.steps
 
@@ -141,7 +143,7 @@ class ScriptSession:
         elif (way_back := self._state.cursor.way_back) is not None:
             self._state.cursor.step()
             way_back.undo_step()
-            self._step_on_way_back()
+            self._step_on_way_back(way_back)
         else:
             self._take_step(loss)
 
@@ -152,7 +154,7 @@ class ScriptSession:
     def _drop_step(self) -> None:
         self._state.cursor.encore.drop_step()
 
-    def _step_on_way_back(self) -> None:
+    def _step_on_way_back(self, way_back: WayBack) -> None:
         """Keep the script's processes together."""
 
     @property
@@ -242,7 +244,7 @@ class FollowerSession(ScriptSession):
         super()._take_step(loss)  # only the loss of rank 0 is reported
         self._continue()
 
-    def _step_on_way_back(self) -> None:
+    def _step_on_way_back(self, way_back: WayBack) -> None:  # noqa: ARG002  rank 0 decides
         self._continue()
 
     def _continue(self) -> None:

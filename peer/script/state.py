@@ -24,6 +24,7 @@ from peer.script.moving_average import MovingAverage
 from peer.script.observer.optimizers import watch_steps
 from peer.script.position.cursor import Cursor
 from peer.script.position.loaders import saves_its_pass
+from peer.script.position.new_rates import Stretch
 from peer.script.position.plateaus import Plateaus
 from peer.script.restoring import load_optimizer
 from peer.train.failures import Attempt
@@ -109,6 +110,15 @@ class LoopState:
         self.revision += 1
         return True
 
+    def note_exhausted(self) -> bool:
+        """Note that the lines after a whole phase have failed. Return False if the model lacks some of its steps."""
+        moment = self._at_start
+        if not (self.cursor.is_exhausted and isinstance(moment, Moment) and moment.place.steps == self.steps):
+            return False
+        moment.place.was_exhausted = True
+        self.revision += 1
+        return True
+
     def accept_steps(self) -> None:
         self._at_start, self._loaded, self._is_open = None, None, False
         self.revision += 1
@@ -140,7 +150,9 @@ class LoopState:
             cursor.for_next_step = moment.at_next_step
             cursor.schedules.start, cursor.at_epoch_start = moment.phase_start, moment.at_epoch_start
             cursor.loaders.unfinished = set(moment.unfinished_loaders)
-            cursor.before_loop = dict(moment.before_loop)
+            stretches = moment.stretches or [({}, dict(moment.before_loop))]
+            cursor.new_rates.earlier = [Stretch(*one) for one in stretches]
+            cursor.new_rates.begin_stretch()
         cursor.resume_at(moment.place)
         self.trained, self._loaded = moment.trained, dumped
         self._at_start, self._is_open = None, False
@@ -217,7 +229,7 @@ class LoopState:
             phase_start=cursor.schedules.start,
             unfinished_loaders=tuple(cursor.loaders.unfinished),
             trained=self.trained,
-            before_loop=tuple(cursor.before_loop.items()),
+            stretches=tuple((one.before, one.after) for one in cursor.new_rates.stretches),
         )
 
     def _before_turn(self) -> Callable[[], None]:

@@ -114,7 +114,9 @@ class Attendance:
         if not self._config.weighs_sides:
             return by_median
         others, latest = self._side_of(ahead), self._latest(steps.values())
-        if latest <= self._config.newest_to_mix(own_step) and not (others and self._has_just_kept_model):
+        if by_median and (kept := self._just_kept) and not kept.others.isdisjoint(ahead):
+            return CatchUp(latest, True, kept.mates)  # only once, because this device may be slow too
+        if latest <= self._config.newest_to_mix(own_step):
             return by_median
         if not others:
             return self._behind_mates(steps.keys() - ahead, ahead, latest, by_median)
@@ -129,9 +131,10 @@ class Attendance:
         return CatchUp(latest, True, mates, others)
 
     @property
-    def _has_just_kept_model(self) -> bool:
-        """Whether the other side still lacks this model. It may have begun its next round without a wait."""
-        return not self.has_kept_pace and self.last_catch_up is not None and self.last_catch_up.keeps_model
+    def _just_kept(self) -> CatchUp | None:
+        """The last mix, if it has kept the model. The other side may begin its next round before it has that model."""
+        last = self.last_catch_up
+        return last if last is not None and last.keeps_model and not self.has_kept_pace else None
 
     def _behind_mates(
         self, near: Set[PeerId], ahead: Set[PeerId], latest: int, by_median: CatchUp | None

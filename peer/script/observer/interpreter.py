@@ -15,14 +15,20 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Executor
 from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, NoReturn
+
+import psutil
+
+from peer.train.client.liveness import process_tree
 
 ENDING = ("SIGTERM", "SIGINT", "SIGHUP")  # any other signal may be only a warning
 ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGURG", "SIGPROF", "SIGALRM", "SIGVTALRM")
 """These are no request to end."""
 LOOK_S = 0.5  # between two looks of `interrupt_when`
+ARRIVAL_S = 1.0
 
 OnLastLine = Callable[[int, BaseException | None], None]
 
@@ -75,9 +81,10 @@ def interrupt_when(is_due: Callable[[], bool], handler: Callable[[], None], outs
     """
     if not is_main_thread() or signal.getsignal(signal.SIGURG) is not signal.SIG_DFL:
         return
-    main_thread, is_sent = threading.get_ident(), threading.Event()
+    main_thread, is_sent, has_arrived = threading.get_ident(), threading.Event(), threading.Event()
 
     def handle(_number: int, frame: FrameType | None) -> None:
+        has_arrived.set()
         modules = (one.f_globals.get("__name__") for one in (frame, *_callers(frame)) if one)
         if is_sent.is_set() and outside not in modules:
             handler()
@@ -87,8 +94,14 @@ def interrupt_when(is_due: Callable[[], bool], handler: Callable[[], None], outs
             while not is_due():
                 time.sleep(LOOK_S)
             is_sent.set()
-            if signal.getsignal(signal.SIGURG) is handle:
-                signal.pthread_kill(main_thread, signal.SIGURG)
+            if signal.getsignal(signal.SIGURG) is not handle:
+                return
+            has_arrived.clear()
+            signal.pthread_kill(main_thread, signal.SIGURG)
+            if not has_arrived.wait(ARRIVAL_S):  # `os.system` returns only when its command ends
+                for child in process_tree(os.getpid())[1:]:
+                    with contextlib.suppress(psutil.Error):
+                        child.terminate()
 
     signal.signal(signal.SIGURG, handle)
     threading.Thread(target=watch, daemon=True).start()
@@ -153,6 +166,9 @@ def end_without_unwinding() -> NoReturn:
     The script's threads may wait for such a line. Python waits for no thread if it finds no module `threading`.
     """
     flush_files()  # the running functions keep theirs open
+    for pool in (one for one in gc.get_objects() if issubclass(type(one), Executor)):  # `threading` would end them
+        with contextlib.suppress(Exception):  # it may be of any class
+            pool.shutdown(wait=False, cancel_futures=True)
     atexit.register(sys.modules.setdefault, "threading", sys.modules.pop("threading"))  # before all other handlers
     ctypes.pythonapi.Py_Exit(0)
     os._exit(0)

@@ -21,11 +21,12 @@ from peer.core.run.position import Position
 from peer.errors import TrainerError
 from peer.script.copies import SavedWeights
 from peer.script.position.encore import Encore, Hold
-from peer.script.position.hyperparameters import Hyperparameters, Numbers, Recorder, changed
+from peer.script.position.hyperparameters import Hyperparameters, Recorder
 from peer.script.position.loaders import KeptLoaders, length_of, new_pass
+from peer.script.position.new_rates import NewRates
 from peer.script.position.place import Guidance, Moves, Place
 from peer.script.position.schedules import Mark, Point, Schedules
-from peer.script.way_back import WayBack
+from peer.script.position.way_back import WayBack
 from peer.train.oracles.base import ignore
 
 T = TypeVar("T")
@@ -46,21 +47,21 @@ class Cursor:
         self.saved: Hyperparameters | None = None  # until the loop has reached the saved place
         self.at_epoch_start: Hyperparameters | None = None
         self.for_next_step: Hyperparameters | None = None  # an earlier process has recorded them at that point
-        self.before_loop: Numbers = {}  # of the last process that has reached its loop
+        self.new_rates = NewRates(self.recorder.numbers)
         self.moves = Moves.NEVER
         self.guidance: Guidance | None = None
         self.stride = 1  # a loop that moves at its start begins at a multiple of these steps
         self.has_stepped = False  # in this process
         self.is_exhausted = False  # the last phase has given all its turns, and no step has followed
         self.num_phases = 0
+        self.turned_at: int | None = None  # the steps from which this phase has first gone back in this process
         self.num_epochs_begun = 0  # in this process
         self.on_phase: Callable[[], None] = ignore  # at its first turn, before any skip
         self.way_back: WayBack | None = None  # until the loop asks for its next turn
         self._model, self._before_turn = model, before_turn
         self._giving: tuple[int, int] | None = None  # the number and the thread of the phase that still gives turns
         self._weights: SavedWeights | None = None  # while the lines between finished phases run a second time
-        self._has_entered = self._has_resumed = False
-        self._new_rates: Numbers = {}  # from the lines after `join`
+        self._has_resumed = False
         self._before_head: Hyperparameters | None = None  # if the lines before this epoch's batches run a second time
         self._shown_epoch = 0  # its steps, as the script's code or loader shows them
         self._shown_batches = 0  # of that loader
@@ -68,6 +69,7 @@ class Cursor:
         self._num_epochs = self._num_numbers = 0  # of all phases so far
         self._stated_turns = 0  # of a loop that moves at its start, in strides
         self._first_number = 0  # of this phase
+        self._numbers_left = 0  # that this phase would have left if it had never gone back
         self._given: int | None = None  # the batches of this epoch in this process; None outside an epoch
         self._running: weakref.ref[Iterator[int]] | None = None  # the result of `epochs`, until the script drops it
         self._is_whole = False  # nothing of this epoch was skipped
@@ -88,6 +90,11 @@ class Cursor:
     def is_at_end(self) -> bool:
         """Whether the loop has had all turns that the script has stated."""
         return self.is_exhausted or (self.moves is Moves.AT_START and 0 < self.length <= self.place.steps)
+
+    @property
+    def may_lack_items(self) -> bool:
+        """Whether an unfinished loop may have used up an iterator that has an item for each of its numbers."""
+        return self.moves is Moves.IN_STEPS and self.turned_at is not None and self._numbers_left <= 0
 
     @property
     def can_go_back(self) -> bool:
@@ -143,7 +150,7 @@ class Cursor:
         place = self.place
         self.encore.end()
         place.steps += 1
-        place.is_complete = self.is_exhausted = False
+        place.is_complete = place.was_exhausted = self.is_exhausted = False
         self.has_stepped = self._has_resumed = True
         self.for_next_step = None
         if self.stride > 1 and not place.steps % self.stride:
@@ -166,7 +173,10 @@ class Cursor:
         if self.encore.steps:
             return
         self.encore.end()
+        if not self.new_rates.stretches:
+            self.new_rates.end_stretch()
         if self.for_next_step is not None:
+            self._keep_new_rates()
             self.recorder.restore(self.for_next_step)
             self.for_next_step = None
         if self.stride > 1 and not self.place.steps % self.stride:
@@ -181,7 +191,7 @@ class Cursor:
         place = self.place
         self.moves, self._stated_turns = Moves.AT_START, max(0, turns)
         self.encore.end()
-        self._enter_loop()
+        self.new_rates.end_stretch()
         self._restore_saved()
         if epoch_steps == 0 and not place.pass_steps:
             return
@@ -231,7 +241,7 @@ class Cursor:
     def _epochs(self, number: int) -> Iterator[int]:
         place, first = self.place, self._num_epochs
         has_turns = self._begin_phase(Moves.IN_EPOCHS, epochs=number)
-        needs_encore = has_turns or self._wants_encores
+        needs_encore = (has_turns and not place.was_exhausted) or self._wants_encores
         with self._giving_turns():
             while has_turns:
                 self._skip_epochs()
@@ -259,7 +269,7 @@ class Cursor:
             return
         place, first = self.place, self._num_numbers
         has_turns = self._begin_phase(Moves.IN_STEPS, numbers=number)
-        needs_encore = has_turns or self._wants_encores
+        needs_encore = (has_turns and not place.was_exhausted) or self._wants_encores
         with self._giving_turns():
             while has_turns:
                 self._skip_numbers()
@@ -267,6 +277,7 @@ class Cursor:
                     break
                 self._before_turn()()
                 place.numbers += 1
+                self._numbers_left -= 1
                 needs_encore = False
                 yield place.numbers - 1 - first
                 self._go_back()
@@ -347,8 +358,8 @@ class Cursor:
         if self.way_back is not None:
             self.way_back.give_up()
         self.encore.end()
-        self._enter_loop()
-        self.moves, self.is_exhausted = moves, False
+        self.new_rates.end_stretch()
+        self.moves, self.is_exhausted, self.turned_at, self._numbers_left = moves, False, None, numbers
         self._given, self._is_cut, self._longest_epoch = None, False, 0
         self.num_phases += 1
         self._num_epochs += epochs
@@ -384,17 +395,16 @@ class Cursor:
         finally:
             if self._giving is giving:  # a phase that the script has left may be freed late
                 self._giving = None
+                self.new_rates.begin_stretch()
 
     def _go_back(self) -> bool:
         """Continue at an earlier place if that is due, as a new process would. Return whether it was."""
         if self.way_back is None:
             return False
-        before_loop = self.before_loop
+        self.turned_at = self.turned_at or self.place.steps
         while (way_back := self.way_back) is not None:  # a newer call may follow at once
             self.way_back = None
             way_back.arrive()
-        self._keep_rates(changed(self._new_rates, self.before_loop))  # an earlier process may have saved that state
-        self.before_loop = before_loop
         self._given, self._is_cut, self._before_head = None, False, None
         self._resume()
         self._has_resumed = True
@@ -409,23 +419,16 @@ class Cursor:
             yield last
             self.encore.end()
 
-    def _enter_loop(self) -> None:
-        """Keep the rates that the lines after `join` have set to other values than in the earlier process."""
-        if self._has_entered or self.guidance is None:
-            return
-        self._has_entered = True
-        earlier, self.before_loop = self.before_loop, self.recorder.numbers()
-        if self.saved is not None:
-            self._new_rates = changed(changed(self.before_loop, earlier), self.saved.numbers)
-            self._keep_rates(self._new_rates)
-
-    def _keep_rates(self, rates: Numbers) -> None:
+    def _keep_new_rates(self) -> None:
+        """Call this before a saved record is restored."""
+        new = self.new_rates.found()
         for record in filter(None, (self.saved, self.at_epoch_start, self.for_next_step)):
-            record.update(rates)
+            record.update(new)
 
     def _restore_saved(self) -> None:
         """The lines between `join` and the loop have run a second time."""
         if self.saved is not None:
+            self._keep_new_rates()
             self.recorder.restore(self.saved)
         if self._weights is not None:
             self._weights.restore()

@@ -40,11 +40,6 @@ class Hyperparameters(NamedTuple):
             self.groups[optimizer][group][name] = numbers[optimizer, group, name]
 
 
-def changed(numbers: Numbers, earlier: Numbers) -> Numbers:
-    """Return the numbers that had another value earlier."""
-    return {key: value for key, value in numbers.items() if value != earlier.get(key, value)}
-
-
 class Recorder:
     """Reads and writes the hyperparameters of `model`, and of the optimizers and schedulers among `kept`."""
 

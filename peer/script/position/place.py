@@ -40,6 +40,7 @@ class Place:
     is_complete: bool = False  # the lines after the last step have run
     scores: tuple[float, ...] = ()  # from `swarm.score`: those that a plateau scheduler keeps, and then the last one
     left_epochs: int = 0  # `epoch` counts them, but the script has left their call of `epochs` before them
+    was_exhausted: bool = False  # the lines after the phase have failed, so a restart runs no turn of it again
 
     @property
     def mean_epoch(self) -> int:

@@ -43,6 +43,10 @@ UNMIXED = Topic(
     "unmixed parameters",
     "Pass all modules, as in join([encoder, head], ...), in a new swarm. List a personal one in `keep`.",
 )
+LEFT_AFTER_RETURN = Topic(
+    "early end",
+    "Going back resets only the objects in `keep`. If a counter or an iterator has ended the loop, list it there.",
+)
 LATER_JOIN = Topic(
     "second join",
     "Pass all modules to one call, and train all phases inside its block. Each fold needs a swarm of its own.",

@@ -44,13 +44,13 @@ def test_a_side_keeps_its_model_against_a_smaller_or_equal_one(others, quorum):
     assert found == CatchUp(LATEST, True, frozenset("b"), frozenset(others))
 
 
-@pytest.mark.parametrize("has_just_kept", [False, True])
-def test_a_side_keeps_its_model_again_if_the_other_one_is_a_round_ahead_before_they_have_mixed(has_just_kept):
-    attendance = after_mixing_with("b", quorum=0.5)
+def test_a_side_keeps_its_model_once_more_if_the_other_one_is_ahead_before_they_have_mixed():
+    attendance = after_mixing_with("bxy", quorum=0.5)
     attendance.last_catch_up = CatchUp(OWN_STEP, True, frozenset("b"), frozenset("xy"))
-    attendance.has_kept_pace = not has_just_kept
     steps = {"b": OWN_STEP, "x": OWN_STEP + 1, "y": OWN_STEP + 1}
-    assert attendance.catch_up(OWN_STEP, steps, in_reach=OWN_STEP).keeps_model == has_just_kept
+    attendance.last_catch_up = attendance.catch_up(OWN_STEP, steps, in_reach=OWN_STEP)
+    assert attendance.last_catch_up.keeps_model
+    assert not attendance.catch_up(OWN_STEP, steps, in_reach=OWN_STEP).keeps_model
 
 
 @pytest.mark.parametrize(("own_rows", "keeps_model"), [(199, False), (200, True)])

@@ -16,6 +16,7 @@ from peer.core.run.position import Directions, Position, Restart
 from peer.core.timers import Backoff
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.train.client.notices import LEFT_AFTER_RETURN
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import SCRIPTS, Device, _fork  # noqa: F401  a fixture
 from tests.train.samples import slot_of
@@ -178,7 +179,7 @@ class Return:
         )
 
 
-async def gone_back(folder, case, lost, turn, goal, monkeypatch):
+async def gone_back(folder, case, lost, turn, goal, monkeypatch, notices=None):
     """Return the script's steps and its last line, and the number of its starts."""
     monkeypatch.setenv("CASE", case)
     has_ranks = case.startswith(("ddp", "fsdp"))
@@ -187,6 +188,7 @@ async def gone_back(folder, case, lost, turn, goal, monkeypatch):
             monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
             monkeypatch.setenv("MEETING", f"{folder}-meeting")
             device._command = ("torchrun", str(SCRIPTS / "ranks_in_epochs.py"))
+        device.notices = [] if notices is None else notices
         device.directions = way = Return(device, lost, turn, goal)
         supervisor = TrainerSupervisor(device, restart=Backoff(0.01, 0.01), rng=random.Random(0))
         with trio.fail_after(OTHERS_GUARD_S):
@@ -219,6 +221,7 @@ GOING_BACK = [
     *(f"accumulation {loop}" for loop in ("batches", "range")),
     "tensor_rate",
     "averages",
+    "unkept groups",
 ]
 WAYS = {  # the steps of the waypoint, of the turn and of the goal
     "to a waypoint": (6, 27, 6),
@@ -254,10 +257,22 @@ async def test_only_a_goal_in_an_earlier_phase_needs_a_restart(tmp_path, monkeyp
 
 
 @pytest.mark.quick_cases(1)
-@pytest.mark.parametrize("case", ["unkept scheduler", "unkept optimizer", "leaving", "schedulers steps step"])
+@pytest.mark.parametrize(
+    "case",
+    [*(f"unkept {one}" for one in ("scheduler", "plateau", "rate", "optimizer")), "leaving", "schedulers steps step"],
+)
 async def test_any_other_loop_goes_back_by_a_restart(tmp_path, monkeypatch, case):
     lines, num_starts = await gone_back(tmp_path, case, None, 24, 0, monkeypatch)
     assert (lines[24:48], num_starts) == (lines[:24], 2)
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(("limit", "steps", "num_starts"), [("iterator", STEPS, 2), ("counter", 6, 1)])
+async def test_no_variable_ends_a_loop_silently_after_it_has_gone_back(tmp_path, monkeypatch, limit, steps, num_starts):
+    notices = []
+    lines, found = await gone_back(tmp_path, f"limited {limit}", None, 24, 0, monkeypatch, notices)
+    assert (int(lines[-1].split()[1]), found) == (steps, num_starts)
+    assert (LEFT_AFTER_RETURN in dict(notices)) == (steps < STEPS)
 
 
 @pytest.mark.slow

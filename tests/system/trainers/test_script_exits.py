@@ -219,6 +219,19 @@ async def test_an_ended_loop_runs_again_only_if_its_last_lines_need_that(last_li
     assert len(Path("loops").read_text()) == loops
 
 
+@pytest.mark.slow
+async def test_an_ended_loop_without_with_does_not_run_again_for_a_missing_folder():
+    loop = SHORT_LOOP.replace("range(7)", "range(10)") + "    print(step, file=open('steps', 'a'))\n"
+    Path("train.py").write_text(loop + "open('results/loss', 'w')")
+    async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=2), ["python", "train.py"])) as device:
+        for _ in range(3):
+            with pytest.raises(TrainerError, match="FileNotFoundError"):
+                await train(device)
+        Path("results").mkdir()
+        assert (await train(device)).steps == 10
+    assert Path("steps").read_text().split() == list("0123456789")
+
+
 JUDGED = """
 import sys, torch, murmuration
 
@@ -270,7 +283,7 @@ async def test_an_exit_handler_waits_for_the_version_only_for_a_while():
 
 
 WAITING = """
-import time, torch, murmuration
+import os, time, torch, murmuration
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), 1.0)
 try:
@@ -281,7 +294,7 @@ try:
         if step == {step}:
             optimizer.param_groups[0]["lr"] /= 2
             print("waits")
-            time.sleep(600)
+            {wait}
 finally:
     print("finally")
 """
@@ -291,8 +304,9 @@ finally:
 @pytest.mark.parametrize(
     ("place", "step", "rate"), [("between rounds", 4, 0.5), ("in a round", 4, 0.5), ("later", 6, 1.0)]
 )
-async def test_a_stop_unwinds_a_script_that_waits_after_its_step(place, step, rate):
-    Path("train.py").write_text(WAITING.format(step=step))
+@pytest.mark.parametrize("wait", ["time.sleep(600)", "os.system('sleep 600')"])
+async def test_a_stop_unwinds_a_script_that_waits_after_its_step(place, step, rate, wait):
+    Path("train.py").write_text(WAITING.format(step=step, wait=wait))
     lines, settings = [], config(Path("state").absolute(), edition=2)
     device = ScriptExecutor(settings, ["python", "train.py"], close_timeout_s=2.0, on_line=lines.append)
     device._patience.to_end = lambda silence_s: SilenceTimeout(silence_s)  # the slow start must not lengthen the wait
@@ -302,7 +316,8 @@ async def test_a_stop_unwinds_a_script_that_waits_after_its_step(place, step, ra
             nursery.start_soon(device.do, Train(1))
             await until(lambda: "waits" in lines, within_s=OTHERS_GUARD_S)
             nursery.cancel_scope.cancel()
-    assert lines[-2:] == ["waits", "finally"]
+    assert "waits" in lines[-3:]
+    assert lines[-1] == "finally"
     lines.clear()
     async with aclosing(device), trio.open_nursery() as nursery:
         assert (await device.open()).steps == 5

@@ -354,6 +354,49 @@ def test_a_restart_keeps_a_new_rate_of_the_lines_after_join(saved_at, kind, new_
     assert {rate for rate, _ in rates(new_rate, saved)} == {expected}
 
 
+def rates_of_a_loop(loop, first, second, saved=None, until=12):
+    """Return the rate of each step, and the last state. A rate is a number to set, or a function of the present one."""
+    model = torch.nn.Linear(1, 1)
+    optimizer = SGD(model.parameters(), 1.0)
+    state, (group,), rates = LoopState([optimizer], model=model), optimizer.param_groups, []
+    if saved:
+        state.load(saved)
+    state.cursor.guidance = Guidance()
+    for change in (first, second):
+        group["lr"] = change(group["lr"]) if callable(change) else change
+        for _ in state.cursor.numbers(6) if loop == "phases" else range(12):
+            optimizer.step()
+            if len(rates) == until:
+                return rates, state.dump()
+            rates.append(group["lr"])
+            state.step()
+            group["lr"] *= 0.5 if state.steps == 7 else 1.0
+            state.begin_steps()
+    return rates, None
+
+
+def halved(rate):
+    return rate / 2
+
+
+@pytest.mark.parametrize(
+    ("loop", "before", "now", "expected"),
+    [
+        ("plain", (0.5, float), (0.5, float), 0.25),
+        ("plain", (0.5, float), (0.1, float), 0.1),
+        ("plain", (halved, float), (halved, float), 0.25),
+        ("phases", (halved, halved), (halved, halved), 0.125),
+        ("phases", (0.5, 0.2), (0.5, 0.3), 0.3),
+        ("phases", (0.5, 0.2), (0.4, 0.2), 0.1),
+        ("phases", (0.5, float), (0.5, float), 0.25),
+    ],
+)
+def test_only_a_change_that_differs_from_the_last_start_gives_a_new_rate(loop, before, now, expected):
+    _, saved = rates_of_a_loop(loop, *before, until=8)
+    rates, saved = rates_of_a_loop(loop, *now, saved, until=2)
+    assert {*rates, *rates_of_a_loop(loop, *now, saved, until=1)[0]} == {expected}
+
+
 def test_a_restarted_script_notices_an_arrival_once():
     def arrivals(state, *scores):
         return [state.note_score(score) or ScriptSession(state).take_arrival() for score in scores]

@@ -11,6 +11,7 @@ import os
 import signal
 import time
 import zlib
+from functools import partial
 
 import torch
 from torch import nn
@@ -242,17 +243,37 @@ def tensor_rate():
 
 
 def unkept(lacking):
-    """`keep` lacks an object that changes the rate."""
+    """`keep` lacks an object that changes the rate, or only two constant "groups"."""
     model = new_model()
-    optimizer = SGD(model.parameters(), 0.01)
-    schedule = lr_scheduler.ExponentialLR(optimizer, 0.9) if lacking == "scheduler" else None
+    optimizer = SGD([{"params": model[0].parameters()}, {"params": model[1:].parameters(), "lr": 0.02}], 0.01)
+    kinds = {"scheduler": partial(lr_scheduler.ExponentialLR, gamma=0.9), "plateau": lr_scheduler.ReduceLROnPlateau}
+    schedule = kinds[lacking](optimizer) if lacking in kinds else None
     with join(model, [optimizer] if schedule else []) as swarm:
         for step in swarm.range(EPOCHS * BATCHES):
             rows = torch.tensor([step % ROWS])
             loss = backward(model, rows)
             update(swarm, model, [optimizer], rows)
             swarm.step(loss)
-            schedule.step() if schedule else optimizer.param_groups[0].update(lr=0.01 / (step + 2))
+            if schedule:
+                schedule.step(*[1.0] * (lacking == "plateau"))
+            elif lacking == "rate":
+                optimizer.param_groups[0]["lr"] = 0.01 / (step + 2)
+            elif lacking == "optimizer" and step == 8:
+                optimizer = SGD(model.parameters(), 0.001)
+    return swarm, model, loss
+
+
+def limited(limit):
+    """An "iterator" has one batch for each step, or a "counter" ends the loop after 30 steps of this process."""
+    model = new_model()
+    optimizer = SGD(model.parameters(), 0.01)
+    items = range(EPOCHS * BATCHES if limit == "iterator" else 30)
+    with join(model, [optimizer]) as swarm:
+        for step, _ in zip(swarm.range(EPOCHS * BATCHES), items, strict=False):
+            rows = torch.tensor([step % ROWS])
+            loss = backward(model, rows)
+            update(swarm, model, [optimizer], rows)
+            swarm.step(loss)
     return swarm, model, loss
 
 
