@@ -15,8 +15,10 @@ from peer.evaluation.exports import FILES, HUGGINGFACE, ONNX, PROGRAM, PROVENANC
 from peer.evaluation.metrics import EvaluationResult
 from peer.export.bundle import bundle
 from peer.export.pooled import write_pooled
+from peer.export.script_folder import CONFIG, why_incomplete
 from peer.export.writing import ADAPTERS, PreparedExport, has_adapters, is_sentence_classifier
 from peer.quoting import in_markdown
+from peer.script.files import PretrainedModel
 from peer.store.pooled import PoolRecord
 from peer.stored.model import PublicSet
 from peer.stored.script_model import ADAPTER_CONFIG, ScriptWeights
@@ -104,8 +106,9 @@ def write_card(
     if isinstance(task, TableTask):
         usage = _table_usage(task, ready.form)
     elif isinstance(task, ScriptWeights):
-        usage = _script_usage(ready.form, is_app=bool(task.arrays))
-        usage += [in_markdown(task.buffer_note), ""] if task.buffer_note else []
+        usage = _pretrained_usage(folder, ready, task.pretrained) if task.pretrained else []
+        usage += _script_usage(ready.form, task) if ready.form != HUGGINGFACE else []
+        usage += [in_markdown(ready.notice), ""] if ready.notice else []
         usage += PEFT_USAGE if (folder / ADAPTER_CONFIG).exists() else []
         usage += write_pooled(folder, pooled) if pooled else []
     else:
@@ -118,16 +121,33 @@ def write_card(
     (folder / PROVENANCE_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(provenance)) + b"\n")
 
 
-def _script_usage(form: str, *, is_app: bool) -> list[str]:
+def _pretrained_usage(folder: Path, ready: PreparedExport, described: PretrainedModel) -> list[str]:
+    if (folder / CONFIG).exists():
+        kind = described.kind
+        first = f"# Define {kind} as the script does." if described.is_own_class else f"from transformers import {kind}"
+        code = [first, "", f'model = {kind}.from_pretrained(".")']
+        about = "transformers loads this folder. It has no tokenizer or processor, so use that of the training script."
+        return [about, "", "```python", *code, "```", ""]
+    cause = why_incomplete(described, ready.model.state_dict()) or f"it has no {FILES['safetensors']}"
+    about = f"`from_pretrained` does not load this folder, because {in_markdown(cause)}."
+    if described.obstacle or described.is_own_class:
+        return [about, ""]
+    return [about, "`murmuration export --as huggingface` writes a folder for it.", ""]
+
+
+def _script_usage(form: str, task: ScriptWeights) -> list[str]:
     library, reader = ("safetensors.torch", "load_file") if form == "safetensors" else ("torch", "load")
-    if is_app:
+    if task.arrays:
         code = [f"import {library}", "", f'arrays = {library}.{reader}("{FILES[form]}")']
         about = (
             "The file has the Flower app's arrays, with their names and types. Arrays of a list are called 0, 1, ..."
         )
         return [about, "", "```python", *code, "```", ""]
+    frozen = " It lacks the frozen weights." if task.space.base else ""
+    is_client = task.space.segments[0].name == "array_000"
+    arrays = ["The arrays of a Flower client are called `array_000`, `array_001`, and so on.", ""] if is_client else []
     return [
-        "The file has the weights that the members exchanged, as float32. Frozen weights may be missing.",
+        f"`{FILES[form]}` has the weights that the members exchanged, as float32.{frozen}",
         "Build `model` as the training script does, then:",
         "",
         "```python",
@@ -137,8 +157,7 @@ def _script_usage(form: str, *, is_app: bool) -> list[str]:
         "model.eval()",
         "```",
         "",
-        "The arrays of a Flower client are called `array_000`, `array_001`, and so on.",
-        "",
+        *arrays,
     ]
 
 

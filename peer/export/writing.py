@@ -16,8 +16,11 @@ from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX, PROGRAM
 from peer.export.onnx_file import Batch, example_batches, write_onnx
+from peer.export.script_folder import rebuilt_model, why_incomplete, write_configuration
+from peer.quoting import listed
+from peer.script.files import PretrainedModel
 from peer.stored.model import StoredModel
-from peer.stored.script_model import ScriptWeights
+from peer.stored.script_model import MAX_NAMED, ScriptWeights
 from peer.tasks.pretrained.tasks import PretrainedTask, TextTask
 from peer.tasks.table.task import TableTask
 from peer.train.local_task import LocalTask
@@ -48,18 +51,16 @@ def prepare_export(
     if isinstance(stored.task, PretrainedTask) and stored.task.config.base != "float32":
         model = stored.task.in_float32(model)
         stored = stored._replace(model=model)
-    if isinstance(stored.task, ScriptWeights):
-        model = stored.task.as_exported(model)
-        if stored.task.adapter is not None and form == HUGGINGFACE:  # each folder has peft's files
-            form = "safetensors"
     if merge and not has_adapters(model):
         raise TrainerError("the model has no adapters to merge; leave --merge out")
+    if isinstance(stored.task, ScriptWeights) and form != ONNX:
+        return _prepare_script(stored.task, model, form or "safetensors")
     is_pretrained = hasattr(model, "save_pretrained") or is_sentence_classifier(stored.task)
     if form == HUGGINGFACE and not is_pretrained:
         name = type(model).__name__
         raise TrainerError(f"{name} is not a Hugging Face model (it has no save_pretrained()); use --as safetensors")
     form = form or (HUGGINGFACE if is_pretrained else "safetensors")
-    notice = stored.task.buffer_note if isinstance(stored.task, ScriptWeights) else ""
+    notice = ""
     if form == HUGGINGFACE and has_adapters(model) and not merge and (missing := _beyond_adapters(stored)):
         merge, notice = True, f"adapters are merged into the base model, because they alone would lack {missing}"
     merge = merge or (form == ONNX and has_adapters(model))
@@ -68,7 +69,28 @@ def prepare_export(
         if not hasattr(model, "save_pretrained") and form == HUGGINGFACE:
             form = "safetensors"
     examples = example_batches(stored.task, data or DataSettings()) if form == ONNX else ()
-    return PreparedExport(model, form, merge, notice, examples, is_of_script=isinstance(stored.task, ScriptWeights))
+    return PreparedExport(model, form, merge, notice, examples)
+
+
+def _prepare_script(task: ScriptWeights, weights: nn.Module, form: str) -> PreparedExport:
+    model = task.as_exported(weights)
+    if form != HUGGINGFACE:
+        return PreparedExport(model, form, notice=task.buffer_note, is_of_script=True)
+    described, exported = task.pretrained, model.state_dict(keep_vars=True)
+    needs_no_class = described is not None and described.is_own_class and not why_incomplete(described, exported)
+    if task.adapter is not None or needs_no_class:  # the usual folder has the files of `save_pretrained`
+        return PreparedExport(model, "safetensors", notice=task.buffer_note, is_of_script=True)
+    if described is None:
+        raise TrainerError(
+            "this device knows no transformers model of the script; use --as safetensors, or start the script once "
+            "with `murmuration run` if it has last run before version 0.11.0"
+        )
+    rebuilt = rebuilt_model(described, exported)
+    notes = [task.statistics_note]
+    if outside := [name for name in exported if not name.startswith(described.prefix)]:
+        names = listed(outside, MAX_NAMED)
+        notes.append(f"The folder has only the {described.kind}. --as safetensors also has {names}.")
+    return PreparedExport(rebuilt, HUGGINGFACE, notice=" ".join(filter(None, notes)), is_of_script=True)
 
 
 def is_sentence_classifier(task: LocalTask) -> bool:
@@ -142,6 +164,8 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
                 model.active_peft_config.save_pretrained(folder / ADAPTERS)
     if isinstance(task, ScriptWeights):
         task.write_adapter(model, folder)
+        if task.pretrained is not None and _is_complete(ready, task.pretrained):
+            write_configuration(task.pretrained, folder)
     if isinstance(task, TableTask):
         from peer.export.table_program import program_for  # it imports pandas
 
@@ -150,6 +174,13 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
         task.processor.model_max_length = task.config.max_tokens  # `truncation=True` then cuts as in training
     if task.processor is not None:
         task.processor.save_pretrained(folder)
+
+
+def _is_complete(ready: PreparedExport, described: PretrainedModel) -> bool:
+    """Return whether `from_pretrained` finds all tensors of a script's model in the export."""
+    if ready.form == "safetensors":
+        return not why_incomplete(described, ready.model.state_dict())
+    return ready.form == HUGGINGFACE
 
 
 def _save_pretrained(model: Any, folder: Path) -> None:

@@ -84,7 +84,7 @@ def local_result(job: Job, state: Path) -> Result | None:
         return None
     layout = find_layout(state / "snapshots", saved.space_of(saved.current)) if job.is_script else None
     pooled = read_pooled(state)
-    public = layout and replace(layout, losses=b"")  # the buffers of a loss can describe this site's data
+    public = layout and layout.public
     file = ResultFile(job.id, ledger.entries, ledger.provisionals, public, pooled.results, pooled.used)
     return Result(msgspec.msgpack.encode(file), file, saved.current)
 

@@ -25,9 +25,10 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Annotated, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from aggregation.param_space import Kind, ParamSpace, Segment
 from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
@@ -56,6 +57,21 @@ class PeftAdapter(msgspec.Struct, frozen=True, array_like=True):
     names: tuple[tuple[str, str], ...]  # each tensor's name in peft's file, and its canonical name in the model
     encoder: tuple[tuple[str, str], ...] = ()  # the same for the tensors of a module that computes a prompt
     constants: bytes = b""  # a safetensors file with the tensors that no step changes
+    lacking: tuple[str, ...] = ()  # the trained parameters that are no part of the adapter
+
+
+class PretrainedModel(msgspec.Struct, frozen=True, array_like=True):
+    """The transformers model of a script at `join`."""
+
+    obstacle: str = ""  # why `from_pretrained` cannot build it; all other fields are then empty
+    kind: Annotated[str, msgspec.Meta(pattern=r"^\w*\Z")] = ""  # the name of its class, which a README has as code
+    is_own_class: bool = False  # transformers lacks that class
+    prefix: str = ""  # of its tensors' canonical names, if it is inside another module
+    config: str = ""  # the content of config.json
+    generation: str = ""  # the content of generation_config.json, if it generates
+    dtypes: dict[str, str] = {}  # of all its tensors, by their names without `prefix`
+    checksums: dict[str, int] = {}  # of those that are frozen and not exchanged
+    source: str = ""  # the name or the absolute path from which the script has loaded it
 
 
 class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
@@ -73,6 +89,15 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     unmixed: tuple[str, ...] = ()  # the statistics in `base` that the script changes
     has_local_statistics: bool = False  # its final model has the site's own ones
     masks: tuple[str, ...] = ()  # the binary ones of pruning
+    pretrained: PretrainedModel | None = None  # also None with an adapter, and before version 0.11.0
+
+    @property
+    def public(self) -> ScriptLayout:
+        """The layout for other members. It lacks the buffers of losses, which can describe data, and a local source."""
+        pretrained = self.pretrained
+        if pretrained is not None and Path(pretrained.source).is_absolute():
+            pretrained = replace(pretrained, source="")
+        return replace(self, losses=b"", pretrained=pretrained)
 
     @property
     def space(self) -> ParamSpace:

@@ -49,6 +49,7 @@ from peer.script.parts.result_check import ResultCheck
 from peer.script.parts.risks import RiskWatch
 from peer.script.parts.statistics_watch import StatisticsWatch
 from peer.script.plan import ScriptFacts, plan_of
+from peer.script.pretrained import pretrained_of
 from peer.script.process import ScriptProcess
 from peer.script.round_length import RoundLength
 from peer.script.script import Script
@@ -246,6 +247,7 @@ class ScriptTrainer:
             unmixed=self._loop.statistics.unmixed,
             has_local_statistics=self._loop.statistics.is_used,
             masks=tuple(self._loop.masks),
+            pretrained=None if self._script.adapter else pretrained_of(model, space),
         )
 
     @property

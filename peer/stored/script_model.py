@@ -45,6 +45,7 @@ class ScriptWeights(LocalTask):
         self.space = layout.space
         self.arrays = layout.arrays
         self.adapter = layout.adapter
+        self.pretrained = layout.pretrained
         self._tied = layout.tied
         self._masks = layout.masks
         self._knows_losses = bool(layout.losses)
@@ -54,7 +55,7 @@ class ScriptWeights(LocalTask):
 
     @property
     def buffer_note(self) -> str:
-        """The sentences that name the local buffers that an export has and lacks, or ""."""
+        """The sentences that name the tensors that an export has or lacks unexpectedly, or ""."""
         notes = []
         if of_losses := [name for name in self._losses if not name.endswith((*INTEGERS, COUNTER))]:
             names = listed(sorted(of_losses), MAX_NAMED)
@@ -66,6 +67,15 @@ class ScriptWeights(LocalTask):
             notes.append(f"The export lacks these buffers, which each site's script makes itself: {names}.")
         if self._lacking and not self._knows_losses:
             notes.append("Load it with strict=False. Exports have those of a loss after the script's next start.")
+        if self.adapter is not None and self.adapter.lacking:
+            names = listed(self.adapter.lacking, MAX_NAMED)
+            notes.append(f"peft does not load these trained weights, so also use load_state_dict: {names}.")
+        return " ".join(filter(None, [*notes, self.statistics_note]))
+
+    @property
+    def statistics_note(self) -> str:
+        """The sentences on statistics of batch normalisation in which the export differs from the script, or ""."""
+        notes = []
         if self._unmixed:
             names = listed(self._unmixed, MAX_NAMED)
             notes.append(

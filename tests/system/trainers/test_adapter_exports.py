@@ -1,6 +1,7 @@
 """The export of a script's adapter loads in peft, and computes what the script's model does."""
 
 import dataclasses
+import json
 import warnings
 
 import peft
@@ -13,6 +14,7 @@ from peer.export.writing import prepare_export, write_folder
 from peer.script.adapters import adapter_of
 from peer.train.models.replica import replica_of
 from tests.train.script.test_exports import stored_model
+from tests.wording import mentions
 
 TOKENS = torch.arange(6)[None]
 NEEDED = {
@@ -105,3 +107,19 @@ def test_a_frozen_half_of_an_adapter_is_exported_too(tmp_path):
         parameter.requires_grad_("lora_B" in name)
     loaded = exported(tmp_path, model, inside=nn.ModuleDict({"inner": model}))
     torch.testing.assert_close(logits(loaded), logits(model))
+
+
+def test_the_configuration_is_that_of_save_pretrained(tmp_path):
+    model = peft.get_peft_model(base(), config_of("LORA", task_type=None, target_modules=["q_proj"]))
+    exported(tmp_path, model)
+    model.save_pretrained(tmp_path / "own")
+    ours, own = (json.loads((tmp_path / name / "adapter_config.json").read_text()) for name in ("export", "own"))
+    assert ours | {"base_model_name_or_path": ""} == own | {"base_model_name_or_path": ""}
+
+
+def test_a_notice_names_the_trained_weights_that_peft_does_not_load(tmp_path):
+    model = peft.get_peft_model(base(), config_of("LORA", modules_to_save=["norm"]))
+    assert not adapter_of(model).lacking
+    model.lm_head.requires_grad_(True)
+    ready = prepare_export(stored_model(tmp_path, model, adapter_of(model)), "huggingface", merge=False)
+    assert mentions(ready.notice, "peft does not load … lm_head.weight")
