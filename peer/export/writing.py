@@ -13,12 +13,12 @@ import torch
 from torch import Tensor, nn
 
 from peer.config.peer_file import DataSettings
-from peer.errors import TrainerError
+from peer.errors import ConfigError, TrainerError
 from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX, PROGRAM
 from peer.export.onnx_file import Batch, example_batches, write_onnx
 from peer.export.script_folder import rebuilt_model, why_incomplete, write_configuration
 from peer.quoting import listed
-from peer.script.files import PretrainedModel
+from peer.script.adapters import adapter_file
 from peer.stored.model import StoredModel
 from peer.stored.script_model import MAX_NAMED, ScriptWeights
 from peer.tasks.pretrained.tasks import PretrainedTask, TextTask
@@ -44,8 +44,8 @@ def prepare_export(
 ) -> PreparedExport:
     """Choose a format unless one is given, and merge adapters if that is requested or necessary.
 
-    Raises `TrainerError` if the model does not support the request. Merging changes the model in `stored`. ONNX
-    needs a few samples from `data`.
+    Raises `TrainerError` or `ConfigError` if the model does not support the request. Merging changes the model in
+    `stored`. ONNX needs a few samples from `data`.
     """
     model: Any = stored.model.cpu()  # the evaluation may have moved it to a GPU
     if isinstance(stored.task, PretrainedTask) and stored.task.config.base != "float32":
@@ -53,7 +53,7 @@ def prepare_export(
         stored = stored._replace(model=model)
     if merge and not has_adapters(model):
         raise TrainerError("the model has no adapters to merge; leave --merge out")
-    if isinstance(stored.task, ScriptWeights) and form != ONNX:
+    if isinstance(stored.task, ScriptWeights):
         return _prepare_script(stored.task, model, form or "safetensors")
     is_pretrained = hasattr(model, "save_pretrained") or is_sentence_classifier(stored.task)
     if form == HUGGINGFACE and not is_pretrained:
@@ -77,11 +77,13 @@ def _prepare_script(task: ScriptWeights, weights: nn.Module, form: str) -> Prepa
     if form != HUGGINGFACE:
         return PreparedExport(model, form, notice=task.buffer_note, is_of_script=True)
     described, exported = task.pretrained, model.state_dict(keep_vars=True)
+    if task.adapter is not None and task.adapter.lacking == () and adapter_file(task.adapter, exported):
+        return PreparedExport(model, HUGGINGFACE, notice=task.statistics_note, is_of_script=True)
     needs_no_class = described is not None and described.is_own_class and not why_incomplete(described, exported)
     if task.adapter is not None or needs_no_class:  # the usual folder has the files of `save_pretrained`
         return PreparedExport(model, "safetensors", notice=task.buffer_note, is_of_script=True)
     if described is None:
-        raise TrainerError(
+        raise ConfigError(
             "this device knows no transformers model of the script; use --as safetensors, or start the script once "
             "with `murmuration run` if it has last run before version 0.11.0"
         )
@@ -148,6 +150,9 @@ def _sort_metadata(path: Path) -> None:
 def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_class: bool) -> None:
     """Write the model into the existing `folder`, with all that turns data into its inputs."""
     model: Any = ready.model
+    if isinstance(task, ScriptWeights):
+        _write_script_folder(ready, folder, task)
+        return
     _name_classes(model, task.classes)
     if is_sentence_classifier(task):
         from peer.export.sentence_model import write_definition
@@ -162,10 +167,6 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
             model.config.save_pretrained(folder)
             if has_adapters(model):
                 model.active_peft_config.save_pretrained(folder / ADAPTERS)
-    if isinstance(task, ScriptWeights):
-        task.write_adapter(model, folder)
-        if task.pretrained is not None and _is_complete(ready, task.pretrained):
-            write_configuration(task.pretrained, folder)
     if isinstance(task, TableTask):
         from peer.export.table_program import program_for  # it imports pandas
 
@@ -176,11 +177,18 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
         task.processor.save_pretrained(folder)
 
 
-def _is_complete(ready: PreparedExport, described: PretrainedModel) -> bool:
-    """Return whether `from_pretrained` finds all tensors of a script's model in the export."""
-    if ready.form == "safetensors":
-        return not why_incomplete(described, ready.model.state_dict())
-    return ready.form == HUGGINGFACE
+def _write_script_folder(ready: PreparedExport, folder: Path, task: ScriptWeights) -> None:
+    described = task.pretrained
+    task.write_adapter(ready.model, folder)
+    if ready.form != HUGGINGFACE:
+        write_file(ready, folder / FILES[ready.form], ())
+    if described is None:
+        return
+    if ready.form == HUGGINGFACE:
+        _save_pretrained(ready.model, folder)
+        write_configuration(described, folder)  # the rebuilt model lacks the script's settings for generation
+    elif ready.form == "safetensors" and not why_incomplete(described, ready.model.state_dict()):
+        write_configuration(described, folder)
 
 
 def _save_pretrained(model: Any, folder: Path) -> None:

@@ -57,7 +57,7 @@ class PeftAdapter(msgspec.Struct, frozen=True, array_like=True):
     names: tuple[tuple[str, str], ...]  # each tensor's name in peft's file, and its canonical name in the model
     encoder: tuple[tuple[str, str], ...] = ()  # the same for the tensors of a module that computes a prompt
     constants: bytes = b""  # a safetensors file with the tensors that no step changes
-    lacking: tuple[str, ...] = ()  # the trained parameters that are no part of the adapter
+    lacking: tuple[str, ...] | None = None  # the trained parameters outside the adapter; None before version 0.11.0
 
 
 class PretrainedModel(msgspec.Struct, frozen=True, array_like=True):

@@ -58,13 +58,14 @@ def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite:
     Murmuration. A table model comes with predict.py. If the output is a file such as model.pt, model.safetensors or
     model.onnx, only that is written. An earlier export is replaced. The daemon need not be running.
 
-    A swarm that trains with a script exports the weights. A folder also gets its pooled scales and categories.
+    A swarm that trains with a script exports the weights. A folder also gets its pooled scales and categories, and the
+    configuration of a transformers model. `--as huggingface` writes such a model as `save_pretrained` does.
     """
     form = _form_of(output, form)
     if form == ONNX:
         need("onnx", "onnxscript", "onnxruntime")
     _check_output(output, overwrite=overwrite)
-    device = device_in(folder, *choice, only_weights=form in (None, "safetensors", "state-dict"))
+    device = device_in(folder, *choice, only_weights=form != ONNX)
     with running_user_code():
         stored = device.load_fitted()
         with atomic_path(output, replaces=overwrite or _is_export(output)) as path:

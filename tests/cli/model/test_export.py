@@ -258,6 +258,7 @@ def test_a_script_has_its_model_itself(says: Says, tmp_path: Path) -> None:
     make_device(tmp_path, ComponentSpec("script"))
     assert "murmuration export" in says("evaluate", tmp_path, code=EXIT_CONFIG)
     assert "start it once" in says("export", tmp_path, "-o", tmp_path / "x", code=1)
+    assert "start it once" in says("export", tmp_path, "-o", tmp_path / "x", "--as", "huggingface", code=1)
 
 
 def test_fetching_a_model_tells_how_to_use_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -63,7 +63,7 @@ def config_of(kind, **changes):
     return config(**{name: value for name, value in usual.items() if name in known} | NEEDED.get(kind, {}) | changes)
 
 
-def exported(folder, model, *, inside=None):
+def exported(folder, model, *, inside=None, form=None):
     """Return the base with the exported adapter. The model is trained after `join` has described it."""
     adapter = adapter_of(replica_of(inside or model, {}))
     with torch.no_grad():
@@ -71,7 +71,7 @@ def exported(folder, model, *, inside=None):
             parameter.add_(0.3 * torch.randn_like(parameter) * parameter.requires_grad)
     stored = stored_model(folder, inside or model, adapter)
     (folder / "export").mkdir()
-    write_folder(prepare_export(stored, None, merge=False), folder / "export", stored.task, each_class=False)
+    write_folder(prepare_export(stored, form, merge=False), folder / "export", stored.task, each_class=False)
     return peft.PeftModel.from_pretrained(base(), folder / "export")
 
 
@@ -109,10 +109,12 @@ def test_a_frozen_half_of_an_adapter_is_exported_too(tmp_path):
     torch.testing.assert_close(logits(loaded), logits(model))
 
 
-def test_the_configuration_is_that_of_save_pretrained(tmp_path):
+def test_the_folder_for_hugging_face_is_that_of_save_pretrained(tmp_path):
     model = peft.get_peft_model(base(), config_of("LORA", task_type=None, target_modules=["q_proj"]))
-    exported(tmp_path, model)
+    torch.testing.assert_close(logits(exported(tmp_path, model, form="huggingface")), logits(model))
     model.save_pretrained(tmp_path / "own")
+    files = {file.name for file in (tmp_path / "export").iterdir()}
+    assert files == {"adapter_config.json", "adapter_model.safetensors"}
     ours, own = (json.loads((tmp_path / name / "adapter_config.json").read_text()) for name in ("export", "own"))
     assert ours | {"base_model_name_or_path": ""} == own | {"base_model_name_or_path": ""}
 

@@ -20,7 +20,11 @@ from topology.registry import ComponentSpec
 SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
 TOKENS = {"input_ids": torch.arange(6)[None]}
 IMAGE = {"pixel_values": torch.linspace(0, 1, 3 * 8 * 8).reshape(1, 3, 8, 8)}
-in_each_form = pytest.mark.parametrize("form", [None, "huggingface"])
+
+
+@pytest.fixture(autouse=True)
+def _seeded():
+    torch.manual_seed(0)
 
 
 def bert(vocab_size=32):
@@ -52,7 +56,7 @@ def resnet():
 
 
 def half():
-    return tied().to(torch.bfloat16)
+    return transformers.AutoModelForCausalLM.from_config(tied().config, dtype=torch.bfloat16)
 
 
 def with_frozen_base(folder):
@@ -144,7 +148,7 @@ class WithScale(transformers.BertForSequenceClassification):
         self.scale = nn.Linear(1, 1)
 
 
-@in_each_form
+@pytest.mark.parametrize("form", [None, "huggingface"])
 def test_a_class_of_the_script_loads_its_export(tmp_path, form):
     model = WithScale(bert().config)
     assert_loads(exported(tmp_path, model, form), model)
