@@ -16,6 +16,7 @@ ON_THIS_DEVICE = (
     "doctor|export(?: -o model)?|models|open|peers|report|resume|status|kv list|job list",
     "swarm (?:finish|founders|members|tickets)",
     f"(?:fetch|kv delete|job (?:approve|remove|show|wait)|swarm (?:ban|promote|unban|withdraw)) {_WORD}",
+    f"swarm ban --keep-model {_WORD}",
     f"swarm set {_WORD} {_WORD}",
 )
 """Commands that lack only their folder. Advice for another device names a folder itself, such as FOUNDER_DIR."""

@@ -57,6 +57,7 @@ ADVICE = (
     "failed scripts",
     "until done",
     "approval",
+    "same name",
     *(activity.topic for activity in (OLDER_VERSIONS, COMMON_START, GAIN, OTHERS_GAIN)),
 )  # topics of notices that leave a device working
 ANYWHERE = 'net.listen = ["/ip4/0.0.0.0/tcp/4001", "/ip4/0.0.0.0/udp/4001/quic-v1"]'

@@ -14,6 +14,7 @@ best.py         keeps the best model so far, and the history
 start.py        gives scripts the same first weights
 run/            guides a script through its run, and keeps the last model that all sites have trained
 left_out.py     names the sites that the members leave out
+namesakes.py    names the earlier device of a site that has joined again
 retries.py      repeats the steps that have failed
 run_state.py    publishes how this device's run has ended, and shows failed scripts
 until_done.py   waits for the end of a run with `--until-done`, which `completion.py` decides

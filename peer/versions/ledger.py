@@ -253,7 +253,10 @@ class SavedVersions:
         return sorted(self._banned[peer] for peer in recent) if log.newest else []
 
     def _names_of_banned(self, peers: Collection[PeerId]) -> str:
-        names = listed(sorted(self._banned[peer] for peer in peers))
+        sites = self.log.newest.contributors if self.log.newest else ()
+        in_use = {one.name for one in sites if one.peer not in self._banned}
+        banned = sorted(self._banned[peer] for peer in peers)
+        names = listed([f"an earlier device of {name}" if name in in_use else name for name in banned])
         return f"{names}, which {'is' if len(peers) == 1 else 'are'} banned"
 
     def notes_on_newest_model(self) -> list[str]:

@@ -36,6 +36,7 @@ from peer.versions.ledger import SavedVersions
 from peer.versions.left_out import note_left_out
 from peer.versions.member_log import MemberLog
 from peer.versions.merging import MemberParts
+from peer.versions.namesakes import note_namesakes
 from peer.versions.posts import ORDER, ROLLBACK, VOTER_ORDER, PostBoard
 from peer.versions.provisional import ProvisionalVersions
 from peer.versions.retries import Retries
@@ -113,6 +114,7 @@ class VersionService:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._board.follow_posts)
             nursery.start_soon(self._board.wake_steps)
+            nursery.start_soon(self._show_namesakes)
             if self._settings.genesis.task.name == SCRIPT_TASK:
                 nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
                 for compare in (self._position.compare_trained, self._position.name_outages, self._compare_buffers):
@@ -131,6 +133,11 @@ class VersionService:
             ):
                 nursery.start_soon(self._retries.repeat, step, self._board.watcher())
             nursery.start_soon(self._retries.repeat, self._keep_others, self._board.changed, OLDER_VERSIONS)
+
+    async def _show_namesakes(self) -> None:
+        while True:
+            await self._board.changed()
+            note_namesakes(self._notices, self._board.survey())
 
     async def _until_on(self) -> None:
         while not (self.is_on or len(self._log)):

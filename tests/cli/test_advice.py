@@ -19,6 +19,7 @@ from tests.messages import PACKAGES, ROOT, messages_in
     ("text", "completed"),
     [
         ("`murmuration doctor` shows it", "`murmuration doctor 'my clinic'` shows it"),
+        ("`murmuration swarm ban --keep-model 12D3`", "`murmuration swarm ban --keep-model 12D3 'my clinic'`"),
         ("`murmuration swarm new NEW_DIR --from DIR`", "`murmuration swarm new NEW_DIR --from 'my clinic'`"),
         ("`murmuration export DIR --cid bafy -o joint`", "`murmuration export 'my clinic' --cid bafy -o joint`"),
         (

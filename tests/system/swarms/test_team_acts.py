@@ -156,3 +156,28 @@ def test_disk_memory_and_shared_state_stay_bounded_over_thirty_versions():
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_in_a_random_world(seed):
     team_worlds.play_seed(seed)
+
+
+@pytest.mark.slow
+def test_a_site_with_a_new_disk_counts_once_after_the_advised_ban(monkeypatch):
+    peer_file = worlds.peer_file
+    monkeypatch.setattr(worlds, "peer_file", lambda name, *rest: peer_file(name.replace("-2", "-1"), *rest))
+
+    async def join_again(world):
+        founder, lost = world.members
+        await world.stop(lost)
+        world.start(new := world.newcomer())
+        peer = lost.identity.peer_id
+
+        def is_named_at(device):
+            return device.daemon and any(f"--keep-model {peer}" in one.do for one in device.daemon.notices.all())
+
+        await world.until(lambda: is_named_at(founder) and is_named_at(new))
+        await order(founder, lambda daemon: daemon.admission.ban(peer, "", with_invited=False, keeps_model=True))
+        version = await world.until_rest()
+        assert version.present == {founder.identity.peer_id, new.identity.peer_id}
+        assert not founder.saved().row(version).is_partial
+        assert f"an earlier device of {lost.name}" in " ".join(founder.saved().notes(version))
+        assert not is_named_at(founder)
+
+    played(Setting(1, "hops", [SMALL] * 3, 3, LINEAR, 1), lambda world: acted(world, [join_again], finish_in=10))
