@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import warnings
 import zlib
 from pathlib import Path
@@ -71,12 +72,21 @@ def _described(model: Any, prefix: str, constants: set[Tensor]) -> PretrainedMod
         kind=kind.__name__,
         is_own_class=is_own_class,
         prefix=prefix,
-        config=config.to_json_string(),
+        config=_without_paths(config.to_json_string()),
         generation=model.generation_config.to_json_string() if model.can_generate() else "",
         dtypes={name: str(one.dtype).removeprefix("torch.") for name, one in state.items()},
         checksums={name: checksum(one) for name, one in state.items() if one in constants},
         source=str(Path(source).resolve()) if source and Path(source).is_dir() else source,
     )
+
+
+def _without_paths(config: str) -> str:
+    """Remove the origins that the parts of a composite model keep in its configuration. They may be local folders."""
+
+    def kept(fields: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for name, value in fields.items() if not name.endswith("name_or_path")}
+
+    return json.dumps(json.loads(config, object_hook=kept), indent=2) + "\n"
 
 
 def _changed_tensors(model: Any) -> list[str]:

@@ -119,6 +119,15 @@ def test_frozen_weights_are_read_from_the_pretrained_model_whose_path_stays_at_t
         assert bytes(tmp_path) not in content
 
 
+def test_the_configuration_lacks_the_paths_of_a_models_parts(tmp_path):
+    for name, is_decoder in (("encoder", False), ("decoder", True)):
+        config = transformers.BertConfig(vocab_size=32, is_decoder=is_decoder, add_cross_attention=is_decoder, **SIZES)
+        transformers.BertModel(config).save_pretrained(tmp_path / name)
+    paths = str(tmp_path / "encoder"), str(tmp_path / "decoder")
+    model = transformers.EncoderDecoderModel.from_encoder_decoder_pretrained(*paths)
+    assert str(tmp_path) not in (exported(tmp_path, model, None) / "config.json").read_text()
+
+
 def test_other_frozen_weights_than_the_scripts_are_rejected(tmp_path):
     model = with_frozen_base(tmp_path)
     model.bert.pooler.dense.bias.add_(1)
