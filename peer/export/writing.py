@@ -13,11 +13,14 @@ import torch
 from torch import Tensor, nn
 
 from peer.config.peer_file import DataSettings
-from peer.errors import TrainerError
+from peer.errors import ConfigError, TrainerError
 from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX, PROGRAM
 from peer.export.onnx_file import Batch, example_batches, write_onnx
+from peer.export.script_folder import rebuilt_model, why_incomplete, write_configuration
+from peer.quoting import listed
+from peer.script.adapters import adapter_file
 from peer.stored.model import StoredModel
-from peer.stored.script_model import ScriptWeights
+from peer.stored.script_model import MAX_NAMED, ScriptWeights
 from peer.tasks.pretrained.tasks import PretrainedTask, TextTask
 from peer.tasks.table.task import TableTask
 from peer.train.local_task import LocalTask
@@ -41,25 +44,23 @@ def prepare_export(
 ) -> PreparedExport:
     """Choose a format unless one is given, and merge adapters if that is requested or necessary.
 
-    Raises `TrainerError` if the model does not support the request. Merging changes the model in `stored`. ONNX
-    needs a few samples from `data`.
+    Raises `TrainerError` or `ConfigError` if the model does not support the request. Merging changes the model in
+    `stored`. ONNX needs a few samples from `data`.
     """
     model: Any = stored.model.cpu()  # the evaluation may have moved it to a GPU
     if isinstance(stored.task, PretrainedTask) and stored.task.config.base != "float32":
         model = stored.task.in_float32(model)
         stored = stored._replace(model=model)
-    if isinstance(stored.task, ScriptWeights):
-        model = stored.task.as_exported(model)
-        if stored.task.adapter is not None and form == HUGGINGFACE:  # each folder has peft's files
-            form = "safetensors"
     if merge and not has_adapters(model):
         raise TrainerError("the model has no adapters to merge; leave --merge out")
+    if isinstance(stored.task, ScriptWeights):
+        return _prepare_script(stored.task, model, form or "safetensors")
     is_pretrained = hasattr(model, "save_pretrained") or is_sentence_classifier(stored.task)
     if form == HUGGINGFACE and not is_pretrained:
         name = type(model).__name__
         raise TrainerError(f"{name} is not a Hugging Face model (it has no save_pretrained()); use --as safetensors")
     form = form or (HUGGINGFACE if is_pretrained else "safetensors")
-    notice = stored.task.buffer_note if isinstance(stored.task, ScriptWeights) else ""
+    notice = ""
     if form == HUGGINGFACE and has_adapters(model) and not merge and (missing := _beyond_adapters(stored)):
         merge, notice = True, f"adapters are merged into the base model, because they alone would lack {missing}"
     merge = merge or (form == ONNX and has_adapters(model))
@@ -68,7 +69,30 @@ def prepare_export(
         if not hasattr(model, "save_pretrained") and form == HUGGINGFACE:
             form = "safetensors"
     examples = example_batches(stored.task, data or DataSettings()) if form == ONNX else ()
-    return PreparedExport(model, form, merge, notice, examples, is_of_script=isinstance(stored.task, ScriptWeights))
+    return PreparedExport(model, form, merge, notice, examples)
+
+
+def _prepare_script(task: ScriptWeights, weights: nn.Module, form: str) -> PreparedExport:
+    model = task.as_exported(weights)
+    if form != HUGGINGFACE:
+        return PreparedExport(model, form, notice=task.buffer_note, is_of_script=True)
+    described, exported = task.pretrained, model.state_dict(keep_vars=True)
+    if task.adapter is not None and task.adapter.lacking == () and adapter_file(task.adapter, exported):
+        return PreparedExport(model, HUGGINGFACE, notice=task.statistics_note, is_of_script=True)
+    needs_no_class = described is not None and described.is_own_class and not why_incomplete(described, exported)
+    if task.adapter is not None or needs_no_class:  # the usual folder has the files of `save_pretrained`
+        return PreparedExport(model, "safetensors", notice=task.buffer_note, is_of_script=True)
+    if described is None:
+        raise ConfigError(
+            "this device knows no transformers model of the script; use --as safetensors, or start the script once "
+            "with `murmuration run` if it has last run before version 0.11.0"
+        )
+    rebuilt = rebuilt_model(described, exported)
+    notes = [task.statistics_note]
+    if outside := [name for name in exported if not name.startswith(described.prefix)]:
+        names = listed(outside, MAX_NAMED)
+        notes.append(f"The folder has only the {described.kind}. --as safetensors also has {names}.")
+    return PreparedExport(rebuilt, HUGGINGFACE, notice=" ".join(filter(None, notes)), is_of_script=True)
 
 
 def is_sentence_classifier(task: LocalTask) -> bool:
@@ -126,6 +150,9 @@ def _sort_metadata(path: Path) -> None:
 def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_class: bool) -> None:
     """Write the model into the existing `folder`, with all that turns data into its inputs."""
     model: Any = ready.model
+    if isinstance(task, ScriptWeights):
+        _write_script_folder(ready, folder, task)
+        return
     _name_classes(model, task.classes)
     if is_sentence_classifier(task):
         from peer.export.sentence_model import write_definition
@@ -140,8 +167,6 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
             model.config.save_pretrained(folder)
             if has_adapters(model):
                 model.active_peft_config.save_pretrained(folder / ADAPTERS)
-    if isinstance(task, ScriptWeights):
-        task.write_adapter(model, folder)
     if isinstance(task, TableTask):
         from peer.export.table_program import program_for  # it imports pandas
 
@@ -150,6 +175,20 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
         task.processor.model_max_length = task.config.max_tokens  # `truncation=True` then cuts as in training
     if task.processor is not None:
         task.processor.save_pretrained(folder)
+
+
+def _write_script_folder(ready: PreparedExport, folder: Path, task: ScriptWeights) -> None:
+    described = task.pretrained
+    task.write_adapter(ready.model, folder)
+    if ready.form != HUGGINGFACE:
+        write_file(ready, folder / FILES[ready.form], ())
+    if described is None:
+        return
+    if ready.form == HUGGINGFACE:
+        _save_pretrained(ready.model, folder)
+        write_configuration(described, folder)  # the rebuilt model lacks the script's settings for generation
+    elif ready.form == "safetensors" and not why_incomplete(described, ready.model.state_dict()):
+        write_configuration(described, folder)
 
 
 def _save_pretrained(model: Any, folder: Path) -> None:

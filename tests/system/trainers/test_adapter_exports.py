@@ -1,6 +1,7 @@
 """The export of a script's adapter loads in peft, and computes what the script's model does."""
 
 import dataclasses
+import json
 import warnings
 
 import peft
@@ -13,6 +14,7 @@ from peer.export.writing import prepare_export, write_folder
 from peer.script.adapters import adapter_of
 from peer.train.models.replica import replica_of
 from tests.train.script.test_exports import stored_model
+from tests.wording import mentions
 
 TOKENS = torch.arange(6)[None]
 NEEDED = {
@@ -61,7 +63,7 @@ def config_of(kind, **changes):
     return config(**{name: value for name, value in usual.items() if name in known} | NEEDED.get(kind, {}) | changes)
 
 
-def exported(folder, model, *, inside=None):
+def exported(folder, model, *, inside=None, form=None):
     """Return the base with the exported adapter. The model is trained after `join` has described it."""
     adapter = adapter_of(replica_of(inside or model, {}))
     with torch.no_grad():
@@ -69,7 +71,7 @@ def exported(folder, model, *, inside=None):
             parameter.add_(0.3 * torch.randn_like(parameter) * parameter.requires_grad)
     stored = stored_model(folder, inside or model, adapter)
     (folder / "export").mkdir()
-    write_folder(prepare_export(stored, None, merge=False), folder / "export", stored.task, each_class=False)
+    write_folder(prepare_export(stored, form, merge=False), folder / "export", stored.task, each_class=False)
     return peft.PeftModel.from_pretrained(base(), folder / "export")
 
 
@@ -105,3 +107,21 @@ def test_a_frozen_half_of_an_adapter_is_exported_too(tmp_path):
         parameter.requires_grad_("lora_B" in name)
     loaded = exported(tmp_path, model, inside=nn.ModuleDict({"inner": model}))
     torch.testing.assert_close(logits(loaded), logits(model))
+
+
+def test_the_folder_for_hugging_face_is_that_of_save_pretrained(tmp_path):
+    model = peft.get_peft_model(base(), config_of("LORA", task_type=None, target_modules=["q_proj"]))
+    torch.testing.assert_close(logits(exported(tmp_path, model, form="huggingface")), logits(model))
+    model.save_pretrained(tmp_path / "own")
+    files = {file.name for file in (tmp_path / "export").iterdir()}
+    assert files == {"adapter_config.json", "adapter_model.safetensors"}
+    ours, own = (json.loads((tmp_path / name / "adapter_config.json").read_text()) for name in ("export", "own"))
+    assert ours | {"base_model_name_or_path": ""} == own | {"base_model_name_or_path": ""}
+
+
+def test_a_notice_names_the_trained_weights_that_peft_does_not_load(tmp_path):
+    model = peft.get_peft_model(base(), config_of("LORA", modules_to_save=["norm"]))
+    assert not adapter_of(model).lacking
+    model.lm_head.requires_grad_(True)
+    ready = prepare_export(stored_model(tmp_path, model, adapter_of(model)), "huggingface", merge=False)
+    assert mentions(ready.notice, "peft does not load … lm_head.weight")
