@@ -133,6 +133,8 @@ class Following:
             self._keep_up()
         if is_first and cursor.place.missed and not self._has_named_schedule:
             self._check_schedules()
+        if cursor.new_rates.undone:
+            self._report_undone()
         is_in_place = self._goal is None or self._gap_at is None
         if is_first and not length.turn and (is_in_place or length.has_own_epochs):  # the others keep up with that post
             self.on_post(self._position(cursor.place.steps - 1))
@@ -180,6 +182,13 @@ class Following:
         if schedules.is_one_left_out or None in schedules.seen(self._cursor.point, schedules.start):
             self._has_named_schedule = True
             self._learner.on_notice(SCHEDULE_BEHIND, "The script has skipped steps, but a scheduler could not follow.")
+
+    def _report_undone(self) -> None:
+        new_rates = self._cursor.new_rates
+        settings = ", ".join(sorted({f"{name} = {value:g}" for (_, _, name), value in new_rates.undone.items()}))
+        new_rates.undone = {}
+        says = f"the lines before the loop had set {settings}, by the same factor as at the last start"
+        self._learner.on_notice("script_rates_restored", says)
 
     def _report_lag(self, lag: int) -> None:
         cursor = self._cursor

@@ -150,8 +150,8 @@ class LoopState:
             cursor.for_next_step = moment.at_next_step
             cursor.schedules.start, cursor.at_epoch_start = moment.phase_start, moment.at_epoch_start
             cursor.loaders.unfinished = set(moment.unfinished_loaders)
-            stretches = moment.stretches or [({}, dict(moment.before_loop))]
-            cursor.new_rates.earlier = [Stretch(*one) for one in stretches]
+            earlier = [Stretch(*one) for one in moment.stretches]
+            cursor.new_rates.earlier = earlier or [Stretch({}, dict(moment.before_loop))]
             cursor.new_rates.begin_stretch()
         cursor.resume_at(moment.place)
         self.trained, self._loaded = moment.trained, dumped

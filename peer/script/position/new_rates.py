@@ -29,6 +29,7 @@ class NewRates:
     def __init__(self, numbers: Callable[[], Numbers]) -> None:
         self.stretches: list[Stretch] = []  # of this process
         self.earlier: Sequence[Stretch] = ()  # of the process that has saved the loaded state
+        self.undone: Numbers = {}  # probably from a line such as `lr *= 0.1`, which must not apply twice
         self._numbers = numbers
         self._before = numbers()
 
@@ -48,12 +49,15 @@ class NewRates:
             for key in before.keys() & after.keys() & earlier.after.keys():
                 if after[key] == before[key]:
                     continue
-                was = earlier.after[key]
-                has_same_factor = math.isclose(
-                    after[key] * earlier.before.get(key, 0), before[key] * was, rel_tol=ROUNDING
-                )
-                if after[key] == was or (has_same_factor and was):  # such as `lr *= 0.1`
-                    new.pop(key, None)
+                new.pop(key, None)
+                if after[key] == earlier.after[key]:
+                    continue
+                if _is_same_factor(before[key], after[key], earlier.before.get(key, 0), earlier.after[key]):
+                    self.undone[key] = after[key]
                 else:
                     new[key] = after[key]
         return new
+
+
+def _is_same_factor(before: float, after: float, earlier_before: float, earlier_after: float) -> bool:
+    return bool(after) and math.isclose(after * earlier_before, before * earlier_after, rel_tol=ROUNDING)
