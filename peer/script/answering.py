@@ -212,9 +212,7 @@ class AnsweringSession(ScriptSession):
     def _check_early_end(self) -> None:
         cursor = self._state.cursor
         if cursor.turned_at is not None and not cursor.is_exhausted:
-            says = (
-                f"The script has gone back from step {cursor.turned_at}, and has left its loop at step {cursor.steps}."
-            )
+            says = f"The script went back from step {cursor.turned_at}, and left its loop at step {cursor.steps}."
             self.notice(LEFT_AFTER_RETURN, says)
             cursor.turned_at = None
 

@@ -308,3 +308,20 @@ def test_wrong_calls_name_the_right_loop():
         swarm.epochs(range(3))
     with pytest.raises(TrainerError, match=r"inside `for epoch in swarm\.epochs"):
         list(swarm.batches([1]))
+
+
+@pytest.mark.parametrize(("factor", "num_notices"), [(1.0, 0), (0.5, 1)])
+def test_a_restart_says_once_that_a_factor_does_not_apply_twice(factor, num_notices):
+    def scaled(swarm, *arguments):
+        site.schedulers[0].optimizer.param_groups[0]["weight_decay"] *= factor
+        yield from by_epochs_and_batches(swarm, *arguments)
+
+    site = Site(scaled, TYPICAL, 3, edition=2)
+    site.schedulers[0].optimizer.param_groups[0]["weight_decay"] = 1.0
+    site.state.cursor.new_rates.begin_stretch()
+    site.train(0, None)
+    site.interrupt(Event.STOP)
+    site.train(1, None)
+    site.train(2, None)
+    assert site.schedulers[0].optimizer.param_groups[0]["weight_decay"] == factor
+    assert site.notices.count("script_rates_restored") == num_notices

@@ -333,7 +333,7 @@ def test_a_restart_uses_up_no_pass_of_a_kept_loader(loop):
 
 @pytest.mark.parametrize("saved_at", [7, 10])
 @pytest.mark.parametrize("kind", [float, torch.tensor])
-@pytest.mark.parametrize(("new_rate", "expected"), [(0.5, 0.25), (0.125, 0.125)])
+@pytest.mark.parametrize(("new_rate", "expected"), [(0.5, 0.25), (0.0625, 0.0625)])
 def test_a_restart_keeps_a_new_rate_of_the_lines_after_join(saved_at, kind, new_rate, expected):
     def rates(rate, saved=None):
         optimizer = SGD([torch.zeros(1)], 1.0)
