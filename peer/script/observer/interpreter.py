@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
+from functools import partial
 from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, NoReturn
@@ -28,7 +29,8 @@ ENDING = ("SIGTERM", "SIGINT", "SIGHUP")  # any other signal may be only a warni
 ROUTINE = ("SIGCHLD", "SIGCONT", "SIGWINCH", "SIGPIPE", "SIGIO", "SIGURG", "SIGPROF", "SIGALRM", "SIGVTALRM")
 """These are no request to end."""
 LOOK_S = 0.5  # between two looks of `interrupt_when`
-ARRIVAL_S = 1.0
+ARRIVAL_S = 1.0  # of a signal at its handler
+POOL_S = 2.0  # a pool's task may never end
 
 OnLastLine = Callable[[int, BaseException | None], None]
 
@@ -166,12 +168,18 @@ def end_without_unwinding() -> NoReturn:
     The script's threads may wait for such a line. Python waits for no thread if it finds no module `threading`.
     """
     flush_files()  # the running functions keep theirs open
-    for pool in (one for one in gc.get_objects() if issubclass(type(one), Executor)):  # `threading` would end them
-        with contextlib.suppress(Exception):  # it may be of any class
-            pool.shutdown(wait=False, cancel_futures=True)
+    _shut_down_pools()
     atexit.register(sys.modules.setdefault, "threading", sys.modules.pop("threading"))  # before all other handlers
     ctypes.pythonapi.Py_Exit(0)
     os._exit(0)
+
+
+def _shut_down_pools() -> None:
+    """Do that in place of `threading`, because multiprocessing's exit handler waits for the workers of a pool."""
+    for pool in (one for one in gc.get_objects() if issubclass(type(one), Executor)):
+        closing = threading.Thread(target=partial(pool.shutdown, cancel_futures=True), daemon=True)
+        closing.start()
+        closing.join(POOL_S)
 
 
 def flush_files() -> None:

@@ -145,7 +145,7 @@ def test_such_an_end_flushes_open_files_and_waits_for_no_thread(tmp_path, call):
 def main():
     log = open({str(tmp_path / "log")!r}, "w")
     log.write("line")
-    pool = __import__("concurrent.futures").futures.ProcessPoolExecutor(1)
+    pool = __import__("concurrent.futures").futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
     pool.submit(int).result()
     threading.Thread(target=threading.Event().wait).start()
     atexit.register(lambda: print(__import__("threading") is threading))
