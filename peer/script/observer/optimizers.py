@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
@@ -138,6 +139,11 @@ def live_optimizers() -> list[Optimizer]:
     """Return the optimizers of this process that existed at `join`, or have taken a step since."""
     _note_steps()
     return list(filter(_is_whole, list(_steps)))
+
+
+def live_plateaus() -> list[ReduceLROnPlateau]:
+    """Search the heap for these schedulers, because they leave no mark in their optimizer."""
+    return [one for one in gc.get_objects() if issubclass(type(one), ReduceLROnPlateau)]
 
 
 def wrap_closures(wrapped: Callable[[Optimizer, Closure], Closure]) -> RemovableHandle:

@@ -9,16 +9,15 @@ So a script that never reaches that turn only has to end.
 
 from __future__ import annotations
 
-import gc
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from peer.script.copies import SavedWeights
+from peer.script.observer.optimizers import live_plateaus
 from peer.script.position.schedules import scheduler_of
 
 LONGEST_S = 600.0  # of the undone steps; all other sites wait meanwhile, and a restart is probably faster
@@ -49,8 +48,7 @@ class UnkeptRates:
 
     def have_changed(self) -> bool:
         """Return whether only a restart can give the loop its earlier rates."""
-        plateaus = (one for one in gc.get_objects() if issubclass(type(one), ReduceLROnPlateau))
-        on_plateau = {id(group) for one in plateaus for group in _groups_of(one.optimizer)}
+        on_plateau = {id(group) for one in live_plateaus() for group in _groups_of(one.optimizer)}
         has_scheduler = ("initial_lr" in group or id(group) in on_plateau for group in self._unscheduled())
         return any(has_scheduler) or self._rates() != self._first
 
