@@ -53,6 +53,7 @@ RULES: Mapping[Source, Rule] = {
     Source.HELD_OUT_SCORE: Rule(MIN_GROUP),
     Source.HELD_OUT: Rule(MIN_SUMMED),
     Source.HELD_OUT_HISTOGRAMS: Rule(MIN_GROUP),
+    Source.METRICS: Rule(MIN_GROUP),
     Source.APP_METRICS: Rule(MIN_GROUP),
     Source.POOLED: Rule(),
     Source.LOCAL_MODEL: Rule(with_noise=True),

@@ -10,6 +10,7 @@ import msgspec
 from peer.evaluation.histograms import IntervalEstimate
 from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import listed
+from peer.status.metrics import MetricsTable
 
 VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
 """The way to the next version.
@@ -84,6 +85,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     may_be_too_high: bool = False  # an earlier version may have trained on held-out rows
     flaw: VersionFlaw = ""  # why it is no success
     script_notes: tuple[str, ...] = ()  # the flaws that the sites' scripts have found, each with its remedy
+    metrics: MetricsTable = MetricsTable()  # all metrics of each site
 
     @property
     def headline(self) -> VersionRow:

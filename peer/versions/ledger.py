@@ -17,10 +17,12 @@ from peer.core.messages import Count, PeerId, decoded_in_threads
 from peer.core.run.outages import are_harmful, witnessed
 from peer.core.run.roll import SavedRoll
 from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Version, VersionLog
+from peer.core.versions.metrics import SiteMetrics
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
 from peer.status.job_advice import for_job
+from peer.status.metrics import MetricsTable, metrics_table
 from peer.status.outages import joint_note, missed_rounds_note, outage_note, repeat_notes
 from peer.status.script_flaws import flaw_notes
 from peer.status.site_figures import (
@@ -34,6 +36,7 @@ from peer.status.site_figures import (
     on_common_test,
     pooled,
 )
+from peer.status.site_metrics import metrics_row
 from peer.status.versions import FLAWS, SiteRow, VersionFlaw, VersionRow, missed_notes
 from peer.store.content_folder import object_file, space_of_object
 from peer.store.dag import root_cid
@@ -107,6 +110,14 @@ class KeptJoint(msgspec.Struct, frozen=True, array_like=True):
         return root_cid(self.model) if self.model else ""
 
 
+class SavedMetrics(msgspec.Struct, frozen=True, array_like=True):
+    """A member's post about a version. It stays here after that member has replaced it."""
+
+    peer: PeerId
+    name: str
+    metrics: SiteMetrics
+
+
 @decoded_in_threads
 class Ledger(msgspec.Struct, frozen=True, array_like=True):
     """The file's content."""
@@ -125,6 +136,12 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     banned: dict[PeerId, str] = {}  # the names of the banned members that have trained
     roll: RunRoll = RunRoll()
     joint: KeptJoint = KeptJoint()
+    metrics: tuple[SavedMetrics, ...] = ()
+
+    def metrics_of(self, version: Version) -> dict[PeerId, SavedMetrics]:
+        """Return the further metrics that members have posted about a version."""
+        named = (version.number, version.model)
+        return {one.peer: one for one in self.metrics if (one.metrics.number, one.metrics.model) == named}
 
     def log(self, founder: PeerId) -> VersionLog:
         log = VersionLog(founder)
@@ -150,6 +167,7 @@ class SavedVersions:
         self._is_job = is_job
         self._banned = ledger.banned
         self.joint = ledger.joint
+        self._metrics_of = ledger.metrics_of
         self._partners = ledger.partners.sites if ledger.partners.era == log.era else {}
         self._is_rolled_back = log.is_rolled_back or ledger.rolled_back_to > 0
         self._content_folder = state_folder / "content"
@@ -371,7 +389,21 @@ class SavedVersions:
             may_be_too_high=favours_earlier_models(list(figures.values()), is_robust=version.is_robust),
             flaw=self.flaw(version),
             script_notes=self._script_notes(version),
+            metrics=self._metrics(version),
         )
+
+    def _metrics(self, version: Version) -> MetricsTable:
+        names = {one.peer: one.name for one in version.contributors}
+        posted = self._metrics_of(version)
+        names |= {peer: one.name for peer, one in posted.items() if peer not in names}
+        figures = self.figures(version)
+        rows = [
+            metrics_row(
+                peer, name or short_id(peer), figures.get(peer), posted[peer].metrics if peer in posted else None
+            )
+            for peer, name in names.items()
+        ]
+        return metrics_table(rows, has_further=bool(posted))
 
 
 def _names_by_mark(version: Version) -> dict[int, str]:

@@ -9,6 +9,7 @@ choice.py     which model becomes the version, and which sites have a share in i
 joint.py      how the last model of all sites competes, also after a lost site has reconnected
 runs.py       which run a changed script joins; `peer.core.run` decides all within one run
 buffers.py    the post about a script's constant buffers
+metrics.py    the post about a site's further metrics of a version
 failures.py   when the members stop waiting for a script that keeps failing
 bans.py       where training continues after a ban
 branches.py   which of two contradicting logs wins

@@ -27,6 +27,7 @@ from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, on_commo
 from peer.status.versions import SiteRow
 from peer.versions.ledger import CATCH_UP_ROUNDS, MemberEvent, SavedVersions
 from peer.versions.report.html import document, facts_table, table, tiles
+from peer.versions.report.metrics import metrics_section
 from peer.versions.report.plots import answer_plots, learning_curve, online_spans
 
 UNKNOWN = "-"
@@ -71,6 +72,7 @@ class VersionPage:
             f"<h1>{escape(title)}</h1>",
             self._summary(),
             self._sites(),
+            metrics_section(self._row.metrics),
             self._gains(),
             self._curves(points, [event for event in events if event.at_s <= self._version.made_s], has_curve),
             self._method(),
