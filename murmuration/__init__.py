@@ -24,7 +24,7 @@ runs.plot()
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from peer.errors import ConfigError, MurmurationError
     from peer.release import VERSION as __version__  # noqa: N811
     from peer.script.flower.client import Arrays, ClientConfig
+    from peer.script.metrics import Evaluate
     from peer.script.session import ScriptSession
     from peer.script.state import Stateful
 
@@ -82,8 +83,9 @@ def __dir__() -> list[str]:
 def join(
     model: nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module],
     samples: int,
-    evaluate: Callable[[nn.Module], float] | None = None,
+    evaluate: Evaluate | None = None,
     *,
+    test: Evaluate | None = None,
     keep: Sequence[Stateful] = (),
     by_epochs: bool | None = None,
     unfreezes: bool | None = None,
@@ -101,6 +103,11 @@ def join(
     mode, without gradients. `murmuration status` shows the score under the function's name. A higher score is better,
     unless that name is one of a loss, such as `val_loss`. `higher_is_better` overrules both. All devices get the same
     first weights in place of their random ones.
+
+    `evaluate` may also return a dictionary of numbers. Its first entry is the score, and that entry's name gives the
+    direction. `test(model)` returns the same forms. It is called once for each version, and decides nothing.
+
+    With `samples=0`, this site only measures. `join` then waits for a version and loads it, and the loops are empty.
 
     Call `step(loss)` after each optimizer step. A round is an epoch over `samples`, or an equal part of a long one.
     `batch_size` is the number of samples in a step, with all accumulated batches and all processes. By default it is
@@ -165,6 +172,7 @@ def join(
         samples,
         evaluate,
         keep,
+        test=test,
         by_epochs=by_epochs,
         unfreezes=unfreezes,
         batch_size=batch_size,
@@ -229,7 +237,8 @@ def pooled_categories(name: str, values: Iterable[Any]) -> list[Any]:
 def callback(
     *,
     samples: int | None = None,
-    evaluate: Callable[[nn.Module], float] | None = None,
+    evaluate: Evaluate | None = None,
+    test: Evaluate | None = None,
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
@@ -252,14 +261,15 @@ def callback(
 
     from murmuration.callbacks import CallbackOptions, TransformersSwarm
 
-    options = CallbackOptions(samples, evaluate, unfreezes, higher_is_better, average, statistics)
+    options = CallbackOptions(samples, evaluate, unfreezes, higher_is_better, average, statistics, test)
     return TransformersSwarm.with_base(TrainerCallback, options)
 
 
 def lightning_callback(
     *,
     samples: int | None = None,
-    evaluate: Callable[[nn.Module], float] | None = None,
+    evaluate: Evaluate | None = None,
+    test: Evaluate | None = None,
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
@@ -278,7 +288,7 @@ def lightning_callback(
     check_packages(FOR_TRAINING)
     from murmuration.callbacks import CallbackOptions, LightningSwarm, lightning_base
 
-    options = CallbackOptions(samples, evaluate, unfreezes, higher_is_better, average, statistics)
+    options = CallbackOptions(samples, evaluate, unfreezes, higher_is_better, average, statistics, test)
     return LightningSwarm.with_base(lightning_base(), options)
 
 

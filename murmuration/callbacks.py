@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from peer.errors import TrainerError
 from peer.evaluation.metrics import name_of
 from peer.script.joining import join_swarm
+from peer.script.metrics import Evaluate
 from peer.script.moving_average import averages_of, is_copy_of, is_named_average
 from peer.script.observer.batches import TrainerLosses
 from peer.script.position.loaders import length_of
 from peer.script.process import swapped
-from peer.script.script import Evaluate
 from peer.script.session import RoundsOver, ScriptSession
 from peer.script.state import Stateful
 from peer.train.failures import Attempt
@@ -42,6 +42,7 @@ class CallbackOptions(NamedTuple):
     higher_is_better: bool | None
     average: object = None
     statistics: str = "shared"
+    test: Evaluate | None = None
 
 
 class Loop(NamedTuple):
@@ -79,6 +80,7 @@ class SwarmCallback:
                 _count_samples(loop.loader()) if options.samples is None else options.samples,
                 options.evaluate,
                 loop.keep,
+                test=options.test,
                 by_epochs=loop.by_epochs,
                 unfreezes=options.unfreezes,
                 batch_size=loop.batch_size,
@@ -273,7 +275,7 @@ def _with_worst_scores(saving: Any) -> dict[str, Any]:
     return state | {"best_model_score": worst, "kth_value": worst, "best_k_models": scores}
 
 
-class _EvaluateOnDevice(partial[float]):
+class _EvaluateOnDevice(partial[Any]):
     """Gives `evaluate` the model on its training device also after `fit`, whose end moves it to the CPU.
 
     It is a `partial`, so that the name of its function still shows whether a higher score is better.
@@ -283,7 +285,7 @@ class _EvaluateOnDevice(partial[float]):
         self.__name__ = name_of(evaluate)
         self.device: torch.device | None = None  # from the end of `fit` on
 
-    def __call__(self, model: Any) -> float:
+    def __call__(self, model: Any) -> Any:
         if self.device is None:
             return super().__call__(model)
         before = next(model.parameters()).device
@@ -300,8 +302,9 @@ class LightningSwarm(SwarmCallback):
     _steps_before: int | None = None  # at the start of this batch
 
     def __init__(self, options: CallbackOptions) -> None:
-        self._evaluate = None if options.evaluate is None else _EvaluateOnDevice(options.evaluate)
-        super().__init__(options._replace(evaluate=self._evaluate))
+        evaluate, test = (None if one is None else _EvaluateOnDevice(one) for one in (options.evaluate, options.test))
+        super().__init__(options._replace(evaluate=evaluate, test=test))
+        self._functions = [one for one in (evaluate, test) if one is not None]
         self._checkpoints = _CheckpointGuard()
 
     def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
@@ -413,8 +416,8 @@ class LightningSwarm(SwarmCallback):
         self._finish()
 
     def on_fit_end(self, trainer: Any, *_: Any) -> None:
-        if self._evaluate is not None:
-            self._evaluate.device = trainer.strategy.root_device
+        for function in self._functions:
+            function.device = trainer.strategy.root_device
         self._finish()  # Lightning skips `on_train_end` if a resumed loop has no steps left
 
 

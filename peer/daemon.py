@@ -283,10 +283,12 @@ class Daemon:
         # The network, from the bottom up
         self._ip_of = transport.ip_of if isinstance(transport, Libp2pTransport) else None
         self._greeting = self._access_control.greeting(AGENT)
-        membership = self._make_membership(trains=executor is not None)
+        only_measures = executor is not None and peer.train.measure_only
+        membership = self._make_membership(trains=executor is not None and not only_measures)
         self._links = self._make_links(membership)
         self.node = self._make_node(membership, offload)
-        if executor is not None:
+        self.node.only_measures = only_measures
+        if executor is not None and not only_measures:
             self.node.announce_starting()
         self.state = self.node.state = self._make_state(wall_clock)
         self.admission = self._access_control.guard(
@@ -708,7 +710,7 @@ class Daemon:
     def _report(self) -> MemberReport:
         """Return the figures for other members. Figures from local data are withheld if the swarm hides such data."""
         status, public, learning = self.reporting.status(), self.content.newest_public, self.current.learning
-        if learning is None:
+        if learning is None or self.node.only_measures:
             return MemberReport()
         policy = Disclosure.for_swarm(self.current.swarm)
         held_out = policy.shareable(learning.progress.own_accuracy)

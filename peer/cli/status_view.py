@@ -158,6 +158,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         ("not checked", _not_judged(status)),
         ("round", _round(status) if status.state != "relay" else ""),
         ("version", version_line(status)),
+        *_metrics(status),
         ("data", _data(status.data)),
         (AUC, _ranked(status)),
         (status.metric, _newest_quality(status)),
@@ -177,6 +178,15 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
 
 def _applicable(rows: list[tuple[str, str]], status: Status) -> list[tuple[str, str]]:
     return [(label, value) for label, value in rows if status.jobs is None or label not in OF_TRAINING]
+
+
+def _metrics(status: Status) -> list[tuple[str, str]]:
+    """Return a row for each site that has measured the newest version, if that adds to the version's line."""
+    version = None if status.version is None else status.version.provisional or status.version.current
+    if version is None or not version.metrics.has_further:
+        return []
+    lines = version.metrics.in_words(MAX_NAMES)
+    return [("" if place else "metrics", escape_unprintable(line)) for place, line in enumerate(lines)]
 
 
 def _jobs(status: Status) -> str:
@@ -339,6 +349,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("not checked", _not_judged(status)),
         ("round", _round(status)),
         ("version", version_line(status)),
+        *_metrics(status),
         ("data", _data(status.data)),
         (AUC, _ranked(status)),
         (status.metric, _quality(status)),

@@ -269,6 +269,12 @@ def has_trainer(peer: PeerFile, swarm: SwarmFile) -> bool:
     return peer.train.enabled and not swarm.jobs
 
 
+def check_measurable(swarm: SwarmFile) -> None:
+    """Raise `ConfigError` unless a site can measure the models of a swarm, without training."""
+    if has_flower_app(swarm):
+        raise ConfigError("a Flower app evaluates only in its rounds, so no site of its swarm can only measure")
+
+
 def needs_script(peer: PeerFile, swarm: SwarmFile) -> bool:
     """Return whether a device trains with its user's script."""
     return peer.train.enabled and swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)

@@ -67,6 +67,10 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     """The trainer process."""
 
     enabled: Annotated[bool, setting("false: the device only connects and relays, and is not a neighbour.")] = True
+    measure_only: Annotated[
+        bool,
+        setting("true: the device measures each version on its data, and has no effect on the model.", since="0.11.0"),
+    ] = False
     device: Annotated[
         str,
         setting(

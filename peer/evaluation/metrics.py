@@ -27,10 +27,10 @@ def name_of(function: object) -> str:
 
 
 def format_metric(metric: str, value: float | None) -> str:
-    """Format a value: accuracy in percent, other metrics with three digits."""
+    """Format a value: accuracy in percent, other metrics with three digits. A script may return a percentage."""
     if value is None:
         return "-"
-    return f"{100 * value:.1f} %" if metric == ACCURACY else f"{value:.3g}"
+    return f"{100 * value:.1f} %" if metric == ACCURACY and not value > 1 else f"{value:.3g}"
 
 
 MIN_MARGIN = 0.01  # a smaller one is not shown

@@ -93,15 +93,13 @@ class TrainingPauses:
             while True:
                 if wait := self.wait:
                     log.info("training_held_back", waits_for=wait.sentence)
-                    node.membership.update_own(trains=False)
-                    node.flush()
+                    node.announce_training(False)
                     while not await self._hold(supervisor()):  # noqa: ASYNC110  there is no event
                         await trio.sleep(NEXT_CARE_S)  # that supervisor has retired; wait for its successor
                     self._held = None
                     self._news()
                     log.info("training_goes_on")
-                    node.membership.update_own(trains=True)  # only now, or neighbours would wait for the trainer
-                    node.flush()
+                    node.announce_training(True)  # only now, or neighbours would wait for the trainer
                     continue
                 await self._next_change()
 

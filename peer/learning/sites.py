@@ -48,7 +48,7 @@ class Sites:
         self.rule = rule
         self.influence = influence or Influence(node.membership.own_id)
         self.newest = Weighting()  # the last result of `weighting`
-        self.num_given_up = 0  # members whose scripts keep failing, so the first round does not wait for them
+        self.num_given_up = 0  # members whose scripts keep failing or have no samples; no round waits for them
         self.roll = Roll()
         self.before_mix: BeforeMix | None = None
         self._rates: dict[PeerId, float] = {}  # of the scripts that have reported one lately

@@ -184,6 +184,13 @@ class TrainerSupervisor:
                 return self.progress.opened
             return await self._open()
 
+    async def open_again(self) -> TrainerOpened:
+        """Like `open`, but start a script again that has run its last lines."""
+        async with self._turn:
+            if isinstance(self.executor, ScriptExecutor) and await self.executor.forget_end():
+                self._is_open = False
+        return await self.open()
+
     async def call(self, work: Work[T], *, makes_way: bool = False) -> T:
         """Run `work`, opening the trainer first if necessary.
 

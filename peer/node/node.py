@@ -144,6 +144,7 @@ class Node:
         self.graph: Graph[PeerId] = Graph({})  # of all members that train; not updated while this device does not
         self.starting: frozenset[PeerId] = frozenset()  # the linked members that are starting
         self.is_starting = False
+        self.only_measures = False  # its trainer takes no step
         self._informed: set[PeerId] = set()  # the linked members that take this device for starting
         self._invalid_at: dict[PeerId, float] = {}  # when a member's model has last failed the check
         self._shell: ProtocolShell | None = None
@@ -197,6 +198,17 @@ class Node:
         """Switch to another graph family."""
         self._family = family
         self._graph_outdated.set()
+
+    def announce_training(self, trains: bool) -> None:
+        """Report whether this device is in the graph. A site that only measures never is."""
+        self.membership.update_own(trains=trains and not self.only_measures)
+        self.flush()
+
+    def begin_measuring(self) -> None:
+        """Leave the graph for good, because the local script has no samples."""
+        self.only_measures = True
+        self.announce_training(False)
+        self.announce_ready()
 
     def announce_starting(self) -> None:
         """Report on all links, also on later ones, that the local trainer cannot take part yet."""

@@ -60,7 +60,7 @@ class PoolMember:
             online=online,
             learners=survey.learners - survey.gone,
             founder=next((peer for peer in survey.founders if peer not in survey.gone), None),
-            start_members=self._board.settings.coming().rounds.start_members,
+            start_members=self._board.settings.coming().rounds.start_members - len(survey.without_samples),
             foreign=self._foreign,
         )
 
@@ -93,7 +93,8 @@ class PoolMember:
     async def _publish(self) -> None:
         before = self._board.own.pool or PoolPost()
         is_restored = before.head.length > self._head.length and before.head not in self._foreign
-        offer, used = await self._offer(), self._joined_with()
+        offer = await self._offer()
+        used = None if self._node.only_measures else self._joined_with()  # no other script must fail because of it
         post = PoolPost(
             head=before.head if is_restored else self._head,
             incarnation=self._node.membership.own_record.incarnation,
@@ -109,7 +110,7 @@ class PoolMember:
         if request is None or request.call.name in self._files.results:
             self.request = self._offered = None
             return None
-        if longer_list(self.view()):  # it may have the result, so the value can stay here
+        if self._node.only_measures or longer_list(self.view()):  # that may have the result, so the value stays here
             return None
         if self._offered is None or self._offered[0] != request or not await self._files.has(self._offered[1].file):
             self._offered = request, PoolOffer(request.call, await self._files.add(request.value))
@@ -137,7 +138,9 @@ class PoolMember:
         else:
             notices.end(RIVALS)
         joined = {peer: post.joined_with for peer, post in view.current.items() if post.joined_with is not None}
-        if others := [peer for peer, used in joined.items() if used != joined.get(view.own_id, used)]:
+        joined.pop(view.own_id, None)
+        own = self._joined_with()
+        if others := [peer for peer, used in joined.items() if own is not None and used != _hash_of(own)]:
             says = f"The script at {self.names(others)} uses other pooled values than this one."
             notices.say(OTHER_CALLS, says, "Make the same calls at all sites, or the model may misread their data.")
         else:

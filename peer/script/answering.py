@@ -170,6 +170,8 @@ class AnsweringSession(ScriptSession):
         if (value := self._state.score.value) is not None:
             return value
         self._check_score()
+        if self._trainer.only_measures:  # it has no round whose scores the sites could send
+            return self._trainer.last_score
         value = self._channel.ask_for_score(self._state.score.round)
         if value is None:  # the daemon is stopping
             value = (math.nan, *self._state.cursor.place.scores)[-1]
@@ -573,7 +575,8 @@ class AnsweringSession(ScriptSession):
     def _post(self, position: Position) -> None:
         if self._rehearsal and position.has_ended:
             self._rehearsal.record(self._step_record(is_end=True))
-        if self._saved and not self._script.is_client:  # a client's loop counts the swarm's rounds
+        has_position = not (self._script.is_client or self._trainer.only_measures)  # a client counts the swarm's rounds
+        if self._saved and has_position:
             position = replace(position, attempt=self._saved.files.attempt, usual_norms=self._trainer.posted_norms)
             self._channel.send(protocol.PositionReport(position))
 

@@ -16,13 +16,14 @@ from peer.evaluation.metrics import name_of
 from peer.script.adapters import adapter_of
 from peer.script.gloo import new_gloo_group
 from peer.script.leader import LeaderSession
+from peer.script.metrics import Evaluate
 from peer.script.moving_average import averages_of
 from peer.script.observer.freezing import ScriptFreezer
 from peer.script.pooling.exchange import check_no_local_results
 from peer.script.process import Modules, ScriptProcess, as_one_module, is_distributed
 from peer.script.ranks import FollowerRank, LeaderRank
 from peer.script.scores import function_name
-from peer.script.script import Evaluate, Script
+from peer.script.script import Script
 from peer.script.session import FollowerSession, ScriptSession, local_score
 from peer.script.state import LoopState, Stateful
 from peer.train.client.notices import LATER_JOIN
@@ -44,6 +45,7 @@ def join_swarm(
     evaluate: Evaluate | None,
     keep: Sequence[Stateful] = (),
     *,
+    test: Evaluate | None = None,
     unfreezes: bool | None = None,
     batch_size: int | None = None,
     is_resumed: bool = False,
@@ -57,6 +59,8 @@ def join_swarm(
         raise TrainerError(f"murmuration.join: `batch_size` is the number of samples in a step, not {batch_size!r}")
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
+    if not (test is None or callable(test)):
+        raise TrainerError(f"murmuration.join: `test` is a function of the model, not a {type(test).__name__}")
     if statistics not in ("shared", "frozen", "local"):
         raise TrainerError(f'murmuration.join: `statistics` is "shared", "frozen" or "local", not {statistics!r}')
     averages = [] if average is None else averages_of(average, as_one_module(model))
@@ -73,7 +77,7 @@ def join_swarm(
     trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
     freezer = ScriptFreezer(model) if statistics == "frozen" else None
     if is_distributed() and dist.get_rank() > 0:  # it ends when its connection to rank 0 does
-        _sessions.append(FollowerSession(FollowerRank(model, evaluate, state, unfreezes, freezer)))
+        _sessions.append(FollowerSession(FollowerRank(model, evaluate, state, unfreezes, freezer, test)))
         return _sessions[-1]
     connection = connect_to_daemon(address)
     end_with_daemon(connection)
@@ -91,6 +95,8 @@ def join_swarm(
         adapter=adapter_of(site.model),
         function=function_name(evaluate),
         has_local_statistics=statistics == "local",
+        test=None if test is None else site.evaluated(test, "test"),
+        test_metric=name_of(test).removeprefix("test_") if name_of(test) != "test" else "metric",
         **stated,
     )
     _sessions.append(new_leader(script, site, connection))

@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 
 from aggregation.param_space import ParamSpace
+from peer.script.metrics import metrics_in
 from peer.script.process import swapped
 from peer.script.rehearsal import RehearsedLoop
 from peer.script.script import Script
@@ -49,7 +50,7 @@ class LastModel:
         model, evaluate = self._script.model, self._script.evaluate
         assert evaluate is not None
         with Attempt(), torch.no_grad(), swapped(model, partial(self._load, path)):
-            return evaluate(model)
+            return metrics_in(evaluate(model)).score
         return None
 
     def _load(self, path: Path) -> None:

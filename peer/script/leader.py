@@ -130,7 +130,7 @@ class LeaderSession(AnsweringSession):
             self._note(Event.FAILS, failure)
             return
         self._lacks_exit_code = True
-        if is_over and self._life.phase is Phase.LOOP and self._script.evaluate and not self._has_ranks:
+        if is_over and self._life.phase is Phase.LOOP and self._script.functions and not self._has_ranks:
             self._write_last_model()
             self._note(Event.LEAVES)
             self._serve(self._pending)

@@ -5,6 +5,7 @@ Shapes: D exchanged parameters, M models.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -19,6 +20,7 @@ from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
 from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
+from peer.script.metrics import Function, Metrics, metrics_in
 from peer.script.process import swapped
 from peer.script.scores import ScoreDirection
 from peer.script.script import Script
@@ -41,7 +43,10 @@ class ScriptLoop(GradientOracle):
         super().__init__(script.model, space, ignore)
         self.num_samples, self.batch_size = script.samples, batch_size
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
-        self._evaluate, self._metric = script.evaluate, script.metric
+        self.functions = script.functions  # those that can still run
+        self.has_named_metrics = False  # `evaluate` returns a dictionary
+        self.last_score = math.nan
+        self._metric = script.metric
         self.direction = ScoreDirection(script.function or script.metric, script.higher_is_better)
         self.is_trained = False  # the evaluated models have had local steps
         self.statistics = SiteStatistics(script.model, space, is_used=script.has_local_statistics)
@@ -132,7 +137,7 @@ class ScriptLoop(GradientOracle):
             return Accuracy(None)
 
     def _result(self, x: Tensor) -> EvaluationResult | None:
-        if self._evaluate is None:
+        if "evaluate" not in self.functions:
             return None
         score = self.evaluated(x)
         self._judge(score)
@@ -153,22 +158,42 @@ class ScriptLoop(GradientOracle):
     def evaluator(self, rng: torch.Generator) -> ScriptEvaluator:  # noqa: ARG002  the script chooses its samples
         return ScriptEvaluator(self)
 
-    @torch.no_grad()
     def evaluated(self, x: Tensor) -> float:
         """Return the script's score for the model `x` [D]. Raises `TrainerError` if it has no `evaluate`."""
-        if self._evaluate is None:
+        if "evaluate" not in self.functions:
             raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
+        metrics = self.metrics("evaluate", x)
+        self._follow_name(metrics.name)
+        self.last_score = metrics.score
+        return metrics.score
+
+    def _follow_name(self, name: str) -> None:
+        """Let the first entry of a dictionary name the score. A later change would compare unlike metrics."""
+        if self.has_named_metrics and name != self._metric:
+            found = f"begins with {name!r}" if name else "is one number"
+            raise TrainerError(
+                f"the result of `evaluate` {found}, but earlier ones began with {self._metric!r}; "
+                "always return the same entry first, because it ranks the models"
+            )
+        if name and not self.has_named_metrics:
+            self.has_named_metrics, self._metric = True, name
+            self.direction.rename(name)
+
+    @torch.no_grad()
+    def metrics(self, function: Function, x: Tensor) -> Metrics:
+        """Call one of `functions` with the model `x` [D]."""
+        measure = self.functions[function]
         if self.has_exited:  # a parameter that the last lines have pruned would not get the values of `x`
             check_tensors(self._model, self._space)
         if not self.has_local_model:
             self.load(x)
-            return self._evaluate(self._model)
+            return metrics_in(measure(self._model), function)
         with swapped(self._model, partial(self.load, x)):
-            return self._evaluate(self._model)
+            return metrics_in(measure(self._model), function)
 
     def stop_evaluating(self) -> None:
-        self.has_lost_scores |= self._evaluate is not None
-        self._evaluate = None
+        self.has_lost_scores |= "evaluate" in self.functions
+        self.functions = {}
 
     def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:  # noqa: ARG002  the interface
         raise TrainerError("the swarm's method needs gradients, which a script does not provide; choose another")

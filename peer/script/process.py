@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
 
+import torch
 import torch.distributed as dist
 from msgspec.structs import replace
 from torch import nn
@@ -15,11 +16,11 @@ from aggregation.param_space import ParamSpace
 from peer.core.scores import SwarmScore
 from peer.errors import TrainerError
 from peer.script.copies import SavedWeights
+from peer.script.metrics import Evaluate, Function, Metrics, metrics_in
 from peer.script.observer.batches import SampleCounter
 from peer.script.observer.freezing import Norms, ScriptFreezer
 from peer.script.observer.optimizers import ScriptOptimizers
 from peer.script.position.place import Guidance
-from peer.script.script import Evaluate, score_of
 from peer.script.sharpness import Ball, SecondGradient
 from peer.script.state import LoopState
 from peer.train.hardware.defaults import script_defaults
@@ -54,6 +55,7 @@ class RankCommand(IntEnum):
     FIRST_SCORE = 19  # the command has the value that rank 0 has waited for
     GO_BACK = 20  # like START, but on the `WayBack`
     SAVE_PHASE_START = 21  # like SAVE
+    TEST = 22  # like EVALUATE
 
 
 class ScriptProcess:
@@ -128,20 +130,22 @@ class ScriptProcess:
         """Bring `model` up to date without the script's other processes. Return False if that is impossible."""
         return True
 
-    def evaluated(self, evaluate: Evaluate) -> Evaluate:
-        """Wrap `evaluate` so that it runs in evaluation mode and returns a float."""
-
-        def evaluator(model: nn.Module) -> float:
-            with script_defaults(), evaluating(model):
-                return score_of(model, evaluate)
-
-        return evaluator
+    def evaluated(self, evaluate: Evaluate, function: Function = "evaluate") -> Callable[[nn.Module], Metrics]:
+        """Wrap one of the script's functions, so that all its processes call it."""
+        return lambda model: measured(model, evaluate, function)
 
     def broadcast(self, command: RankCommand) -> None:
         """Make all processes of the script run a command."""
         run_locally(command, self.state, self.optimizers)
         if self.freezer and command is RankCommand.OVER:
             self.freezer.release()
+
+
+@torch.no_grad()
+def measured(model: nn.Module, evaluate: Evaluate, function: Function = "evaluate") -> Metrics:
+    """Call one of the script's functions in evaluation mode. Raises `TrainerError` unless its result has a score."""
+    with script_defaults(), evaluating(model):
+        return metrics_in(evaluate(model), function)
 
 
 def run_locally(command: RankCommand, state: LoopState, optimizers: ScriptOptimizers) -> bool:

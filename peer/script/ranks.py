@@ -20,6 +20,7 @@ from peer.errors import ConfigError, TrainerError
 from peer.script.copies import SavedWeights
 from peer.script.gloo import new_gloo_group
 from peer.script.master_weights import MasterWeights
+from peer.script.metrics import Evaluate, Function, Metrics
 from peer.script.observer.batches import SampleCounter
 from peer.script.observer.freezing import Norms, ScriptFreezer
 from peer.script.observer.interpreter import at_exit
@@ -28,17 +29,17 @@ from peer.script.position.place import Guidance
 from peer.script.process import (
     RankCommand,
     ScriptProcess,
+    measured,
     run_locally,
     sharpened,
     swapped,
     unwrap_model,
 )
-from peer.script.script import Evaluate, score_of
 from peer.script.sharpness import Ball, SecondGradient
 from peer.script.state import LoopState
-from peer.train.hardware.defaults import script_defaults
+from peer.train.failures import Attempt
 from peer.train.models.layout import local_part, unfreezable_parameters, unwrapped
-from peer.train.models.modes import evaluating, rewriting
+from peer.train.models.modes import rewriting
 from peer.train.models.replica import replica_of
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
@@ -104,12 +105,12 @@ class LeaderRank(ScriptProcess):
         self._group.send(RankCommand.FREEZE)
         self._group.spread(norms)
 
-    def evaluated(self, evaluate: Evaluate) -> Evaluate:
+    def evaluated(self, evaluate: Evaluate, function: Function = "evaluate") -> Callable[[nn.Module], Metrics]:
 
-        def evaluate_on_ranks(_replica: nn.Module) -> float:
+        def evaluate_on_ranks(_replica: nn.Module) -> Metrics:
             self._load_on_ranks()
-            self._group.send(RankCommand.EVALUATE)
-            return self._group.evaluate_on_ranks(evaluate)
+            self._group.send(RankCommand.TEST if function == "test" else RankCommand.EVALUATE)
+            return measured(self._group.model, evaluate, function)
 
         return evaluate_on_ranks
 
@@ -194,6 +195,7 @@ class FollowerRank:
         state: LoopState,
         unfreezes: bool | None,
         freezer: ScriptFreezer | None = None,
+        test: Evaluate | None = None,
     ) -> None:
         self.state = state
         self._freezer = freezer
@@ -202,7 +204,7 @@ class FollowerRank:
         self._masters = MasterWeights(model)
         self.model = self._group.model
         self._group.gather()
-        self._evaluate = evaluate
+        self._evaluate, self._test = evaluate, test
         self._second_gradient: SecondGradient | None = None
 
     def showing_mixed(self) -> AbstractContextManager[None]:
@@ -218,6 +220,11 @@ class FollowerRank:
     def _take_first_score(self, bits: int) -> None:
         (value,) = struct.unpack("d", struct.pack("q", bits))
         self.state.score = replace(self.state.score, value=value)
+
+    def _run_test(self) -> None:
+        if self._test is not None:
+            with Attempt():  # rank 0 reports a failure, and the run continues
+                measured(self.model, self._test, "test")
 
     def follow(self) -> RankCommand:
         """Run the commands of rank 0 until one is for the script's loop, such as `CONTINUE`. Return that command."""
@@ -256,7 +263,9 @@ class FollowerRank:
                 self._group.keep_shown()
             elif command is RankCommand.EVALUATE:
                 if self._evaluate is not None:
-                    self._group.evaluate_on_ranks(self._evaluate)
+                    measured(self.model, self._evaluate)
+            elif command is RankCommand.TEST:
+                self._run_test()
             elif not run_locally(command, self.state, self._optimizers):
                 if command in GIVING_MODEL:
                     self._group.keep_mixed()
@@ -421,11 +430,6 @@ class _Group:
         for layer in self.model.modules():
             if isinstance(layer, FSDPModule):
                 layer.reshard()
-
-    @torch.no_grad()
-    def evaluate_on_ranks(self, evaluate: Evaluate) -> float:
-        with script_defaults(), evaluating(self.model):
-            return score_of(self.model, evaluate)
 
 
 def _is_sharded(tensor: Tensor) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -33,7 +34,7 @@ class SavedLoop:
         self.opened = opened
         config, notice = trainer.learner.config, trainer.learner.on_notice
         self._site, self._notice, self._heartbeat = site, notice, trainer.learner.heartbeat
-        self.files = files = ScriptFiles(config.folder, script_hash())
+        self.files = files = ScriptFiles(config.folder, _name_of_files(trainer))
         if files.open(has_checkpoint=opened.resumed):
             says = "the script or its arguments have changed; it has a new optimizer and the saved model"
             notice("script_changed", says)
@@ -52,6 +53,8 @@ class SavedLoop:
         if problem := self.load():
             notice("script_not_resumed", f"{problem}; the script starts at step 0")
         self._revision, self.end = site.state.revision, files.read_end(config.total_rounds)
+        if trainer.only_measures:  # each start gives its last lines the current version
+            self.end = ScriptEndRecord(has_loop_ended=True)
         self.waypoint = files.read_waypoint()  # its steps
         site.state.wants_encores = files.encores.exists()
         if self.end.has_exited:
@@ -133,3 +136,8 @@ class SavedLoop:
                 self._layout = layout
         except StoreError as error:
             self._notice("script_not_saved", str(error))
+
+
+def _name_of_files(trainer: ScriptTrainer) -> bytes:
+    """A script that has only measured has not finished its training."""
+    return hashlib.sha256(b"measures" + script_hash()).digest() if trainer.only_measures else script_hash()

@@ -54,6 +54,11 @@ class ScoreDirection:
         self._has_fallen = False
         self.first_loss = self.last_loss = math.nan  # the mean training loss of a round
 
+    def rename(self, name: str) -> None:
+        """Take the name that the function's result has given to the score."""
+        self._name = name
+        self._named = named_direction(name)
+
     def note_loss(self, loss: float) -> None:
         """Note the mean training loss of a round."""
         if math.isnan(self.first_loss):

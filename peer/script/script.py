@@ -7,21 +7,9 @@ from typing import NamedTuple
 
 from torch import nn
 
-from peer.errors import TrainerError
 from peer.script.files import PeftAdapter
-
-Evaluate = Callable[[nn.Module], float]
-"""Scores a model. It runs in evaluation mode, without gradients."""
-
-
-def score_of(model: nn.Module, evaluate: Evaluate) -> float:
-    """Call `evaluate`. Raises `TrainerError` unless it returns one number."""
-    score = evaluate(model)
-    try:
-        return float(score)
-    except (TypeError, ValueError) as error:
-        found = "nothing" if score is None else f"a {type(score).__name__}"
-        raise TrainerError(f"`evaluate` has returned {found}; return one number, such as the accuracy") from error
+from peer.script.metrics import Function
+from peer.train.client.settings import TrainConfig
 
 
 class Script(NamedTuple):
@@ -29,7 +17,7 @@ class Script(NamedTuple):
 
     model: nn.Module
     samples: int
-    evaluate: Evaluate | None = None
+    evaluate: Callable[[nn.Module], object] | None = None  # `metrics_in` reads its result
     metric: str = "metric"
     has_parts: bool = False  # its optimizer is saved, too
     by_epochs: bool | None = None  # its loop ends after a number of epochs, not of steps; None: unknown
@@ -43,6 +31,18 @@ class Script(NamedTuple):
     adapter: PeftAdapter | None = None
     function: str = ""  # the name of `evaluate`, if `metric` does not show it
     has_local_statistics: bool = False  # of batch normalisation
+    test: Callable[[nn.Module], object] | None = None  # like `evaluate`, but only for an agreed version
+    test_metric: str = "metric"  # the name of its value
+
+    @property
+    def functions(self) -> dict[Function, Callable[[nn.Module], object]]:
+        """The functions that measure a model, as far as the script has them."""
+        given: dict[Function, Callable[[nn.Module], object] | None] = {"evaluate": self.evaluate, "test": self.test}
+        return {name: function for name, function in given.items() if function is not None}
+
+    def only_measures(self, config: TrainConfig) -> bool:
+        """Return whether this site takes no step. A client of Flower reports its samples only after its first round."""
+        return config.has_versions and (config.train.measure_only or not (self.samples or self.is_client))
 
     @property
     def trained(self) -> nn.Module:

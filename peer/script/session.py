@@ -13,21 +13,18 @@ from contextlib import AbstractContextManager
 from types import CodeType, TracebackType
 from typing import NoReturn, Self, TypeVar
 
-import torch
 from torch import Tensor
 
 from peer.errors import TrainerError
+from peer.script.metrics import Evaluate
 from peer.script.moving_average import MovingAverage, following
 from peer.script.observer.interpreter import end_without_unwinding
 from peer.script.observer.source import loop_start, reading_place
 from peer.script.position.loaders import Batches
 from peer.script.position.way_back import WayBack
-from peer.script.process import Modules, RankCommand, as_one_module, unwrap_model
+from peer.script.process import Modules, RankCommand, as_one_module, measured, unwrap_model
 from peer.script.ranks import FollowerRank
-from peer.script.script import Evaluate, score_of
 from peer.script.state import LoopState
-from peer.train.hardware.defaults import script_defaults
-from peer.train.models.modes import evaluating
 
 T = TypeVar("T")
 
@@ -287,13 +284,7 @@ def local_score(model: Modules, evaluate: Evaluate | None) -> Callable[[], float
     """Return the source of `score` for a script without a daemon."""
     if evaluate is None:
         return None
-
-    def score() -> float:
-        module = unwrap_model(as_one_module(model))
-        with torch.no_grad(), script_defaults(), evaluating(module):
-            return score_of(module, evaluate)
-
-    return score
+    return lambda: measured(unwrap_model(as_one_module(model)), evaluate).score
 
 
 def _checked(number: int, need: str) -> int:

@@ -29,6 +29,7 @@ from peer.train.client.notices import NoticeHook
 from peer.train.client.protocol import OpenTrainer
 from peer.train.client.requests import A, Handlers, TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig
+from peer.train.client.version_requests import MeasuredVersion, MeasureVersion
 from peer.train.models.layout import module_for
 from peer.train.models.local_state import LocalState
 from peer.train.models.statistics import BoundedSpace
@@ -47,6 +48,8 @@ class _Handover(msgspec.Struct, frozen=True):
     has_scores: bool
     metric: str
     layout: ModelLayout | None
+    has_metrics: bool
+    only_measures: bool
 
 
 def handover_of(script: Script, learner: Learner, opened: TrainerOpened) -> bytes:
@@ -61,6 +64,8 @@ def handover_of(script: Script, learner: Learner, opened: TrainerOpened) -> byte
         has_scores=opened.own_accuracy is not None,
         metric=opened.metric,
         layout=opened.layout,
+        has_metrics=opened.has_metrics,
+        only_measures=opened.only_measures,
     )
     return zlib.compress(msgspec.msgpack.encode(handover))
 
@@ -101,12 +106,22 @@ class _AsScript(Part):
         self._given = given
 
     def handlers(self) -> Handlers:
-        return {AdvanceApp: lambda: AppState(has_ended=True)}
+        return {
+            AdvanceApp: lambda: AppState(has_ended=True),
+            MeasureVersion: lambda **_: MeasuredVersion(failure="ended"),
+        }
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         if not opened.resumed:  # its model would be all zeros
             raise TrainerError("the script has ended, and its checkpoint is missing; start the device again")
-        return msgspec.structs.replace(opened, metric=self._given.metric, layout=self._given.layout)
+        given = self._given
+        return msgspec.structs.replace(
+            opened,
+            metric=given.metric,
+            layout=given.layout,
+            has_metrics=given.has_metrics,
+            only_measures=given.only_measures,
+        )
 
 
 class _SavedState(LocalState):

@@ -48,6 +48,7 @@ from peer.script.parts.random_start import StartCheck
 from peer.script.parts.result_check import ResultCheck
 from peer.script.parts.risks import RiskWatch
 from peer.script.parts.statistics_watch import StatisticsWatch
+from peer.script.parts.version_metrics import VersionMetrics
 from peer.script.plan import ScriptFacts, plan_of
 from peer.script.pretrained import pretrained_of
 from peer.script.process import ScriptProcess
@@ -69,7 +70,7 @@ from peer.train.client.requests import (
     TrainFrom,
 )
 from peer.train.client.settings import TrainConfig
-from peer.train.client.version_requests import AdmitModel, EvaluateModel, WriteModel
+from peer.train.client.version_requests import AdmitModel, EvaluateModel, MeasureVersion, WriteModel
 from peer.train.hardware.defaults import has_own_dtype, own_defaults
 from peer.train.local_task import read_hashed
 from peer.train.models.layout import (
@@ -99,7 +100,8 @@ from peer.train.trainer.setup import (
     tune_process,
 )
 
-ONLY_READING = (CheckSnapshot, AdmitModel, WriteModel, EvaluateModel, BeginSteps, ContinueSteps)  # of the store
+ONLY_READING = (CheckSnapshot, AdmitModel, WriteModel, EvaluateModel, MeasureVersion, BeginSteps, ContinueSteps)
+"""The requests that leave the store unchanged."""
 
 NewPart = Callable[[Trainer], Part]
 
@@ -200,7 +202,8 @@ class ScriptTrainer:
 
     def _own_parts(self) -> list[NewPart]:
         statistics = partial(StatisticsWatch, process=self._process)
-        return [partial(StartCheck, script=self._script), statistics, RiskWatch, ResultCheck]
+        metrics = partial(VersionMetrics, script=self._script)
+        return [partial(StartCheck, script=self._script), statistics, RiskWatch, ResultCheck, metrics]
 
     @own_defaults()
     def open(self) -> TrainerOpened:
@@ -249,6 +252,14 @@ class ScriptTrainer:
             masks=tuple(self._loop.masks),
             pretrained=None if self._script.adapter else pretrained_of(model, space),
         )
+
+    @property
+    def only_measures(self) -> bool:
+        return self._script.only_measures(self.learner.config)
+
+    @property
+    def last_score(self) -> float:
+        return self._loop.last_score
 
     @property
     def has_loop_ended(self) -> bool:

@@ -17,6 +17,7 @@ ROWS: tuple[Rows, ...] = ("validation", "test")
 FAILURES: dict[Failure, str] = {
     "evaluate": "its `evaluate` has failed",
     "test": "its `test` has failed",
+    "crash": "its process has ended while it measured",
     "ended": "its script had ended before it could measure",
     "model": "it has another model",
 }
@@ -92,6 +93,16 @@ class MetricsTable(msgspec.Struct, frozen=True, kw_only=True):
             yield site.label, [column.cell(site) for column in columns], site.remark
             if len(inner) > 1 and site is inner[-1]:
                 yield MEAN, [self.mean_cell(column) for column in columns], ""
+
+    def in_words(self, max_sites: int) -> list[str]:
+        """Return a line for each site and for the mean. With more than `max_sites`, name only the mean."""
+        titles = [column.title for column in self.columns]
+        lines = []
+        for label, cells, remark in self.lines():
+            figures = ", ".join(f"{title} {cell}" for title, cell in zip(titles, cells, strict=True) if cell != UNKNOWN)
+            if label == MEAN or len(self.sites) <= max_sites:
+                lines.append(f"{label}: {'; '.join(filter(None, [figures, remark])) or 'no figures'}")
+        return lines + ["`murmuration report` has those of each site"] * (len(self.sites) > max_sites)
 
 
 def columns_of(sites: Sequence[MetricsRow]) -> list[Column]:

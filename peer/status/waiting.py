@@ -35,6 +35,7 @@ class Wait(StrEnum):
     LOST_SITES = "lost_sites"
     MERGE = "merge"
     NEWS = "news"  # the swarm rests after a version
+    VERSION_TO_MEASURE = "version_to_measure"  # the site only measures
     JOB = "job"  # a site of jobs runs none
 
 
@@ -65,6 +66,7 @@ SENTENCES = {
     Wait.LOST_SITES: "{} before the script's last lines; a founder's `murmuration swarm finish` ends this wait",
     Wait.MERGE: "all others, for the last exchange{}",
     Wait.NEWS: "new data or a new member",
+    Wait.VERSION_TO_MEASURE: "a new version, because this site only measures",
     Wait.JOB: "a job that can run here",
 }
 """The words after "waits for". The detail replaces `{}`."""

@@ -9,6 +9,8 @@ training.py     runs the learning loop until a version, and rests after it
 site.py         publishes this site's data stamp, loss curve and stage
 merging.py      offers, merges and approves models for the next version, with `averaging.py` and `evaluating.py`
 packing.py      shortens the figures of an evaluation until they fit into a post
+metrics.py      measures each version once, and keeps the metrics of all members
+measuring.py    runs a site that only measures
 review.py       wakes the swarm if a version serves this site badly
 best.py         keeps the best model so far, and the history
 start.py        gives scripts the same first weights

@@ -29,6 +29,7 @@ from peer.core.run.course import Course
 from peer.core.run.position import Position
 from peer.core.versions.buffers import BufferChecksums
 from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog
+from peer.core.versions.metrics import SiteMetrics
 from peer.core.versions.paxos import Vote
 from peer.core.versions.posts import (
     Approval,
@@ -49,7 +50,7 @@ from peer.core.versions.survey import Survey
 from peer.identity import peer_id_of, public_key_of, verify
 from peer.node.node import Node
 from peer.release import numbers
-from peer.state.documents import document_bytes
+from peer.state.documents import MAX_DOCUMENT_BYTES, document_bytes
 from peer.state.room import room_for_evaluations
 from peer.state.schema import MAX_PACKED_LENGTH, POST_PREFIX, Entries, as_text, read
 from peer.state.shared_state import SharedState
@@ -64,6 +65,7 @@ POOL = "pool"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1", "evaluation/2")  # of the candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
+METRICS = "evaluation/metrics"  # the name gives it the room of the evaluations
 JOINT, OPEN_CHOICE = "whole", "open-choice"  # keys of the shared state
 SPARE_BYTES = 256  # that evaluations leave free, because the vote grows after them
 LOOK_S = 1.0  # a survey is repeated after this time, because time limits pass without an event
@@ -176,6 +178,11 @@ class PostBoard:
         added = {_key(name): _packed(post) for name, post in others.items()}
         return room_for_evaluations({**self._state.own_entries, **added}) - SPARE_BYTES
 
+    def has_room_for(self, posts: Mapping[str, msgspec.Struct]) -> bool:
+        """Return whether these posts fit without a deletion."""
+        added = {_key(name): _packed(post) for name, post in posts.items()}
+        return document_bytes({**self._state.own_entries, **added}) + SPARE_BYTES <= MAX_DOCUMENT_BYTES
+
     def _new_survey(self) -> Survey:
         before = self._read
         self._read = {}
@@ -232,6 +239,7 @@ class PostBoard:
             position=_post(entries, POSITION, Position),
             course=_post(entries, COURSE, Course),
             pool=_post(entries, POOL, PoolPost),
+            metrics=_post(entries, METRICS, SiteMetrics),
             curve=_post(entries, CURVE, LossCurve),
             approval=_post(entries, APPROVAL, Approval),
             provisional=_post(entries, PROVISIONAL, ProvisionalId),

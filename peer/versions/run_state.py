@@ -49,6 +49,7 @@ class RunReporter:
         self._num_counted = 0  # of the crashes under `supervisor`
         self._last_error = ""
         self._attempt = b""
+        self._was_expected = not node.only_measures  # it counts in `rounds.start_members`
         self._outdated = trio.Event()
 
     def follow(self, learning: LearningLoop) -> None:
@@ -100,8 +101,10 @@ class RunReporter:
         survey = self._board.survey()
         post = replace(
             self._board.own.run or RunState(),
-            keeps_failing=self._keeps_failing,
+            keeps_failing=self._keeps_failing and not self._node.only_measures,  # no member must wait or give up
             has_script_failed=bool(self.script_failure),
+            only_measures=self._node.only_measures,
+            was_expected=self._node.only_measures and self._was_expected,
         )
         if (current := survey.current) is not None:
             final = replace(post, generation=survey.log.generation, model=current.model)
@@ -128,12 +131,11 @@ class RunReporter:
             return
         survey, now = self._board.survey(), trio.current_time()
         others = failing_members(survey) - survey.learners - {self._board.own_id}
-        self._sites.num_given_up = self._failed_starts.count(others, now)
+        self._sites.num_given_up = self._failed_starts.count(others, now) + len(survey.without_samples)
         was_withdrawn = self._withdrawal.is_withdrawn
         self._withdrawal.note(self.failures.number, now, is_up=self.supervisor.is_open)
         if was_withdrawn or self._withdrawal.is_withdrawn:  # repeated, because the end of a pause also sets it
-            self._node.membership.update_own(trains=not self._withdrawal.is_withdrawn)
-            self._node.flush()
+            self._node.announce_training(not self._withdrawal.is_withdrawn)
 
     def _show_failures(self) -> None:
         if self.supervisor is not None:

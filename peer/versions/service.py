@@ -8,12 +8,13 @@ Until `rounds.versions` is on, it only reports failed scripts.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 
 import trio
 
 from peer.admission.service import AdmissionService
-from peer.config.components import SCRIPT_TASK
+from peer.config.components import SCRIPT_TASK, check_measurable
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.core.marks import marks_of
@@ -21,7 +22,7 @@ from peer.core.messages import PeerId
 from peer.core.versions.log import LogEntry, Version
 from peer.core.versions.posts import FounderOrder, VoterOrder
 from peer.core.versions.survey import Survey
-from peer.errors import ConfigError, NetError
+from peer.errors import ConfigError, NetError, StateError, StoreError
 from peer.learning.factory import patience_of
 from peer.learning.shell import LearningLoop
 from peer.node.device_parts import DeviceParts
@@ -30,12 +31,14 @@ from peer.state.shared_state import SharedState
 from peer.status.device import Status
 from peer.status.failures import COMMON_START, OLDER_VERSIONS, PUBLISHING, VERSION_STEP
 from peer.status.versions import VersionRow, VersionState, VersionStatus
+from peer.status.waiting import Wait
 from peer.versions.completion import Completion, EndRule, RunEnd
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
 from peer.versions.left_out import note_left_out
 from peer.versions.member_log import MemberLog
 from peer.versions.merging import MemberParts
+from peer.versions.metrics import MetricsKeeper
 from peer.versions.namesakes import note_namesakes
 from peer.versions.posts import ORDER, ROLLBACK, VOTER_ORDER, PostBoard
 from peer.versions.provisional import ProvisionalVersions
@@ -51,6 +54,7 @@ from peer.versions.voting import LogVoter
 
 MAX_MISSING = 8  # names in the status
 CONFLICTS, BANS = "versions", "banned sites"  # topics of notices
+PAUSED = (Wait.PAUSE, Wait.CONDITION)
 TURN_ON = "murmuration swarm set rounds.versions true"
 
 
@@ -72,6 +76,7 @@ class VersionService:
         self._voter = LogVoter(self._board, self._files, self._next_version)
         self._provisionals = ProvisionalVersions(self._board, self._files, self._next_version)
         review = VersionReview(self._board, self._files)
+        self.metrics = MetricsKeeper(self._board, self._files, device.node)
         self._parts = MemberParts(
             device.identity,
             device.node,
@@ -130,6 +135,7 @@ class VersionService:
                 self._keep_current,
                 self._note_members,
                 self._show_notices,
+                self.metrics.exchange,
             ):
                 nursery.start_soon(self._retries.repeat, step, self._board.watcher())
             nursery.start_soon(self._retries.repeat, self._keep_others, self._board.changed, OLDER_VERSIONS)
@@ -146,10 +152,19 @@ class VersionService:
     async def until_done(self, status: Callable[[], Status], rule: EndRule | None = None) -> RunEnd:
         """Return when `rule` ends the run, by default as `--until-done` does. `status()` is that of the daemon."""
         watcher = UntilDone(self._board, self._run, self._shared_state, self._notices, status, self._saved)
-        return await watcher.wait(rule or Completion(self._board.own_id, trio.current_time()))
+        end = await watcher.wait(rule or Completion(self._board.own_id, trio.current_time()))
+        with contextlib.suppress(StateError, StoreError):
+            await self.metrics.collect()  # the last ones may just have arrived
+        return end
 
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
+        if self._parts.node.only_measures:
+            check_measurable(swarm)
+            if not swarm.rounds.versions:
+                raise ConfigError(
+                    f"this site only measures, but the swarm has no versions; a founder types `{TURN_ON}`"
+                )
         self._learning = learning
         learning.progress.on_done = self._board.note_change
         self._position.follow(learning, swarm)
@@ -160,7 +175,7 @@ class VersionService:
             nursery.cancel_scope.cancel()
 
     async def _train_with_versions(self, learning: LearningLoop, swarm: SwarmFile) -> None:
-        self._training = self._training_class(self._parts, learning, swarm, self._retries)
+        self._training = self._training_class(self._parts, learning, swarm, self._retries, self.metrics)
         try:
             await self._training.run()
         finally:
@@ -334,7 +349,7 @@ class VersionService:
         return set(survey.participants).difference(done) or set(filter(None, [survey.leader]))
 
     def _state(self, survey: Survey, newest: VersionRow | None) -> VersionState:
-        is_checking = self._training is not None and self._training.is_checking
+        is_checking = self._is_measuring or (self._training is not None and self._training.is_checking)
         if newest is not None and (is_checking or not newest.is_stored):
             return "fetching"
         if newest is not None and newest.number and (survey.is_resting or not survey.has_news):
@@ -343,13 +358,21 @@ class VersionService:
             return "waiting"
         return "training" if self._voter.planner.reason is None else "agreeing"
 
+    @property
+    def _is_measuring(self) -> bool:
+        """Whether the metrics of the current version will follow soon."""
+        progress = self._learning.progress if self._learning else None
+        can_measure = progress is not None and not progress.num_failures and progress.wait.reason not in PAUSED
+        return can_measure and self.metrics.due is not None
+
     def _saved(self) -> SavedVersions:
         return SavedVersions(self._files.state_folder, self._log, self._files.ledger)
 
     def _row(self, saved: SavedVersions, version: Version | None) -> VersionRow | None:
         if version is None:
             return None
-        key = (self._log.head, self._log.provisionals, self._files.ledger.rolled_back_to, self._files.ledger.joint)
+        ledger = self._files.ledger
+        key = (self._log.head, self._log.provisionals, ledger.rolled_back_to, ledger.joint, ledger.metrics)
         if self._rows[0] != key:
             self._rows = (key, {})
         rows = self._rows[1]

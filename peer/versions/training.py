@@ -26,7 +26,7 @@ from peer.core.run.roll import MixSites
 from peer.core.sources import Source
 from peer.core.versions.choice import is_outweighed
 from peer.core.versions.log import Version
-from peer.errors import ConfigError, StoreError
+from peer.errors import ConfigError, NetError, StateError, StoreError
 from peer.learning.factory import remembers_sites
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
@@ -38,7 +38,9 @@ from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY
 from peer.versions.ledger import CATCH_UP_ROUNDS
+from peer.versions.measuring import MeasuringSite
 from peer.versions.merging import MemberParts, VersionMerge
+from peer.versions.metrics import MetricsKeeper
 from peer.versions.posts import CURVE
 from peer.versions.retries import Retries
 from peer.versions.run.joint import JointKeeper
@@ -59,7 +61,11 @@ class VersionedTraining:
     reporter_class = SiteReporter
     merge_class = VersionMerge
 
-    def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, retries: Retries) -> None:
+    def __init__(
+        self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, retries: Retries, metrics: MetricsKeeper
+    ) -> None:
+        self._metrics = metrics
+        self._measuring = MeasuringSite(parts, learning.supervisor, metrics, retries)
         self._evaluator = ModelEvaluator(
             parts.identity, parts.board.swarm_id, parts.files, learning.supervisor, parts.board.policy
         )
@@ -155,9 +161,13 @@ class VersionedTraining:
     async def _prepare(self, nursery: trio.Nursery) -> None:
         """Return when the trainer has the current version, and there is something to learn."""
         opened = await self._learning.supervisor.open()
+        if opened.only_measures or self._node.only_measures:
+            await self._measuring.run()
+        self._metrics.follow(self._learning.supervisor)
         self._note_round(opened.round)
         run = self._follow_runs(nursery)
         nursery.start_soon(self._repeat, self._take_part, self._board.watcher())
+        nursery.start_soon(self._repeat, self._measure, self._board.watcher())
         if self._swarm.task.name == SCRIPT_TASK:
             nursery.start_soon(self._release_script)
         await self._catch_up()
@@ -235,7 +245,12 @@ class VersionedTraining:
         with trio.move_on_after(CATCH_UP_S):
             while self._must_judge:
                 await self._board.changed()
+        with contextlib.suppress(NetError, StateError, StoreError):  # `_measure` shows and repeats a failure
+            await self._measure()
         await self._learning.supervisor.release_script(has_judged=True)
+
+    async def _measure(self) -> None:
+        await self._metrics.measure_due(self._learning.supervisor)
 
     @property
     def _must_judge(self) -> bool:

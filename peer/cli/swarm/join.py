@@ -51,7 +51,7 @@ from peer.cli.swarm.trial import device_option, prepare_trial, try_here
 from peer.cli.terminal import PEER_FILE, folder_argument, peer_file_in, trust_option
 from peer.cli.tickets import agrees_to_public_network, public_network_option, ticket_in
 from peer.config.column_map import ColumnMap
-from peer.config.components import check_site_privacy, has_trainer, needs_script, run_command
+from peer.config.components import check_measurable, check_site_privacy, has_trainer, needs_script, run_command
 from peer.config.net_settings import DiscoverySettings
 from peer.config.peer_file import Approval, LogSettings, PeerFile
 from peer.config.reading import read_swarm_file
@@ -119,6 +119,7 @@ if TYPE_CHECKING:
 @click.option("--new-key", is_flag=True, help="Give a copied folder a new key. Keeps data and settings.")
 @device_option
 @click.option("--no-train", is_flag=True, help="Only connect and relay: needs no torch.")
+@click.option("--measure-only", is_flag=True, help="Measure each version on this site's data, and train nothing.")
 @click.option("--no-run", is_flag=True, help="Only set up; `murmuration run` starts it later.")
 @until_done_option
 @click.option("-y", "--yes", is_flag=True, help="Accept the proposed name of this device, and ask about no values.")
@@ -144,6 +145,7 @@ def join(
     new_key: bool,
     torch_device: str | None,
     no_train: bool,
+    measure_only: bool,
     no_run: bool,
     until_done: bool,
     yes: bool,
@@ -172,6 +174,8 @@ def join(
 
     if until_done and no_run:
         raise click.UsageError("--until-done runs the device; leave out --no-run")
+    if measure_only and no_train:
+        raise click.UsageError("--measure-only needs torch and data; leave out --no-train")
     configure_logs(LogSettings(level="warning"))
     ticket = ticket_in(ticket_word)
     check_data(data)
@@ -208,6 +212,8 @@ def join(
         offered = admitted(only_looks=True)[1] if trains or any(site) or until_done else None
         if offered is not None:
             _check_site_options(offered, site, has_app=app is not None, until_done=until_done)
+        if measure_only and offered is not None:
+            check_measurable(offered)
         if trains and offered is not None:
             click.echo(f"reached {escape_unprintable(offered.name)}; checking this device's data", err=True)
             if script and not needs_script(present, offered):
@@ -234,6 +240,7 @@ def join(
         write_settings(folder, ticket, welcome, swarm, listen, trains=not no_train, name=name, is_copy=new_key)
         write_task_files(folder, swarm, files if any(files) else (own_start,))  # large arrays are not sent
         save_epsilon(folder, epsilon)  # before the folder is complete, so that it never trains with a larger ε
+        _save_role(folder, measure_only=measure_only)
         if is_new:
             settle_budget(peer_file_in(folder), swarm, is_copy=new_key)
         if new_key:
@@ -243,6 +250,7 @@ def join(
         make_file(folder / SWARM_FILE, swarm_toml(swarm))  # last, because it marks the folder as complete
         click.echo(f"joined  {escape_unprintable(swarm.name)}, as {identity.peer_id}")
     save_epsilon(folder, epsilon)
+    _save_role(folder, measure_only=measure_only)
     save_discovery(folder, discovery)
     save_announced(folder, announce)
     if torch_device is not None:
@@ -265,6 +273,11 @@ def join(
             click.echo(f"\nThis device only connects and relays. It waits for {advice}")
     else:
         run_here(folder, secret, _try_data(peer, swarm, folder, prewarmed), script=script, until_done=until_done)
+
+
+def _save_role(folder: Path, *, measure_only: bool) -> None:
+    if measure_only:
+        change_setting(folder / PEER_FILE, "train", "measure_only", True)
 
 
 def _check_site_options(swarm: SwarmFile, site: SiteOptions, *, has_app: bool, until_done: bool) -> None:

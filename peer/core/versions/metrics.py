@@ -17,8 +17,8 @@ SET_BYTES = 700  # so that a post with both sets fits into the 2,048 characters 
 Values = Annotated[tuple[tuple[Word, float], ...], msgspec.Meta(max_length=MAX_METRICS)]
 """Names and values. They are no dictionary, because posts sort their keys, and the first metric is the main one."""
 
-Failure = Literal["", "evaluate", "test", "ended", "model"]
-"""The function that has raised an error, or else: the script had ended, or it has another model than the version."""
+Failure = Literal["", "evaluate", "test", "crash", "ended", "model"]
+"""The function that has raised an error, or another cause. `peer.status.metrics` has their words."""
 
 
 class SiteMetrics(msgspec.Struct, frozen=True, array_like=True):

@@ -117,7 +117,7 @@ class VersionPlanner:
         if (self._now < self._voters_since + pause_s and not survey.lost) or not survey.training:
             return voters
         forgotten = {peer for peer, seen_at in self._seen_at.items() if self._now >= seen_at + OFFLINE_S}
-        staying = [peer for peer in voters if peer not in forgotten and peer not in survey.gone]
+        staying = [peer for peer in voters if peer not in forgotten and peer not in survey.gone | survey.measuring]
         if not len(survey.log):  # the founder votes further only if it trains
             staying = [peer for peer in staying if peer in survey.sites or peer in survey.learners]
         joining = [peer for peer in survey.training if peer not in staying]

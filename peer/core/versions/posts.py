@@ -18,6 +18,7 @@ from peer.core.run.position import Position
 from peer.core.sources import Source
 from peer.core.versions.buffers import BufferChecksums
 from peer.core.versions.log import ProvisionalId, SignedEvaluation
+from peer.core.versions.metrics import SiteMetrics
 from peer.core.versions.paxos import Vote
 
 MAX_SET_ASIDE = 8  # versions in one post
@@ -138,6 +139,8 @@ class RunState(msgspec.Struct, frozen=True, array_like=True):
     model: Annotated[Digest | None, Source.MODEL] = None
     keeps_failing: Annotated[bool, Source.PUBLIC] = False  # its trainer fails repeatedly, without progress
     has_script_failed: Annotated[bool, Source.PUBLIC] = False  # in the lines after its loop
+    only_measures: Annotated[bool, Source.PUBLIC] = False
+    was_expected: Annotated[bool, Source.PUBLIC] = False  # to train, until its script has joined without samples
 
 
 class ScriptRun(msgspec.Struct, frozen=True, array_like=True):
@@ -178,3 +181,4 @@ class MemberPosts(NamedTuple):
     course: Course | None = None
     buffers: BufferChecksums | None = None
     pool: PoolPost | None = None
+    metrics: SiteMetrics | None = None

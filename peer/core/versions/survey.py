@@ -57,6 +57,17 @@ class Survey:
         return {peer: site for peer, site in self.sites.items() if peer in self.learners}
 
     @cached_property
+    def measuring(self) -> frozenset[PeerId]:
+        """The members that only measure."""
+        found = (peer for peer, posts in self.posts.items() if posts.run and posts.run.only_measures)
+        return frozenset(found) - self.learners - self.gone
+
+    @property
+    def without_samples(self) -> frozenset[PeerId]:
+        """Those of them that were expected to train. The first round counts them as present."""
+        return frozenset(peer for peer in self.measuring if (run := self.posts[peer].run) and run.was_expected)
+
+    @cached_property
     def participants(self) -> dict[PeerId, SiteState]:
         """The members that make the next version. Without a majority, they must have the same provisional one."""
         if self.has_majority:

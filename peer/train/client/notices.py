@@ -94,6 +94,12 @@ LATE_QUANTIZERS = Topic(
     "quantization",
     "Prepare the model and run one forward pass before `join`, pass that model, and train in a new swarm.",
 )
+FAILED_METRICS = Topic(
+    "metrics",
+    "The log has the traceback, and the next start tries again. A changed script trains again, unless it only "
+    "measures; see docs/training/metrics.md.",
+)
+UNPUBLISHED_METRICS = Topic("further metrics", "Return only numbers, at most 24, and give them short names.")
 SMALL_DISK = Topic("small disk", "Make room on it, or lower store.keep in peer.toml.")
 SWINGS = Topic("swing", SCRIPT_FLAWS["swings"].remedy)
 FAR_WORSE = Topic("worse than own", SCRIPT_FLAWS["far worse"].remedy)

@@ -267,6 +267,8 @@ class TrainerOpened(msgspec.Struct, frozen=True):
     features: Features | None = None
     vetoes_momentum: bool = False  # as in `SnapshotWritten`
     num_pieces: int = 1  # above 1: each round sends one of them, and `BeginSteps` may start the next round's steps
+    has_metrics: bool = False  # a script has more metrics than its score, and answers `MeasureVersion`
+    only_measures: bool = False  # a script takes no step
 
 
 class Executor(Protocol):

@@ -157,6 +157,14 @@ class ScriptExecutor(ProcessExecutor):
                     raise
         return await super().open()
 
+    async def forget_end(self) -> bool:
+        """Let the next `open` start a script that has ended, instead of its stand-in. Return whether it has ended."""
+        if not self._has_ended:
+            return False
+        await self.aclose()
+        self._report = protocol.ScriptReport()
+        return True
+
     async def release(self) -> None:
         """Let the script save and end. `open` then starts the stand-in. Raises `StoreError` or `TrainerError`."""
         if (script := self._serving) is not None:

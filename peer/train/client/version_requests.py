@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from peer.core.versions.metrics import Failure, Values
 from peer.evaluation.metrics import Sums
 from peer.status.device import GainStatus
 from peer.status.site_figures import SiteFigures
@@ -83,6 +84,20 @@ class EvaluateModel(TrainerRequest[ModelFigures], frozen=True, tag=True):
     path: Path
     is_brief: bool = False
     alone: Path | None = None
+
+
+class MeasuredVersion(msgspec.Struct, frozen=True):
+    """The result of `MeasureVersion`."""
+
+    validation: Values = ()
+    test: Values = ()
+    failure: Failure = ""
+
+
+class MeasureVersion(TrainerRequest[MeasuredVersion], frozen=True, tag=True):
+    """Call a script's `test` with an agreed model, and its `evaluate` if that has more than the signed score."""
+
+    path: Path
 
 
 class RestoreModel(TrainerRequest[Mixed], frozen=True, tag=True):
