@@ -45,7 +45,9 @@ class Jobs:
     def list(self) -> DataFrame:
         """Return the jobs, oldest first. The column `arguments` has those that differ between them."""
         rows = json_of(JobList, "job", "list", self._folder, "--json").jobs
-        return frame_of(rows, JobRow, without=("version", "sites")).assign(arguments=differing_arguments(rows))
+        return frame_of(rows, JobRow, without=("version", "sites", "metrics")).assign(
+            arguments=differing_arguments(rows)
+        )
 
     def show(self, name: str) -> JobRow:
         """Return a job with its version, and with the state of each site."""

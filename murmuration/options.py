@@ -69,6 +69,8 @@ class SubmitOptions(TaskOptions, total=False):
     from_: str
     sites: str | Sequence[str]
     min_sites: int
+    alone: bool
+    measure: bool
     include: Folder | Sequence[Folder]
 
 
@@ -80,6 +82,7 @@ class JoinOptions(DeviceOptions, total=False):
     model: Folder
     trust: str
     new_key: bool
+    measure_only: bool
 
 
 class InviteOptions(TypedDict, total=False):

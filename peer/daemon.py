@@ -164,6 +164,7 @@ class Host(NamedTuple):
     policy: AdmissionPolicy
     uplink: Uplink
     pauses: TrainingPauses | None
+    is_alone: bool = False  # the site is the job's only member
 
 
 async def run_daemon(
@@ -315,6 +316,7 @@ class Daemon:
             self.notices,
             self._rng,
             awaits_failing=host is not None,
+            is_alone=host is not None and host.is_alone,
         )
 
         # Learning

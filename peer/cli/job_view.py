@@ -14,12 +14,14 @@ from msgspec.structs import replace
 from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, seconds
 from peer.quoting import escape_unprintable
+from peer.status.job_metrics import Comparison
 from peer.status.jobs import FailureRow, JobRow, JobSiteRow, differing_arguments
 
 if TYPE_CHECKING:
     from peer.jobs.records import JobRecord
 
 LABEL_WIDTH = 11
+MAX_SITES = 20  # whose metrics `job show` prints
 
 
 def show_lines(lines: Iterator[tuple[str, str]]) -> None:
@@ -34,13 +36,21 @@ def show_list(rows: Sequence[JobRow]) -> None:
     cells = [("job", "state", "score", "time", "program", "arguments that differ")]
     for row, arguments in zip(rows, differing_arguments(rows), strict=True):
         cells.append((row.name, row.state, row.figure or UNKNOWN, _time_of(row), row.program, arguments))
+    _show_table(cells)
+    if any(row.metrics.has_further for row in rows):
+        compared = Comparison(rows)
+        click.echo()
+        _show_table([compared.head, *(line.texts for line in compared.lines())])
+    if remarks := [f"{row.name}: {row.state_line}" for row in rows if row.detail]:
+        click.echo("\n".join(["", *map(escape_unprintable, remarks)]))
+
+
+def _show_table(cells: Sequence[Sequence[str]]) -> None:
     table = [[escape_unprintable(cell) for cell in line] for line in cells]
     widths = [max(len(line[column]) for line in table) for column in range(len(table[0]))]
     for number, line in enumerate(table):
         text = "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
         click.secho(text, bold=not number)
-    if remarks := [f"{row.name}: {row.state_line}" for row in rows if row.detail]:
-        click.echo("\n".join(["", *map(escape_unprintable, remarks)]))
 
 
 def _time_of(row: JobRow) -> str:
@@ -66,7 +76,10 @@ def heading_lines(row: JobRow) -> Iterator[tuple[str, str]]:
     yield "job", f"{row.name}, from {row.submitter} on {submitted}; id {row.id[:16]}"
     yield ("command", shlex.join(row.command)) if row.command else ("task", row.program)
     yield "options", shlex.join(row.options)
-    yield "starts", row.start_from and f"from the model of job {row.start_from}"
+    if row.mode == "measure":
+        yield "measures", f"the model of job {row.start_from}" if row.start_from else "its first weights"
+    else:
+        yield "starts", row.start_from and f"from the model of job {row.start_from}"
 
 
 def detail_lines(row: JobRow, folder: Path) -> Iterator[tuple[str, str]]:
@@ -77,6 +90,8 @@ def detail_lines(row: JobRow, folder: Path) -> Iterator[tuple[str, str]]:
     if row.version is not None:
         notes = row.version.unlearned_note + for_device(row.version.advice, folder)
         yield "version", f"{row.version.outcome}: {row.version.facts}.{notes}"
+    if row.metrics.has_further:
+        yield from (("" if place else "metrics", line) for place, line in enumerate(row.metrics.in_words(MAX_SITES)))
     yield "sites", f"{len(row.sites)}; it needs {'all' if row.min_sites == len(row.sites) else row.min_sites}"
     width = max((len(site.name) for site in row.sites), default=0)
     for site in row.sites:

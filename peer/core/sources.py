@@ -29,7 +29,7 @@ class Source(enum.Enum):
     HELD_OUT_SCORE = "score on held-out records"
     HELD_OUT = "sums of errors and targets on held-out records"
     HELD_OUT_HISTOGRAMS = "held-out records by class and score"
-    METRICS = "metrics of a version, from a script's `evaluate` and `test`"
+    METRICS = "metrics of a finished model"
     APP_METRICS = "metrics of a Flower app's ClientApp"
     POOLED = "values that a script pools"
     LOCAL_MODEL = "scores of this site's model and its neighbours"

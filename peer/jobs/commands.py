@@ -20,12 +20,13 @@ from peer.jobs import folder as job_folder
 from peer.jobs.board import JobBoard
 from peer.jobs.book import JobBook, with_post
 from peer.jobs.files import JobFiles
-from peer.jobs.job import Job, read_job
+from peer.jobs.job import MAX_SITES, Job, read_job
 from peer.jobs.records import DESCRIPTION, JobRecord, KnownJob
 from peer.jobs.rows import first_row
 from peer.jobs.steps import JobSteps
 from peer.net.transport import Offload
 from peer.status.jobs import JobRow, SiteList, SiteRow
+from peer.status.metrics import MetricsTable
 from peer.store.content_folder import as_store_errors
 
 log = structlog.get_logger()
@@ -91,6 +92,7 @@ class JobCommands:
                     is_known=post is not None,
                     trains=(post or SitePost()).trains,
                     has_data=(post or SitePost()).has_data,
+                    only_measures=(post or SitePost()).only_measures,
                 )
             )
         return SiteList(own=board.own, is_founder=board.own in board.founders, sites=tuple(rows))
@@ -141,7 +143,7 @@ class JobCommands:
     def _check_open(self, known: KnownJob, view: QueueView) -> None:
         if view.own not in known.job.sites:
             raise ConfigError(f"this device is no site of job {known.name}")
-        is_open = any(job.id == known.job.id and view.is_open(job) for job in view.jobs)
+        is_open = any(job.id == known.job.id and view.is_open_for(job, view.own) for job in view.jobs)
         if not is_open or known.record.post.stage in ("done", "failed", "stopped"):
             raise ConfigError(f"job {known.name} has ended here; `murmuration job show {known.name}` shows how")
 
@@ -170,5 +172,7 @@ def _removed(record: JobRecord) -> JobRecord:
     post = record.post
     stage = "stopped" if post.stage in ("", *UNFINISHED) else post.stage
     result = post.result and replace(post.result, file=b"")
-    row = replace(record.row, sites=(), version=None)
-    return replace(with_post(record, stage=stage, result=result), row=row, error="", is_removed=True)
+    row = replace(record.row, sites=(), version=None, metrics=MetricsTable())
+    return replace(
+        with_post(record, stage=stage, result=result, num_metrics=MAX_SITES), row=row, error="", is_removed=True
+    )

@@ -36,6 +36,13 @@ def disclosures(swarm: SwarmFile) -> list[str]:
     return found
 
 
+def disclosures_of(job: Job, *, is_solo: bool) -> list[str]:
+    """Return what a job can send from one of its sites."""
+    if not is_solo:
+        return disclosures(job.swarm)
+    return [Source.METRICS.value] * Disclosure.for_swarm(job.swarm).allows(Source.METRICS)
+
+
 def _sources(swarm: SwarmFile) -> Iterator[Source]:
     task, method = swarm.task, swarm.method
     yield from OF_ALL_TASKS
@@ -45,7 +52,7 @@ def _sources(swarm: SwarmFile) -> Iterator[Source]:
         yield from (Source.HELD_OUT, Source.HELD_OUT_HISTOGRAMS)
         yield from OF_TABLES if task.name == "table" else [Source.SOLO_MODEL]
     elif not has_flower_app(swarm):
-        yield from (Source.POOLED, Source.BUFFER_CHECKSUMS, Source.SOLO_MODEL)
+        yield from (Source.POOLED, Source.BUFFER_CHECKSUMS, Source.SOLO_MODEL, Source.METRICS)
     if shares_app_metrics(swarm):
         yield Source.APP_METRICS
     if task.params.get("correlated"):
@@ -69,7 +76,7 @@ def is_covered(job: Job, approved: Job) -> bool:
     return (
         (job.code.sha256, job.program_words) == (approved.code.sha256, approved.program_words)
         and job.audience <= approved.audience
-        and set(disclosures(new)) <= set(disclosures(old))
+        and (bool(job.mode) or (not approved.mode and set(disclosures(new)) <= set(disclosures(old))))
         and set(columns_of(new)) <= set(columns_of(old))
         and _has_as_much_noise(new, old)
         and (not is_secret(old.protocol) or (is_secret(new.protocol) and job.min_sites >= approved.min_sites))

@@ -41,16 +41,19 @@ class JobEnding:
         self.has_version = version is not None
         if local.obstacle is not None:
             return local.obstacle
+        if 2 * (len(self._job.together) - len(survey.without_samples)) <= self._job.min_sites:  # as `is_vouched_for`
+            return RunEnd("failure", "too few sites have samples; a site that only measures joins with --measure-only")
         if version is None:
             self._agreed = (b"", math.inf)
             return None
         lacking = {peer for peer in survey.online - survey.gone - {self._own} if lacks_version(survey, peer)}
-        holders = {peer for peer in survey.learners - lacking if peer in survey.posts and survey.posts[peer].run}
+        counted = (survey.learners | survey.without_samples) - lacking
+        holders = {peer for peer in counted if peer in survey.posts and survey.posts[peer].run}
         has_enough = len(holders | {self._own}) >= self._job.min_sites
         is_signed = is_vouched_for(survey.log, survey.log.default or version, self._job)
         if self._agreed[0] != version.model and ((has_enough and is_signed) or self.is_trained):
             self._agreed = (version.model, now)
-        wait_s = ONLINE_WAIT_S if lacking & survey.learners else SETTLING_S
+        wait_s = ONLINE_WAIT_S if lacking & (survey.learners | survey.without_samples) else SETTLING_S
         if self._agreed[0] != version.model or now < self._agreed[1] + wait_s or local.is_script_running:
             return None
         return RunEnd("failure", local.script_failure) if local.script_failure else RunEnd("success", "")
@@ -58,10 +61,10 @@ class JobEnding:
 
 async def fail_if_model_differs(daemon: Daemon, job: Job) -> None:
     """Raise `TrainerError` when too few sites can have this site's model. The code of a job cannot be corrected."""
-    needed = max(job.min_sites, len(job.sites) // 2 + 1)
+    needed = max(job.min_sites, len(job.together) // 2 + 1)
     while True:
         differences = daemon.node.layouts.mismatched if daemon.node.layouts else {}
-        if differences and len(job.sites) - len(differences) < needed:
+        if differences and len(job.together) - len(differences) < needed:
             raise TrainerError(
                 f"its model differs from another site's: {escape_unprintable(min(differences.values()))}"
             )

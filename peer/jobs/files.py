@@ -10,12 +10,16 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 
+import trio
+
 from peer.core.messages import FileRequest, PeerId
 from peer.core.versions.log import Version
 from peer.errors import FetchError, IntegrityError, NetError
 from peer.jobs.folder import NO_LIMIT
-from peer.jobs.job import Attachment, Job, root_of
+from peer.jobs.job import Attachment, Job, digest_of, root_of
+from peer.jobs.records import KnownJob
 from peer.jobs.results import RESULT_FILE, saved_versions
+from peer.jobs.solo import encoded
 from peer.jobs.transport import SharedTransport
 from peer.net.content.download import Fetcher, FetchSpec
 from peer.net.content.protocol import ContentServer, TransferDeadlines
@@ -23,6 +27,7 @@ from peer.node.device_parts import DeviceParts
 from peer.store.content import ContentStore
 from peer.store.content_folder import as_store_errors, root_file
 from peer.store.dag import decode_root
+from peer.system.atomic import atomic_write
 from peer.versions.files import MAX_PROVIDERS, pin_of
 
 PIN = "job"
@@ -41,6 +46,7 @@ class JobFiles:
         self._offload = node.offload
         self._store = ContentStore(folder, max_bytes=parts.peer.store.content_bytes)
         self._pace = TransferDeadlines(stall_s=parts.peer.net.timing.stall_s)
+        self._scratch = folder.parent / "metrics"
         self._readers: Readers = {}
         self._results: dict[bytes, tuple[bytes, bytes]] = {}  # by job: the digests of its result file and its model
         self._kept: Collection[bytes] | None = None
@@ -56,9 +62,13 @@ class JobFiles:
         readers = self._readers.get(want.sha256, ())
         return "" if readers is None or peer in readers else "unknown"
 
-    async def serve(self, jobs: Collection[Job], also_keep: Collection[bytes]) -> None:
+    async def serve(self, queued: Collection[KnownJob], also_keep: Collection[bytes]) -> None:
         """Serve the files of these jobs from now on, and delete all others except `also_keep`."""
+        jobs = [known.job for known in queued]
         readers: dict[bytes, Collection[PeerId] | None] = {}
+        for job, record in queued:
+            for metrics in record.metrics.values():
+                readers[await self._add_content(encoded(metrics))] = job.audience
         self._results = {job.id: self._results[job.id] for job in jobs if job.id in self._results}
         for job in jobs:
             for digest in (one.digest for one in job.attachments if self._is_from(one, job.author)):
@@ -70,6 +80,14 @@ class JobFiles:
         if kept != self._kept:
             await self._offload(self._keep_only, kept)
             self._kept = kept
+
+    async def _add_content(self, content: bytes) -> bytes:
+        digest = digest_of(content)
+        if not self.has(digest):
+            await self._offload(partial(atomic_write, self._scratch, content, durable=False))
+            await self.add(self._scratch)
+            await trio.Path(self._scratch).unlink(missing_ok=True)
+        return digest
 
     def _is_from(self, attachment: Attachment, author: PeerId) -> bool:
         """A founder must not get another job's file by naming its digest."""

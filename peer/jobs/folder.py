@@ -13,12 +13,15 @@ import os
 import shutil
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from peer.config.components import has_flower_app
 from peer.config.net_settings import DiscoverySettings, NetSettings, NetTimeouts
 from peer.config.peer_file import FlowerSettings, JobSettings, PeerFile, StoreSettings, store_for
 from peer.config.template import peer_toml, swarm_toml
+from peer.core.messages import PeerId
+from peer.core.pooling.results import PoolResult
 from peer.errors import ConfigError
 from peer.jobs.attachments import read_attachment, read_code
 from peer.jobs.code import write_code
@@ -30,6 +33,8 @@ from peer.store import privacy_ledger
 from peer.store.content import ContentStore
 from peer.store.content_folder import as_store_errors, make_private
 from peer.store.personal_layers import newest_checkpoint_files, personal_layers
+from peer.store.pooled import PoolRecord, read_pooled
+from peer.store.record import write_record
 from peer.store.state_files import HISTORY_FILE, POOLED_FILE, SKETCHES_FILE, SPLIT_FILE
 from peer.system.atomic import atomic_write
 from peer.train.team.task_files import code_of_task, reads_local_data, task_files
@@ -45,7 +50,7 @@ OF_MODEL = ("content", "snapshots", LAYOUT_COPIES, LEDGER_FILE, POOLED_FILE, RES
 KEPT = (*OF_MODEL, LOG, HISTORY_FILE, privacy_ledger.LEDGER_FILE, "daemon.lock")  # in a finished job's state folder
 
 
-def write_settings(folder: Path, job: Job, site: PeerFile, *, is_approved: bool) -> None:
+def write_settings(folder: Path, job: Job, own: PeerId, site: PeerFile, *, is_approved: bool) -> None:
     """Write the job's `peer.toml`. Only the site's settings go into it."""
     task = job.swarm.task
     code = code_of_task(task) if is_approved else None
@@ -55,7 +60,12 @@ def write_settings(folder: Path, job: Job, site: PeerFile, *, is_approved: bool)
         net=NetSettings(listen=(), **{name: getattr(site.net, name) for name in OF_LINKS}),
         discovery=DiscoverySettings(mdns="off", rendezvous=False, dht=False),
         store=_store_of(job, site),
-        train=replace(site.train, trusts=(code.sha256,) if code else (), model=_model_of(job, site)),
+        train=replace(
+            site.train,
+            trusts=(code.sha256,) if code else (),
+            model=_model_of(job, site),
+            measure_only=site.train.measure_only or job.mode == "measure" or own in job.external,
+        ),
         when=site.when,
         data=site.data if reads_local_data(task) else replace(site.data, path=None, test=None),
         flower=_app_of(site) if has_flower_app(job.swarm) else FlowerSettings(),
@@ -87,12 +97,12 @@ def _app_of(site: PeerFile) -> FlowerSettings:
     return FlowerSettings(app=Path(CODE), python=site.flower.python or site.jobs.python, node_config=config or None)
 
 
-def write_files(folder: Path, job: Job, store_folder: Path) -> None:
+def write_files(folder: Path, job: Job, own: PeerId, store_folder: Path) -> None:
     """Write the job's files as its id covers them, and undo any change. Raises `ConfigError` for unsafe ones."""
     code = read_code(store_folder, job)
     with as_store_errors(folder):
         make_private(folder / (CODE if job.is_script else STATE))
-    atomic_write(folder / SWARM_FILE, swarm_toml(job.swarm).encode())
+    atomic_write(folder / SWARM_FILE, swarm_toml(job.swarm_at(own)).encode())
     if job.is_script:
         write_code(code, folder / CODE)
     elif code.keys() == {file.name for file in task_files(job.swarm.task) if file.is_code}:
@@ -105,6 +115,17 @@ def write_files(folder: Path, job: Job, store_folder: Path) -> None:
             is_intact = (folder / name).is_file() and (folder / name).read_bytes() == content
         if not is_intact:
             atomic_write(folder / name, content)
+    if job.pooled is not None:
+        _write_pooled(folder / STATE, read_attachment(store_folder, job.pooled))
+
+
+def _write_pooled(state: Path, content: bytes) -> None:
+    try:
+        results = msgspec.msgpack.decode(content, type=tuple[PoolResult, ...])
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"the job's pooled values are invalid: {error}") from None
+    if read_pooled(state).results[: len(results)] != results:
+        write_record(state / POOLED_FILE, PoolRecord(results))
 
 
 def trim(folder: Path, job: Job) -> None:

@@ -12,6 +12,7 @@ import msgspec
 
 from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.swarm_file import SwarmFile, read_canonical
+from peer.core.jobs.posts import Mode
 from peer.core.messages import Count, Digest, PeerId, decoded_in_threads
 from peer.errors import ConfigError
 from peer.store.dag import Root, chunk_bytes_for, encode_root, root_digest
@@ -23,6 +24,7 @@ NAME = r"^[A-Za-z0-9][A-Za-z0-9._+=-]{0,47}\Z"
 MAX_JOB_BYTES = 1024**2  # of the description
 MAX_SITES = 256
 MAX_WORDS, MAX_WORD = 512, 4096
+MIN_DEADLINE_S = 0.05  # of a round in which no neighbour can answer
 SCRIPTS = (".py", ".sh")
 
 Words = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=MAX_WORD)], ...], msgspec.Meta(max_length=MAX_WORDS)]
@@ -57,6 +59,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
     command: Words = ()
     options: Words = ()  # as the submitter has typed them; only for display
     start_from: Annotated[str, msgspec.Meta(max_length=64)] = ""  # only for display
+    mode: Mode = ""
+    external: Annotated[tuple[Peer, ...], msgspec.Meta(max_length=MAX_SITES)] = ()  # the `sites` that only measure
+    pooled: Attachment | None = None  # the values with which the measured model was trained
 
     @cached_property
     def content(self) -> bytes:
@@ -70,6 +75,24 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
     def swarm(self) -> SwarmFile:
         return msgspec.structs.replace(read_canonical(self.settings), recipe=self.recipe)
 
+    def swarm_at(self, site: PeerId) -> SwarmFile:
+        """Return the settings with which a site runs the job. With a `mode`, it is their only member."""
+        if not self.mode:
+            return self.swarm
+        rounds = msgspec.structs.replace(self.swarm.rounds, start_members=1, interval_s=0.0, deadline_s=MIN_DEADLINE_S)
+        membership = msgspec.structs.replace(self.swarm.membership, founder=site)
+        return msgspec.structs.replace(self.swarm, rounds=rounds, membership=membership)
+
+    @property
+    def solo(self) -> tuple[PeerId, ...]:
+        """The sites that run the job without any other member."""
+        return self.sites if self.mode else self.external
+
+    @property
+    def together(self) -> tuple[PeerId, ...]:
+        """The sites that train one model."""
+        return tuple(site for site in self.sites if site not in self.solo)
+
     @property
     def min_sites(self) -> int:
         return self.swarm.rounds.start_members
@@ -80,7 +103,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
 
     @property
     def attachments(self) -> list[Attachment]:
-        return [self.code, *self.task_files.values()]
+        return [self.code, *self.task_files.values(), *filter(None, [self.pooled])]
 
     @property
     def is_script(self) -> bool:
@@ -158,8 +181,12 @@ def read_job(content: bytes) -> Job:
 
 def _check_terms(job: Job) -> None:
     swarm = job.swarm
-    if len(set(job.sites)) < len(job.sites) or job.min_sites > len(job.sites):
+    if len(set(job.sites)) < len(job.sites) or job.min_sites > len(job.together or job.sites):
         raise ConfigError("the job needs more sites than it has")
+    if not set(job.external) <= set(job.sites) or not (job.mode or swarm.membership.founder in job.together):
+        raise ConfigError("the job's measuring sites do not fit its other ones")
+    if job.solo and (has_flower_app(swarm) or not swarm.rounds.versions):
+        raise ConfigError("the job has no version that a site could measure")
     if swarm.jobs or swarm.membership.admission != "open" or swarm.membership.founder not in job.sites:
         raise ConfigError("the job's settings name other members than its sites")
     if bool(job.command) != (job.is_script and not has_flower_app(swarm)) or any("\0" in one for one in job.command):

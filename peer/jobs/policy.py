@@ -15,18 +15,20 @@ class JobPolicy(AdmissionPolicy):
     """Ignores all statements in the job's own documents, so no site can change the approved members or settings.
 
     One site is the job's founder, which leads the start and the first vote. After its ban, the next site takes over.
-    `site` is the policy of the sites' swarm, and the owner keeps `expelled` up to date.
+    `site` is the policy of the sites' swarm, and the owner keeps `expelled` up to date. A solo site admits no other.
     """
 
-    def __init__(self, job: Job, site: AdmissionPolicy) -> None:
-        super().__init__(rules_of(job.swarm), verify=verify, peer_id_of=peer_id_of)
+    def __init__(self, job: Job, own: PeerId, site: AdmissionPolicy) -> None:
+        super().__init__(rules_of(job.swarm_at(own)), verify=verify, peer_id_of=peer_id_of)
         self.offices = ()  # only their changes of the settings would count
         self.expelled: frozenset[PeerId] = frozenset()
-        self._sites = (*self.founders, *job.sites)
+        self._is_solo = own in job.solo
+        self._sites = (*self.founders, *([own] if self._is_solo else job.together))
         self._site = site
 
     def admits(self, peer: PeerId) -> bool:
-        return peer in self._sites and peer not in self.expelled and peer not in self._site.banned
+        is_banned = peer in self.expelled or peer in self._site.banned
+        return peer in self._sites and not (self._is_solo or is_banned)
 
     def read(
         self,

@@ -18,6 +18,7 @@ from packaging.utils import canonicalize_name
 
 from peer.config.components import has_flower_app
 from peer.config.peer_file import PeerFile
+from peer.core.messages import PeerId
 from peer.errors import pip_install
 from peer.jobs.code import Code
 from peer.jobs.job import Job
@@ -47,10 +48,12 @@ def python_of(job: Job, site: PeerFile) -> Path:
     return of_apps or site.jobs.python or Path(sys.executable)
 
 
-async def obstacle_of(job: Job, code: Code, site: PeerFile, folder: Path) -> Obstacle | None:
+async def obstacle_of(job: Job, code: Code, own: PeerId, site: PeerFile, folder: Path) -> Obstacle | None:
     """Return what the job in `folder` lacks. For a table, this also saves how the site's columns are spelled."""
     if not site.train.enabled:
         return Obstacle("a trainer", "This device has train.enabled = false.")
+    if site.train.measure_only and job.mode != "measure" and own not in job.external:
+        return Obstacle("a trainer", "This device has train.measure_only = true, but the job wants it to train.")
     if job.needs_data and not (site.data.path and path_exists(site.data.path)):
         return Obstacle("its data", f"Correct data.path in the site's peer.toml: {site.data.path or 'it is not set'}")
     if not job.is_script:

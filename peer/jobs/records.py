@@ -22,8 +22,8 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from peer.config.peer_file import PeerFile
-from peer.core.jobs.posts import JobPost
-from peer.core.messages import decoded_in_threads
+from peer.core.jobs.posts import JobMetrics, JobPost
+from peer.core.messages import PeerId, decoded_in_threads
 from peer.errors import ConfigError
 from peer.jobs.job import Job, read_job
 from peer.status.jobs import JobRow
@@ -50,6 +50,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True):
     approved_by: Approver = ""
     error: str = ""  # the whole message of a local failure or obstacle; it can quote records
     is_removed: bool = False
+    metrics: dict[PeerId, JobMetrics] = {}  # of the solo sites
 
 
 class KnownJob(NamedTuple):

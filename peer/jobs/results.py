@@ -27,7 +27,7 @@ from peer.store.pooled import PoolRecord, read_pooled
 from peer.store.record import write_record
 from peer.store.state_files import POOLED_FILE
 from peer.system.atomic import atomic_write
-from peer.versions.ledger import LEDGER_FILE, Ledger, Partners, SavedVersions, read_ledger
+from peer.versions.ledger import LEDGER_FILE, Ledger, Partners, SavedMetrics, SavedVersions, read_ledger
 
 RESULT_FILE = "job-result"  # in the job's state folder
 MAX_RESULT_BYTES = 64 * 1024**2
@@ -43,6 +43,7 @@ class ResultFile(msgspec.Struct, frozen=True, array_like=True):
     layout: ScriptLayout | None
     pooled: tuple[PoolResult, ...]
     used: frozenset[str] | None  # as in `PoolRecord`
+    metrics: tuple[SavedMetrics, ...] = ()
 
 
 class Result(NamedTuple):
@@ -71,7 +72,7 @@ def is_vouched_for(log: VersionLog, version: Version, job: Job) -> bool:
     signers = [
         peer
         for peer, one in log.evaluations(version).items()
-        if peer in job.sites and one.model == version.model
+        if peer in job.together and one.model == version.model
         if verify(public_key_of(peer), one.signed_part(signed), one.signature)
     ]
     return 2 * len(signers) > job.min_sites
@@ -85,7 +86,7 @@ def local_result(job: Job, state: Path) -> Result | None:
     layout = find_layout(state / "snapshots", saved.space_of(saved.current)) if job.is_script else None
     pooled = read_pooled(state)
     public = layout and layout.public
-    file = ResultFile(job.id, ledger.entries, ledger.provisionals, public, pooled.results, pooled.used)
+    file = ResultFile(job.id, ledger.entries, ledger.provisionals, public, pooled.results, pooled.used, ledger.metrics)
     return Result(msgspec.msgpack.encode(file), file, saved.current)
 
 
@@ -114,7 +115,13 @@ def adopt(result: Result, state: Path) -> None:
     if file.pooled:
         write_record(state / POOLED_FILE, PoolRecord(file.pooled, used=file.used))
     ledger = replace(read_ledger(state), entries=file.entries, provisionals=file.provisionals, rolled_back_to=0)
-    write_record(state / LEDGER_FILE, ledger)
+    write_record(state / LEDGER_FILE, replace(ledger, metrics=(*file.metrics, *ledger.metrics)))
+
+
+def add_metrics(state: Path, added: SavedMetrics) -> None:
+    """Add a site's metrics to the ledger in a job's state folder."""
+    ledger = read_ledger(state)
+    write_record(state / LEDGER_FILE, replace(ledger, metrics=(*ledger.metrics, added)))
 
 
 def keep(result: Result, job: Job, state: Path) -> JobResult:

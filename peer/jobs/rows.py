@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from peer.core.jobs.posts import JobFailure, mark_of
+from peer.core.jobs.posts import JobFailure, JobMetrics, mark_of
 from peer.core.jobs.queue import DROPPED, QueuedJob, QueueView
 from peer.core.messages import PeerId
 from peer.jobs.job import Job
 from peer.quoting import listed
 from peer.status.jobs import FailureRow, JobRow, JobSiteRow, JobState, SiteState
+from peer.status.metrics import MetricsTable, metrics_table
+from peer.status.site_metrics import metrics_row
 from peer.status.versions import FLAWS, VersionRow
+from peer.store.dag import root_cid
 
 LEFT_QUEUE = "it has left the queue, because its submitter is no longer a founder, or this device was offline for long"
 
@@ -32,15 +35,46 @@ def first_row(job: Job, own: PeerId, submitter: str) -> JobRow:
         min_sites=job.min_sites,
         is_own=job.author == own,
         gets_model=own in job.audience,
+        mode=job.mode,
+        code=job.code.sha256.hex(),
     )
 
 
 def with_version(row: JobRow, version: VersionRow | None) -> JobRow:
     """Return a row with the job's version and its score."""
     if version is None:
-        return replace(row, version=None, metric="", score=None, score_rows=0)
+        return row if row.mode else replace(row, version=None, metric="", score=None, score_rows=0)
     shown = version.headline
     return replace(row, version=version, metric=shown.metric, score=shown.value, score_rows=shown.rows)
+
+
+def with_metrics(row: JobRow, job: Job, of_solo_sites: Mapping[PeerId, JobMetrics]) -> JobRow:
+    """Return a row with the metrics of all sites. Without a version, its score is the mean of their first metric."""
+    names = {site.peer: site.name for site in row.sites}
+    sites = {site.peer: site for site in row.version.metrics.sites} if row.version else {}
+    for peer, one in of_solo_sites.items():
+        if job.mode or (row.version and row.version.cid == root_cid(one.metrics.model)):
+            found = metrics_row(peer, names.get(peer, ""), None, one.metrics)
+            sites[peer] = replace(found, is_external=peer in job.external)
+    has_further = bool(of_solo_sites) or (row.version is not None and row.version.metrics.has_further)
+    table = metrics_table(sites.values(), has_further=has_further)
+    remarks = [row.detail, *_remarks_on_metrics(row, table, of_solo_sites)]
+    row = replace(row, metrics=table, detail="; ".join(filter(None, remarks)))
+    if job.mode and (first := next(iter(table.mean.validation.items()), None)):
+        return replace(row, metric=first[0], score=first[1])
+    return row
+
+
+def _remarks_on_metrics(row: JobRow, table: MetricsTable, of_solo_sites: Mapping[PeerId, JobMetrics]) -> Iterator[str]:
+    if row.state not in ("done", "poor"):
+        return
+    yield from (f"{site.name}: {site.remark}" for site in table.sites if site.remark)
+    measured = {site.peer for site in table.sites}
+    lacking = [site.name for site in row.sites if site.peer not in measured and site.state not in (*DROPPED, "gone")]
+    if lacking and row.gets_model and (row.mode or row.version):
+        yield f"the metrics of {listed(lacking)} are still missing"
+    if any(one.has_own_pool for one in of_solo_sites.values()):
+        yield "its pooled values come from each site alone, so they may not fit a trained model"
 
 
 class JobDescriber:
@@ -54,9 +88,9 @@ class JobDescriber:
     def row(self, job: QueuedJob, before: JobRow) -> JobRow:
         """Return the present row. It keeps the details of `before` that a site no longer posts."""
         known = {site.peer: site for site in before.sites}
-        sites = tuple(self._site(job, site, known.get(site)) for site in job.sites)
+        sites = tuple(self._site(job, site, known.get(site)) for site in (*job.sites, *job.solo))
         state = self._state(job)
-        durations = [job.post_of(site).duration_s for site in job.sites]
+        durations = [job.post_of(site).duration_s for site in job.sites or job.solo]
         row = replace(
             before,
             state=state,
@@ -70,12 +104,14 @@ class JobDescriber:
 
     def _state(self, job: QueuedJob) -> JobState:
         view = self._view
-        is_training = bool(view.runners(job)) and (view.has_enough_runners(job) or view.is_trained(job))
+        is_training = bool(view.runners(job)) and (
+            not job.sites or view.has_enough_runners(job) or view.is_trained(job)
+        )
         return job.post_of(view.own).outcome or ("training" if is_training else "waiting")
 
     def _site(self, job: QueuedJob, site: PeerId, before: JobSiteRow | None) -> JobSiteRow:
         view, post = self._view, job.post_of(site)
-        is_open = view.is_open(job) and not job.post_of(view.own).outcome
+        is_open = view.is_open_for(job, site) and (site in job.solo or not job.post_of(view.own).outcome)
         if before is not None and site not in job.posts and before.state != "receiving" and not is_open:
             return before  # that site has deleted its post, because the job is leaving the queue
         state: SiteState = post.stage or "receiving"
@@ -115,6 +151,8 @@ class JobDescriber:
             return "the end of a pause"
         if present is not None and present.running not in (b"", mark_of(job.id)) and present.is_busy:
             return f"the end of job {self._job_names.get(present.running, present.running.hex())}"
+        if site in job.solo:
+            return "" if state == "training" else "other sites" if view.is_open(job) else "its turn"
         if state == "training":
             return "" if view.has_enough_runners(job) else "other sites"
         return "its turn" if view.can_run(job) else "other sites"
@@ -127,9 +165,9 @@ class JobDescriber:
         if row.state == "waiting" and view.lacks_result(job, view.own):
             return f"for its model from {listed([self._name_of(one) for one in view.holders(job)])}"
         if row.state == "waiting":
-            return _waits_of(row)
+            return _waits_of(row, ignored=job.solo if view.is_open(job) else ())
         remarks = [remark for site in row.sites if (remark := _remark_on(site))]
-        return "; ".join([*remarks, *(_remarks_on_version(row.version, len(row.sites)) if row.version else ())])
+        return "; ".join([*remarks, *(_remarks_on_version(row.version, len(job.sites)) if row.version else ())])
 
 
 def _remarks_on_version(version: VersionRow, num_sites: int) -> Iterator[str]:
@@ -141,11 +179,11 @@ def _remarks_on_version(version: VersionRow, num_sites: int) -> Iterator[str]:
         yield "`job show` has a remark on its training"
 
 
-def _waits_of(row: JobRow) -> str:
+def _waits_of(row: JobRow, ignored: Collection[str]) -> str:
     """Name the sites that keep a job waiting, by their reason."""
     by_wait: dict[str, list[str]] = {}
     for site in row.sites:
-        if site.waits_for not in ("", "other sites", "its turn"):
+        if site.waits_for not in ("", "other sites", "its turn") and site.peer not in ignored:
             by_wait.setdefault(site.waits_for, []).append(site.name)
     waits = [
         f"for {wait}" if len(names) == len(row.sites) > 1 else f"for {wait} at {listed(names)}"

@@ -13,11 +13,13 @@ import trio
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file
-from peer.core.jobs.posts import mark_of
+from peer.core.jobs.posts import JobMetrics, mark_of
 from peer.core.messages import PeerId
+from peer.core.versions.metrics import SiteMetrics
 from peer.daemon import Daemon, Host, claimed, new_executor
 from peer.errors import MurmurationError, first_error
 from peer.flower.project import trainer_command
+from peer.jobs import solo
 from peer.jobs.ending import JobEnding, fail_if_model_differs, until_trained
 from peer.jobs.folder import CODE, LOG, PEER_FILE, STATE
 from peer.jobs.job import Job
@@ -42,6 +44,7 @@ class RunReport(NamedTuple):
     error: str = ""  # empty after a success
     output: tuple[str, ...] = ()  # the trainer's last lines
     has_result: bool = False
+    metrics: JobMetrics | None = None  # of a solo run
 
 
 class JobRun:
@@ -53,8 +56,12 @@ class JobRun:
         self._folder = folder
         self._site = site
         self._settings = settings
-        self._policy = JobPolicy(job, site.admission.policy)
-        self._ending = JobEnding(job, site.parts.identity.peer_id)
+        self._own = site.parts.identity.peer_id
+        self._swarm = job.swarm_at(self._own)
+        self._partners = [] if self._own in job.solo else [peer for peer in job.together if peer != self._own]
+        self._policy = JobPolicy(job, self._own, site.admission.policy)
+        self._ending = JobEnding(job, self._own)
+        self._metrics: SiteMetrics | None = None
         self._addresses: list[str] = []
         self._daemon: Daemon | None = None
         self._executor: ProcessExecutor | None = None
@@ -67,7 +74,7 @@ class JobRun:
     def follow(self, runners: Collection[PeerId], expelled: frozenset[PeerId], *, is_trained: bool) -> None:
         """Pass on the site's news: the sites that run this job, the bans, and whether a site has the result."""
         self._ending.is_trained = is_trained
-        self._addresses = [f"/p2p/{peer}" for peer in runners]
+        self._addresses = [f"/p2p/{peer}" for peer in runners if peer in self._partners]
         has_new_bans = expelled != self._policy.expelled
         self._policy.expelled = expelled
         if self._daemon is not None:
@@ -81,7 +88,7 @@ class JobRun:
         transport = SharedTransport(
             parts.transport, parts.node, f"job/{mark_of(self.job.id).hex()}", self._policy.admits
         )
-        parts.node.expect([peer for peer in self.job.sites if peer != parts.identity.peer_id])
+        parts.node.expect(self._partners)
         try:
             with logging_as_job(self._folder.name, self._folder / STATE / LOG):
                 end = await self._run_daemon(transport)
@@ -93,19 +100,25 @@ class JobRun:
         finally:
             transport.close()
             parts.node.expect(())
+        metrics = await parts.node.offload(self._published_metrics)
         if end.result == "success":
-            return RunReport(has_result=self._ending.is_agreed)
+            return RunReport(has_result=self._ending.is_agreed, metrics=metrics)
         output = tuple(self._executor.output.kept) if self._executor else ()
-        return RunReport(for_job(end.says) or "the job has failed", output, self._ending.is_agreed)
+        return RunReport(for_job(end.says) or "the job has failed", output, self._ending.is_agreed, metrics)
+
+    def _published_metrics(self) -> JobMetrics | None:
+        if self._metrics is None:
+            return None
+        return solo.published(self.job, self._folder / STATE, self._metrics, self._own)
 
     async def _run_daemon(self, transport: SharedTransport) -> RunEnd:
-        site, swarm = self._site, self.job.swarm
+        site, swarm = self._site, self._swarm
         peer, identity = read_peer_file(self._folder / PEER_FILE), site.parts.identity
         check_components(swarm, peer.swarm.file)
         check_site_privacy(peer, swarm)
         with claimed(peer, swarm, identity), memory_folder(peer.store.folder) as memory:
             self._executor = self.new_executor(peer, memory)
-            host = Host(self._policy, site.node.server.uplink, site.pauses)
+            host = Host(self._policy, site.node.server.uplink, site.pauses, is_alone=bool(self.job.mode))
             daemon = Daemon(
                 peer, swarm, identity, transport, self._executor, None, memory, offload=site.node.offload, host=host
             )
@@ -113,25 +126,36 @@ class JobRun:
                 await nursery.start(daemon.run)
                 self._daemon = daemon
                 daemon.node.links.add_addresses("bootstrap", self._addresses)
-                nursery.start_soon(fail_if_model_differs, daemon, self.job)
-                if swarm.rounds.versions:
-                    end = await daemon.versions.until_done(daemon.reporting.status, self._ending)
-                else:
-                    end = await until_trained(daemon)
+                end = await (self._run_solo if self._own in self.job.solo else self._run_together)(daemon, nursery)
                 nursery.cancel_scope.cancel()
+        return end
+
+    async def _run_together(self, daemon: Daemon, nursery: trio.Nursery) -> RunEnd:
+        nursery.start_soon(fail_if_model_differs, daemon, self.job)
+        if self._swarm.rounds.versions:
+            return await daemon.versions.until_done(daemon.reporting.status, self._ending)
+        return await until_trained(daemon)
+
+    async def _run_solo(self, daemon: Daemon, nursery: trio.Nursery) -> RunEnd:
+        if self.job.mode == "measure":
+            end, self._metrics = await solo.measure_first_weights(daemon)
+            return end
+        nursery.start_soon(solo.fail_if_in_vain, daemon, self.job)
+        end = await daemon.versions.until_done(daemon.reporting.status, solo.SoloEnding())
+        self._metrics = await daemon.node.offload(solo.metrics_of_version, self.job, self._folder / STATE, self._own)
         return end
 
     def new_executor(self, peer: PeerFile, memory: Path | None) -> ProcessExecutor:
         """Return the trainer or the script, for the job's settings `peer`."""
         job, identity = self.job, self._site.parts.identity
         if not job.is_script:
-            return new_executor(ProcessExecutor, peer, job.swarm, identity, memory)
+            return new_executor(ProcessExecutor, peer, self._swarm, identity, memory)
         python = python_of(job, self._settings)
         if has_flower_app(job.swarm):
             command = list(trainer_command(peer.flower, self._folder / PEER_FILE))
         else:
             command = job.command_at(str(python), str(self._settings.data.path or ""))
         kind = partial(ScriptExecutor, script=command, folder=self._folder / CODE)
-        executor = new_executor(kind, peer, job.swarm, identity, memory)
+        executor = new_executor(kind, peer, self._swarm, identity, memory)
         executor.environment["PATH"] = search_path(python)
         return executor

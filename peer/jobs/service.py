@@ -36,11 +36,12 @@ from peer.jobs.folder import PEER_FILE, STATE
 from peer.jobs.job import MAX_JOB_BYTES, Job, read_job
 from peer.jobs.records import JobFolders, JobRecord
 from peer.jobs.results import version_row
-from peer.jobs.rows import LEFT_QUEUE, JobDescriber, first_row, with_version
+from peer.jobs.rows import LEFT_QUEUE, JobDescriber, first_row, with_metrics, with_version
 from peer.jobs.run import JobRun
 from peer.jobs.steps import JobSteps
 from peer.status.failures import QUEUEING
 from peer.status.jobs import MAX_ROWS, JobRow
+from peer.status.metrics import MetricsTable
 from peer.store.content_folder import as_store_errors
 from peer.system.file_changes import stamps_of
 
@@ -92,7 +93,10 @@ class JobService:
     def rows(self) -> tuple[JobRow, ...]:
         rows = (known.record.row for known in self._book.jobs.values() if not known.record.is_removed)
         newest = sorted(rows, key=lambda row: (row.state == "training", not row.has_ended, row.submitted_s))[-MAX_ROWS:]
-        return tuple(replace(row, sites=(), version=None) for row in sorted(newest, key=lambda row: row.submitted_s))
+        return tuple(
+            replace(row, sites=(), version=None, metrics=MetricsTable())
+            for row in sorted(newest, key=lambda row: row.submitted_s)
+        )
 
     async def run(self) -> None:
         """Follow the queue until cancelled. A running job then saves."""
@@ -147,8 +151,9 @@ class JobService:
         self._schedule()
         await self._record()
         view = self._view()
-        queued = [self._book.jobs[job.id].job for job in view.jobs]
+        queued = [self._book.jobs[job.id] for job in view.jobs]
         awaited = [result.file for job in view.jobs for result in view.holders(job).values()]
+        awaited += [digest for job in view.jobs for digest in view.metrics(job).values()]
         await self._files.serve(queued, [*self._board.entries(), *awaited])
         self._start_steps(view)
         unreadable = dict.fromkeys(self._unreadable & self._board.entries().keys(), UNREADABLE)
@@ -164,7 +169,8 @@ class JobService:
         settings, pauses = self._settings, self._site.pauses
         running = self._run.job.id if self._run else None
         own = SitePost(
-            trains=settings.train.enabled,
+            trains=settings.train.enabled and not settings.train.measure_only,
+            only_measures=settings.train.enabled and settings.train.measure_only,
             has_data=settings.data.path is not None,
             is_paused=pauses is not None and bool(pauses.wait),
             running=mark_of(running or b""),
@@ -247,10 +253,13 @@ class JobService:
             return partial(self._steps.fetch_result, job, view.holders(queued))
         if record.post.result is not None and not self._files.offers_result(job):
             return partial(self._steps.offer_result, job)
-        if view.is_open(queued) and view.own in job.sites and not record.post.stage:
+        is_open = view.is_open_for(queued, view.own)
+        if is_open and view.own in job.sites and not record.post.stage:
             return partial(self._steps.receive, job, holders)
-        if view.is_open(queued) and record.post.stage == "approved" and may_check:
+        if is_open and record.post.stage == "approved" and may_check:
             return partial(self._steps.prepare, job, holders)
+        if view.lacks_metrics(queued, view.own) and not (is_open and record.post.stage == "ready"):
+            return partial(self._steps.fetch_metrics, job, view.metrics(queued), holders)
         return None
 
     def _start_work(self, job_id: bytes, work: Work) -> None:
@@ -323,7 +332,7 @@ class JobService:
         describer = JobDescriber(view, self._board.name_of, names)
         queue = {job.id: job for job in view.jobs}
         for job, record in list(self._book.jobs.values()):
-            change = partial(_described, describer, queue[job.id]) if job.id in queue else _without_entry
+            change = partial(_described, describer, job, queue[job.id]) if job.id in queue else _without_entry
             if not record.is_removed and change(record) != record:
                 await self._book.change(job, change)
 
@@ -357,8 +366,8 @@ class JobService:
             self._notices.end(APPROVAL_TOPIC)
 
 
-def _described(describer: JobDescriber, job: QueuedJob, record: JobRecord) -> JobRecord:
-    return replace(record, row=describer.row(job, record.row))
+def _described(describer: JobDescriber, job: Job, queued: QueuedJob, record: JobRecord) -> JobRecord:
+    return replace(record, row=with_metrics(describer.row(queued, record.row), job, record.metrics))
 
 
 def _without_entry(record: JobRecord) -> JobRecord:

@@ -13,7 +13,7 @@ import structlog
 from msgspec.structs import replace
 
 from peer.config.peer_file import PeerFile
-from peer.core.jobs.posts import MAX_NAME, JobFailure, JobResult, Stage
+from peer.core.jobs.posts import MAX_NAME, JobFailure, JobMetrics, JobResult, Stage
 from peer.core.jobs.queue import UNFINISHED
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, IntegrityError, NetError, StoreError
@@ -27,13 +27,15 @@ from peer.jobs.consent import is_approved_by
 from peer.jobs.failures import failure_of
 from peer.jobs.files import JobFiles
 from peer.jobs.folder import CODE, STATE
-from peer.jobs.job import Job
+from peer.jobs.job import Job, digest_of
 from peer.jobs.readiness import Obstacle, obstacle_of
 from peer.jobs.records import PERSONS, Approver, JobRecord
 from peer.jobs.run import RunReport
+from peer.jobs.solo import MAX_METRICS_BYTES, encoded, read_metrics
 from peer.net.transport import Offload
 from peer.store.content_folder import as_store_errors
 from peer.system.atomic import atomic_write
+from peer.versions.ledger import SavedMetrics
 
 log = structlog.get_logger()
 
@@ -66,8 +68,10 @@ class JobSteps:
             await self._files.fetch(attachment.digest, attachment.size_bytes, holders)
         folder, record = self._book.folder_of(job), self._book.jobs[job.id].record
         is_approved = bool(record.approved_by) or job.author == self._own
-        await self._offload(partial(job_folder.write_settings, folder, job, self._settings(), is_approved=is_approved))
-        await self._offload(job_folder.write_files, folder, job, self._book.folders.files)
+        await self._offload(
+            partial(job_folder.write_settings, folder, job, self._own, self._settings(), is_approved=is_approved)
+        )
+        await self._offload(job_folder.write_files, folder, job, self._own, self._book.folders.files)
 
     async def decide(self, job: Job) -> None:
         """Apply the site's limits and its rule to a job that has not begun. A stricter rule withdraws an approval."""
@@ -122,7 +126,7 @@ class JobSteps:
         try:
             await self._write_folder(job, holders)
             code = await self._offload(read_code, self._book.folders.files, job)
-            obstacle = await obstacle_of(job, code, self._settings(), self._book.folder_of(job))
+            obstacle = await obstacle_of(job, code, self._own, self._settings(), self._book.folder_of(job))
         except (ConfigError, StoreError, OSError) as error:
             obstacle = Obstacle("a correction at the site", str(error))
 
@@ -145,7 +149,7 @@ class JobSteps:
             return False
         folder = self._book.folder_of(job)
         try:
-            await self._offload(job_folder.write_files, folder, job, self._book.folders.files)
+            await self._offload(job_folder.write_files, folder, job, self._own, self._book.folders.files)
         except (ConfigError, StoreError):  # the check fetches a damaged file again, or names the cause
             await self.check_again(job)
             return False
@@ -163,7 +167,11 @@ class JobSteps:
         def finished(record: JobRecord) -> JobRecord:
             duration_s = max(0, round(time.time() - (record.row.started_s or time.time())))
             stage = "failed" if report.error else "done"
-            record = with_post(record, stage=stage, result=result, failure=failure, duration_s=duration_s)
+            kept = record.post.result if self._own in job.solo else result
+            record = with_post(record, stage=stage, result=kept, failure=failure, duration_s=duration_s)
+            if report.metrics is not None:
+                record = _with_metrics(record, self._own, report.metrics)
+                record = with_post(record, metrics=digest_of(encoded(report.metrics)))
             return replace(record, error=report.error)
 
         if result is not None:
@@ -206,6 +214,30 @@ class JobSteps:
             return
         raise error
 
+    async def fetch_metrics(self, job: Job, posted: Mapping[PeerId, bytes], holders: Collection[PeerId]) -> None:
+        """Get the metrics of the solo sites, as far as online members have them."""
+        error = None
+        for site in posted.keys() - self._book.jobs[job.id].record.metrics.keys():
+            try:
+                path = await self._files.fetch(posted[site], MAX_METRICS_BYTES, [site, *holders])
+            except NetError as cause:
+                error = cause
+                continue
+            with as_store_errors(path):
+                found = read_metrics(await self._offload(path.read_bytes), job)
+            await self._add_to_version(job, site, found)
+            await self._book.change(job, partial(_with_metrics, site=site, metrics=found))
+        if error is not None:
+            raise error
+
+    async def _add_to_version(self, job: Job, site: PeerId, found: JobMetrics) -> None:
+        """Let the report of the job's version show an external site."""
+        record = self._book.jobs[job.id].record
+        if record.post.result is not None:
+            name = next((one.name for one in record.row.sites if one.peer == site), "")
+            saved = SavedMetrics(site, name, replace(found.metrics, is_external=True))
+            await self._offload(results.add_metrics, self._book.folder_of(job) / STATE, saved)
+
     async def _write_folder_once(self, job: Job, holders: Collection[PeerId]) -> None:
         """A script may have changed its files, and those stay."""
         if not (self._book.folder_of(job) / job_folder.SWARM_FILE).exists():
@@ -222,6 +254,11 @@ class JobSteps:
 
 def _in_stages(stages: tuple[Stage, ...], change: Callable[[JobRecord], JobRecord]) -> Callable[[JobRecord], JobRecord]:
     return lambda record: change(record) if record.post.stage in stages else record
+
+
+def _with_metrics(record: JobRecord, site: PeerId, metrics: JobMetrics) -> JobRecord:
+    known = {**record.metrics, site: metrics}
+    return replace(with_post(record, num_metrics=len(known)), metrics=known)
 
 
 def _withdrawn(record: JobRecord) -> JobRecord:

@@ -49,6 +49,7 @@ class Sites:
         self.influence = influence or Influence(node.membership.own_id)
         self.newest = Weighting()  # the last result of `weighting`
         self.num_given_up = 0  # members whose scripts keep failing or have no samples; no round waits for them
+        self.others_only_measure = False  # there are other members, but none will ever send a model
         self.roll = Roll()
         self.before_mix: BeforeMix | None = None
         self._rates: dict[PeerId, float] = {}  # of the scripts that have reported one lately

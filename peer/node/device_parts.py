@@ -29,6 +29,7 @@ class DeviceParts:
     notices: Notices
     rng: UniformSource
     awaits_failing: bool = False  # the first round also waits for members whose scripts keep failing
+    is_alone: bool = False  # no other member can ever join
     outliers: RecentOutliers = field(default_factory=RecentOutliers)
 
     def looks_broken(self, peer: PeerId) -> bool | None:

@@ -12,7 +12,7 @@ from peer.core.messages import PeerId
 from peer.core.pooling.agreement import FixResult, LearnResults, PoolView, longer_list, next_step
 from peer.core.pooling.posts import PoolHead, PoolOffer, PoolPost
 from peer.core.pooling.results import next_result
-from peer.node.node import Node
+from peer.node.device_parts import DeviceParts
 from peer.pooling.files import PoolFiles
 from peer.train.client.pool_socket import PoolRequest
 from peer.versions.completion import names_of
@@ -32,10 +32,11 @@ class PoolMember:
     """
 
     def __init__(
-        self, node: Node, board: PostBoard, files: PoolFiles, joined_with: Callable[[], frozenset[str] | None]
+        self, device: DeviceParts, board: PostBoard, files: PoolFiles, joined_with: Callable[[], frozenset[str] | None]
     ) -> None:
         self.request: PoolRequest | None = None
-        self._node = node
+        self._node = device.node
+        self._is_alone = device.is_alone
         self._board = board
         self._files = files
         self._joined_with = joined_with
@@ -110,7 +111,9 @@ class PoolMember:
         if request is None or request.call.name in self._files.results:
             self.request = self._offered = None
             return None
-        if self._node.only_measures or longer_list(self.view()):  # that may have the result, so the value stays here
+        if self._node.only_measures and not self._is_alone:  # its data must have no effect on the others' model
+            return None
+        if longer_list(self.view()):  # it may have the result, so the value can stay here
             return None
         if self._offered is None or self._offered[0] != request or not await self._files.has(self._offered[1].file):
             self._offered = request, PoolOffer(request.call, await self._files.add(request.value))

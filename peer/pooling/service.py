@@ -52,7 +52,7 @@ class PoolService:
         self._script = executor if isinstance(executor, ScriptExecutor) else None
         self._supervisor = supervisor
         self._files = PoolFiles(device.node, files)
-        self._member = PoolMember(device.node, board, self._files, self._joined_with)
+        self._member = PoolMember(device, board, self._files, self._joined_with)
         self._turn = trio.Lock()  # a post has room for one open call
         self._idle = trio.CancelScope()
         self._num_starts = 0

@@ -8,8 +8,10 @@ from typing import Literal
 
 import msgspec
 
+from peer.core.jobs.posts import Mode
 from peer.evaluation.metrics import format_metric
 from peer.quoting import listed
+from peer.status.metrics import MetricsTable
 from peer.status.versions import VersionRow
 
 MAX_ROWS = 30  # in the status
@@ -78,6 +80,9 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True):
     score_rows: int = 0  # on which it was measured, if that is known; methods can hold out unequal numbers
     version: VersionRow | None = None
     sites: tuple[JobSiteRow, ...] = ()
+    mode: Mode = ""  # with "alone" or "measure", the job has no version, and its score is the mean of the sites
+    code: str = ""  # SHA-256 of its files, hex
+    metrics: MetricsTable = MetricsTable()  # of all sites, also of those that only measure
 
     @property
     def has_ended(self) -> bool:
@@ -132,6 +137,7 @@ class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
     is_known: bool  # its daemon has reported the following
     trains: bool = False
     has_data: bool = False
+    only_measures: bool = False
 
 
 class SiteList(msgspec.Struct, frozen=True, kw_only=True):

@@ -78,6 +78,10 @@ class MetricsTable(msgspec.Struct, frozen=True, kw_only=True):
     def columns(self) -> list[Column]:
         return columns_of(self.sites)
 
+    @property
+    def has_mean(self) -> bool:
+        return sum(not site.is_external for site in self.sites) > 1
+
     def mean_cell(self, column: Column) -> str:
         """Return a mean for people. It names the number of its sites, if some lack the value."""
         counted = [site for site in self.sites if not site.is_external]
@@ -91,7 +95,7 @@ class MetricsTable(msgspec.Struct, frozen=True, kw_only=True):
         inner = [site for site in self.sites if not site.is_external]
         for site in self.sites:
             yield site.label, [column.cell(site) for column in columns], site.remark
-            if len(inner) > 1 and site is inner[-1]:
+            if self.has_mean and site is inner[-1]:
                 yield MEAN, [self.mean_cell(column) for column in columns], ""
 
     def in_words(self, max_sites: int) -> list[str]:

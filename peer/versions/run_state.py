@@ -120,11 +120,18 @@ class RunReporter:
         """Count failures and update the notices, until cancelled. This continues while `publish` waits for members."""
         while True:
             self._show_failures()
+            self._note_measuring()
             if self._board.settings.genesis.task.name == SCRIPT_TASK:
                 self._leave_out_failing()
             if self._post() != self._board.own.run:
                 self._outdated.set()
             await self._board.changed()
+
+    def _note_measuring(self) -> None:
+        survey = self._board.survey()
+        others = survey.online.union(survey.posts) - survey.gone - {self._board.own_id}
+        if self._sites is not None:
+            self._sites.others_only_measure = bool(others) and others <= survey.measuring
 
     def _leave_out_failing(self) -> None:
         if self.supervisor is None or self._sites is None:

@@ -79,7 +79,8 @@ def show(name: str, folder: Path, as_json: bool) -> None:
 def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
     """Wait until the job NAME has ended, also if it has not arrived yet.
 
-    The exit code is 0 only after a success, and `murmuration export DIR/jobs/NAME` then works.
+    The exit code is 0 only after a success, and `murmuration export DIR/jobs/NAME` then works. A job with
+    --alone or --measure has metrics instead of a model.
     """
     site = Site(folder)
     site.note_if_stopped()
@@ -102,9 +103,8 @@ def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
         raise MurmurationError(escape_unprintable(f"job {name} {cause}; see `murmuration job show {row.name}`"))
     if not as_json:
         export = f"{command_for('export', site.folder_of(record))} -o model"
-        click.echo(
-            escape_unprintable(f"{name}: {'; '.join(filter(None, [row.state_line, row.figure]))}. Next: {export}")
-        )
+        step = command_for("job list", folder) if row.mode else export
+        click.echo(escape_unprintable(f"{name}: {'; '.join(filter(None, [row.state_line, row.figure]))}. Next: {step}"))
 
 
 def _why_no_model(site: Site, record: JobRecord) -> str:
@@ -113,6 +113,8 @@ def _why_no_model(site: Site, record: JobRecord) -> str:
         return "has other sites, so this device does not get its model"
     if row.state != "done":
         return f"is no success ({row.state_line})"
+    if row.mode:
+        return ""
     has_model = row.version is not None or record.post.stage == "done"
     return "" if has_model and site.folder_of(record).exists() else "is done, but this device does not have its model"
 

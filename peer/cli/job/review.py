@@ -14,7 +14,7 @@ from peer.cli.job_view import heading_lines, show_lines
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
 from peer.jobs.code import Code, CodeFile, unpack
-from peer.jobs.consent import columns_of, disclosures
+from peer.jobs.consent import columns_of, disclosures_of
 from peer.jobs.folder import CODE
 from peer.jobs.job import DATA, Job
 from peer.jobs.records import JobRecord
@@ -61,7 +61,8 @@ def _terms(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]
         f"{site.folder_of(record) / 'swarm.toml'} (protocol {swarm.protocol.name}, mixer {swarm.method.mixer.name})",
     )
     names = ", ".join(one.name for one in record.row.sites)
-    yield "sites", names + (f"; it begins with {job.min_sites} of them" if job.min_sites < len(job.sites) else "")
+    yield "sites", names + (f"; it begins with {job.min_sites} of them" if job.min_sites < len(job.together) else "")
+    yield "measure", ", ".join(one.name for one in record.row.sites if one.peer in job.external)
 
 
 def file_lines(code: Code, before: Code | None = None) -> Iterator[tuple[str, str]]:
@@ -101,10 +102,12 @@ def _difference(name: str, old: CodeFile, new: CodeFile) -> Iterator[str]:
 def _leaving(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]:
     swarm = job.swarm
     yield "leaves", "to the job's sites and its submitter:"
-    yield from (("", f"- {one}") for one in disclosures(swarm))
+    yield from (("", f"- {one}") for one in disclosures_of(job, is_solo=site.own in job.solo))
     if columns := columns_of(swarm):
         yield "", f"These come from the columns {', '.join(columns)}."
-    if epsilon := swarm.privacy.epsilon:
+    if site.own in job.solo:
+        yield "", "No model and no pooled value leaves this site."
+    elif epsilon := swarm.privacy.epsilon:
         yield "", f"Noise gives each {swarm.privacy.unit} ε = {epsilon:g} for this job."
     else:
         yield "", "Trained weights can reveal records."

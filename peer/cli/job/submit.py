@@ -10,8 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 from click.core import ParameterSource
 
+from peer.cli.job.members import chosen_sites, heirs_among
+from peer.cli.job.modes import can_be_measured, check_mode, check_plan, mode_of
 from peer.cli.job.output import only_json
 from peer.cli.job.review import file_lines
 from peer.cli.job.sending import check_command, code_in
@@ -37,24 +40,28 @@ from peer.config.peer_file import FlowerSettings
 from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile, canonical, swarm_id
 from peer.control.calls import JOB_SITES, SUBMIT, SubmitRequest
+from peer.core.jobs.posts import Mode
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code, CodeFile, pack
+from peer.jobs.folder import STATE
 from peer.jobs.job import DATA, Attachment, Job, check_job_name, needs_data, read_job
 from peer.jobs.records import JobRecord
 from peer.planning.chosen_task import is_file
 from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.planning.trial import wants_trial
-from peer.quoting import escape_unprintable, listed, short_id
+from peer.quoting import listed
 from peer.status.job_advice import for_job
 from peer.status.jobs import JobRow, SiteList, SiteRow
+from peer.store.pooled import read_pooled
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
 
 REPORTS_S = 15.0  # for a member that has just joined to report whether it has data
 HAND_OVER_S = 600.0
-SHOWN_OPTIONS = TASK_OPTION_NAMES - {"task", "public_schema"} | {"epsilon", "origin", "sites", "min_sites"}
+MODES = ("alone", "measure")
+SHOWN_OPTIONS = TASK_OPTION_NAMES - {"task", "public_schema"} | {"epsilon", "origin", "sites", "min_sites", *MODES}
 HAS_FILES = ("unapproved", "approved", "ready", "training")
 
 
@@ -74,6 +81,8 @@ HAS_FILES = ("unapproved", "approved", "ready", "training")
 @click.option("--from", "origin", metavar="JOB", help="Start from the settings, task and model of an earlier job.")
 @click.option("--sites", multiple=True, metavar="NAME,...", help="The sites that train; default: all with data.")
 @click.option("--min-sites", type=click.IntRange(min=1), metavar="N", help="The sites that it needs; default: all.")
+@click.option("--alone", is_flag=True, help="Each site trains by itself, and sends only its metrics.")
+@click.option("--measure", is_flag=True, help="No site trains. Each measures the model of --from, or the script's own.")
 @click.option("--include", multiple=True, metavar="PATH", help="Also send this file, folder or pattern. Repeatable.")
 @click.option("-y", "--yes", is_flag=True, help="Accept all defaults, and ask nothing.")
 @json_option
@@ -89,6 +98,8 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
     A script's job sends the Python, YAML and TOML files of the current folder, and its requirements: at most 1,000
     files with 10 MB. It leaves out devices, this site's data, environments, hidden files, and what git ignores.
 
+    The same job with --alone shows what each site gains. With --measure, it shows how good a model is at each site.
+
     Submitting approves the job at this site. The other sites decide for themselves.
     """
     with only_json(as_json) as show_json:
@@ -97,19 +108,25 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
         name = _name_for(site, options.pop("name"))
         origin = _origin(site, options.pop("origin"))
         chosen, min_sites = options.pop("sites"), options.pop("min_sites")
+        mode = mode_of(alone=options.pop("alone"), measure=options.pop("measure"))
         call, request = _requested(site, name, origin, options)
-        sites = _sites_for(members, chosen, needs_data=_needs_data(call, request, origin, site))
+        call = call._replace(keeps_pooled=mode == "measure")
+        check_mode(mode, call, request)
+        sites = chosen_sites(members, chosen, mode, needs_data=_needs_data(call, request, origin, site))
         if origin is not None:
-            _check_heirs(site, origin, sites)
-        if min_sites and min_sites > len(sites):
-            raise ConfigError(f"--min-sites {min_sites}: the job has only {listed([one.name for one in sites])}")
+            sites = heirs_among(sites, site, origin, are_named=bool(chosen))
+        needed = [one for one in sites if mode == "measure" or not one.only_measures]
+        if min_sites and min_sites > len(needed):
+            raise ConfigError(f"--min-sites {min_sites}: the job has only {listed([one.name for one in needed])}")
         code = _script_code(site, call, include)
         try:
-            plan = _plan(site, call, dataclasses.replace(request, start_members=min_sites or len(sites)), sites)
+            plan = _plan(site, call, dataclasses.replace(request, start_members=min_sites or len(needed)), needed)
         except MurmurationError as error:
             error.args = (for_job(str(error)),)
             raise
-        job, files = _described(site, call, plan, code or _task_code(plan), sites, origin)
+        check_plan(mode, plan.swarm)
+        sites = sites if can_be_measured(plan.swarm) else needed
+        job, files = _described(site, call, plan, code or _task_code(plan), sites, origin, mode)
         _confirm(site, job, code or _task_code(plan), sites, asks=not call.yes)
         with site.folders.in_outbox(job, files) as outbox:
             row = SUBMIT.send(site.peer, SubmitRequest(folder=outbox))
@@ -154,6 +171,8 @@ def _origin(site: Site, name: str | None) -> JobRecord | None:
     record = site.named(name)
     if not record.row.gets_model:
         raise ConfigError(f"--from {name}: only that job's sites and its submitter have its model")
+    if record.row.mode:
+        raise ConfigError(f"--from {name}: that job has --{record.row.mode}, so it has no common model")
     if record.row.version is None:
         wait = "" if record.row.has_ended else f"; first: `murmuration job wait {record.row.name}`"
         raise ConfigError(f"--from {name}: that job has no version here, because it is {record.row.state}{wait}")
@@ -230,47 +249,6 @@ def _needs_data(call: Invocation, request: SwarmRequest, origin: JobRecord | Non
     return is_file(request.task or "") or reads_local_data(ComponentSpec(request.task or ""))
 
 
-def _sites_for(members: SiteList, chosen: Sequence[str], *, needs_data: bool) -> list[SiteRow]:
-    def can_train(member: SiteRow) -> bool:
-        return member.trains and (member.has_data or not needs_data)
-
-    if words := [word.strip() for text in chosen for word in text.split(",") if word.strip()]:
-        sites = list({one.peer: one for one in (_member_named(members, word) for word in words)}.values())
-        if unable := [one.name for one in sites if not can_train(one)]:
-            raise ConfigError(escape_unprintable(f"--sites: {listed(unable)} has reported no trainer with data"))
-        return sites
-    sites = list(filter(can_train, members.sites))
-    if not sites:
-        raise ConfigError("no member trains with data yet; `murmuration invite` prints a ticket for a site")
-    if left_out := [one.name for one in members.sites if not can_train(one) and (one.trains or not one.is_known)]:
-        click.echo(
-            escape_unprintable(f"note    The job leaves out {listed(left_out)}, which has reported no data."), err=True
-        )
-    return sites
-
-
-def _member_named(members: SiteList, word: str) -> SiteRow:
-    """A site can be named without its host, or by its peer id."""
-    exact = [one for one in members.sites if word in (one.peer, short_id(one.peer), one.name)]
-    found = exact or [one for one in members.sites if one.name.partition("@")[0] == word]
-    if len(found) == 1:
-        return found[0]
-    known = ", ".join(f"{one.name} ({short_id(one.peer)})" for one in found or members.sites)
-    cause = "several members have this name; use the id of one" if found else "no member has this name; the members are"
-    raise ConfigError(escape_unprintable(f"--sites {word}: {cause}: {known}"))
-
-
-def _check_heirs(site: Site, origin: JobRecord, sites: Sequence[SiteRow]) -> None:
-    job = site.folders.job(origin.row.id)
-    if others := [one.name for one in sites if job is None or one.peer not in job.audience]:
-        raise ConfigError(
-            escape_unprintable(
-                f"--from {origin.row.name}: {listed(others)} had no part in that job, and must not get its model; "
-                "choose the sites with --sites"
-            )
-        )
-
-
 def _script_code(site: Site, call: Invocation, includes: Sequence[str]) -> Code:
     if not (call.script or call.flower):
         if includes:
@@ -306,11 +284,19 @@ def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[S
 
 
 def _described(
-    site: Site, call: Invocation, plan: SwarmPlan, code: Code, sites: Sequence[SiteRow], origin: JobRecord | None
+    site: Site,
+    call: Invocation,
+    plan: SwarmPlan,
+    code: Code,
+    sites: Sequence[SiteRow],
+    origin: JobRecord | None,
+    mode: Mode,
 ) -> tuple[Job, list[bytes]]:
     """Return the job, and the content of each of its attachments."""
     archive = pack(code)
     task_files = {file.path.name: file.content for parameter, file in plan.task.files.items() if parameter != "file"}
+    results = read_pooled(site.folder_of(origin) / STATE).results if origin and mode == "measure" else ()
+    pooled = [msgspec.msgpack.encode(results)] if results else []
     job = Job(
         swarm_id=swarm_id(site.swarm),
         author=site.own,
@@ -324,8 +310,11 @@ def _described(
         command=call.script,
         options=tuple(_given_options()),
         start_from=origin.row.name[:64] if origin else "",
+        mode=mode,
+        external=tuple(sorted(PeerId(one.peer) for one in sites if one.only_measures)),
+        pooled=Attachment.of(pooled[0], site.own) if pooled else None,
     )
-    return read_job(job.content), [archive, *task_files.values()]
+    return read_job(job.content), [archive, *task_files.values(), *pooled]
 
 
 def _given_options() -> Iterator[str]:
@@ -335,6 +324,9 @@ def _given_options() -> Iterator[str]:
         name = option.name or ""
         if name in SHOWN_OPTIONS and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             value = context.params[name]
+            if name in MODES:
+                yield option.opts[0]
+                continue
             for one in value if isinstance(value, tuple) else [value]:
                 yield from (option.opts[0], Path(one).name if name in ("test", "start") else str(one))
 
@@ -343,8 +335,11 @@ def _confirm(site: Site, job: Job, code: Code, sites: Sequence[SiteRow], *, asks
     budget = JobBudget(site.peer.store.folder)
     if site.own in job.sites and (objection := budget.objection(job, site.peer.train.max_epsilon)):
         raise ConfigError(f"this site's train.max_epsilon rules out the job, because {objection}")
-    names = ", ".join(sorted(one.name + " (offline)" * (not one.is_online) for one in sites))
-    show_lines(iter([("sites", names + (f"; it needs {job.min_sites}" if job.min_sites < len(sites) else ""))]))
+    names = ", ".join(
+        sorted(one.name + " (external)" * one.only_measures + " (offline)" * (not one.is_online) for one in sites)
+    )
+    needs_all = job.min_sites == len(job.together or job.sites)
+    show_lines(iter([("sites", names + ("" if needs_all else f"; it needs {job.min_sites}"))]))
     show_lines(file_lines(code))
     if asks and not click.confirm("Submit this job?", default=True):
         raise ConfigError("nothing was sent")

@@ -83,8 +83,6 @@ def _write_mean_model(
     devices: Sequence[ModelSource], chosen: ChosenTask, folder: Path, *, keeps_optimizer: bool
 ) -> Source:
     """Write the mean of the devices' trained parameters to a file in `folder`."""
-    from peer.store.pooled import read_pooled
-
     old, *others = devices
     with running_user_code():
         from peer.stored.model import load_moments
@@ -106,12 +104,18 @@ def _write_mean_model(
     if keeps_optimizer:
         model_of += " and the optimizer's state" if moments else " (the optimizer has no state to keep)"
     click.echo(f"begins  with the {model_of} of {old.swarm.name!r}, round {stored.round}", err=True)
+    return source
+
+
+def note_new_pool(old: ModelSource) -> None:
+    """Print that a successor does not get the pooled values of the old swarm, if that has any."""
+    from peer.store.pooled import read_pooled
+
     if pooled := read_pooled(old.peer.store.folder).results:
         click.echo(
             f"note    the new swarm pools {listed([result.call.name for result in pooled])} again; if the sites or "
             "their data have changed, the model must relearn the scales and the numbers of the categories"
         )
-    return source
 
 
 def in_newest_edition(old: SwarmFile) -> SwarmFile:

@@ -16,6 +16,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from peer.core.messages import Count, Digest
+from peer.core.versions.metrics import SiteMetrics
 
 MAX_JOBS = 100  # in the queue, because a member's document has limited room for their posts
 MAX_PLACES = 3
@@ -25,6 +26,9 @@ MARK_BYTES = 8
 
 Stage = Literal["", "unapproved", "declined", "approved", "ready", "done", "failed", "stopped"]
 """The stage "" is that of a member which is no site of the job, or still lacks its files."""
+
+Mode = Literal["", "alone", "measure"]
+"""The sites of a job train together, or each trains alone, or each only measures."""
 
 Outcome = Literal["", "done", "poor", "failed", "cancelled"]
 """The outcome "poor" has a version that is no success."""
@@ -53,6 +57,7 @@ class SitePost(msgspec.Struct, frozen=True, array_like=True):
     is_paused: bool = False
     running: Mark = b""  # of a job
     is_busy: bool = False  # enough sites run that job, so this one does not leave it
+    only_measures: bool = False  # it has a trainer, although `trains` is false
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True):
@@ -85,6 +90,14 @@ class JobResult(msgspec.Struct, frozen=True, array_like=True):
         return self.members, self.model
 
 
+class JobMetrics(msgspec.Struct, frozen=True, array_like=True):
+    """The result of a site's solo run. It is a file, because only the job's sites and its submitter may read it."""
+
+    job: Digest
+    metrics: SiteMetrics
+    has_own_pool: bool = False  # its script has pooled values from this site's data only
+
+
 class JobPost(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """One member's part in a job."""
 
@@ -95,3 +108,5 @@ class JobPost(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     cancels: bool = False  # this counts only from a founder
     reason: Name = ""  # why an approved job waits, or why the site's limits decline it
     failure: JobFailure | None = None
+    metrics: Annotated[bytes, msgspec.Meta(max_length=32)] = b""  # the digest of its `JobMetrics`, after a solo run
+    num_metrics: Count = 0  # the sites whose `JobMetrics` this member has, or no longer wants

@@ -10,6 +10,9 @@ while enough sites run its job, and for `PATIENCE_S` afterwards. Each site appli
 
 So two sites that have begun different jobs agree as soon as they have the same posts. A job that has lost a site makes
 way for later ones, and resumes from its checkpoints when that site returns.
+
+A *solo* site runs a job without the others, whenever it is free. If other sites train that job, it waits for their
+result. A job's end waits for a solo site only if that can run soon, or if too few sites are done without it.
 """
 
 from __future__ import annotations
@@ -35,14 +38,15 @@ class QueuedJob:
     id: bytes
     at: int
     author: PeerId
-    sites: tuple[PeerId, ...]
-    min_sites: int
+    sites: tuple[PeerId, ...]  # that train together
+    min_sites: int  # of these, or of the solo ones if there are none
     posts: Mapping[PeerId, JobPost]
+    solo: tuple[PeerId, ...] = ()
 
     @property
     def audience(self) -> frozenset[PeerId]:
         """The members that may get its files and its model."""
-        return frozenset({self.author, *self.sites})
+        return frozenset({self.author, *self.sites, *self.solo})
 
     def post_of(self, peer: PeerId) -> JobPost:
         return self.posts.get(peer, JobPost())
@@ -70,7 +74,8 @@ class QueueView:
 
     def runners(self, job: QueuedJob) -> list[PeerId]:
         """Return the online sites that run a job."""
-        return [site for site in self.sites_of(job) if self._state(site).running == mark_of(job.id)]
+        sites = [site for site in (*job.sites, *job.solo) if site not in self.gone]
+        return [site for site in sites if self._state(site).running == mark_of(job.id)]
 
     def result(self, job: QueuedJob) -> JobResult | None:
         """Return the result that all members keep, if a site has one."""
@@ -82,7 +87,7 @@ class QueueView:
 
     def is_trained(self, job: QueuedJob) -> bool:
         """Return whether a job needs no more training. A method with a model for each site has no result."""
-        stages = [job.post_of(site).stage for site in self.sites_of(job)]
+        stages = [job.post_of(site).stage for site in job.sites or job.solo if site not in self.gone]
         return self.result(job) is not None or stages.count("done") >= job.min_sites
 
     def is_open(self, job: QueuedJob) -> bool:
@@ -90,15 +95,31 @@ class QueueView:
         remaining = [site for site in self.sites_of(job) if job.post_of(site).stage not in DROPPED]
         return len(remaining) >= job.min_sites and not self.is_trained(job) and not self.is_cancelled(job)
 
+    def is_open_for(self, job: QueuedJob, site: PeerId) -> bool:
+        """Like `is_open`, but a solo site may also begin after the job's end."""
+        if site not in job.solo:
+            return self.is_open(job)
+        has_model = not job.sites or self.is_open(job) or self.result(job) is not None
+        is_unfinished = site not in self.gone and job.post_of(site).stage in ("", *UNFINISHED)
+        return has_model and is_unfinished and not self.is_cancelled(job)
+
+    def _awaits_solo_sites(self, job: QueuedJob) -> bool:
+        unfinished = [site for site in job.solo if self.is_open_for(job, site)]
+        num_done = sum(job.post_of(site).stage == "done" for site in job.solo)
+        if not job.sites and num_done < job.min_sites <= num_done + len(unfinished):
+            return True
+        present = [job.post_of(site) for site in unfinished if site in self.online and not self._state(site).is_paused]
+        return any(post.stage == "ready" or (post.stage == "approved" and not post.reason) for post in present)
+
     def outcome(self, job: QueuedJob) -> Outcome:
         """Return how a job has ended, or "" if it has not. The last lines of a script can still make it fail."""
-        if self.is_open(job):
+        if self.is_open(job) or self._awaits_solo_sites(job):
             return ""
         if not self.is_trained(job):
             return "cancelled" if self.is_cancelled(job) else "failed"
         if self.runners(job):
             return ""
-        stages = [job.post_of(site).stage for site in job.sites]
+        stages = [job.post_of(site).stage for site in job.sites or job.solo]
         if len(stages) - stages.count("failed") < job.min_sites:
             return "failed"
         result = self.result(job)
@@ -117,18 +138,31 @@ class QueueView:
         posted = {peer: job.post_of(peer).result for peer in sorted(job.audience) if peer not in self.gone}
         return {peer: one for peer, one in posted.items() if one and best and one.file and one.rank == best.rank}
 
+    def metrics(self, job: QueuedJob) -> dict[PeerId, bytes]:
+        """Return the digests of the solo sites' metrics."""
+        posted = {site: job.post_of(site).metrics for site in job.solo if site not in self.gone}
+        return {site: digest for site, digest in posted.items() if digest}
+
+    def lacks_metrics(self, job: QueuedJob, peer: PeerId) -> bool:
+        """Return whether a member should fetch the metrics of a solo site."""
+        post = job.post_of(peer)
+        return peer in job.audience and post.stage != "declined" and post.num_metrics < len(self.metrics(job))
+
     def is_settled(self, job: QueuedJob) -> bool:
         """Return whether all concerned members have the outcome, so that the entry may leave the queue."""
         concerned = job.audience.difference(self.gone)
-        return all(job.post_of(peer).outcome and not self.lacks_result(job, peer) for peer in concerned)
+        lacking = [peer for peer in concerned if self.lacks_result(job, peer) or self.lacks_metrics(job, peer)]
+        return not lacking and all(job.post_of(peer).outcome for peer in concerned)
 
     def own_post(self, job: QueuedJob) -> JobPost:
         """Return the local post with the job's end. That stays, because others delete their posts at any time."""
         post = job.post_of(self.own)
-        if self.is_open(job) or self.own in self.runners(job):
+        if self.is_open(job) or self.is_open_for(job, self.own) or self.own in self.runners(job):
             return post
         stage = "stopped" if post.stage in UNFINISHED else post.stage
-        outcome = "" if self.lacks_result(job, self.own) else post.outcome or self.outcome(job)
+        can_fetch_metrics = self.lacks_metrics(job, self.own) and all(site in self.online for site in self.metrics(job))
+        outcome = post.outcome or ("" if can_fetch_metrics else self.outcome(job))
+        outcome = "" if self.lacks_result(job, self.own) else outcome
         return replace(post, stage=stage, outcome=outcome)
 
     def is_available(self, job: QueuedJob, site: PeerId) -> bool:
@@ -137,17 +171,18 @@ class QueueView:
         return stage == "done" or (stage == "ready" and site in self.online and is_free and not state.is_paused)
 
     def can_run(self, job: QueuedJob) -> bool:
-        """Return whether enough sites are available for a job."""
+        """Return whether enough sites are available to train a job together."""
         return sum(self.is_available(job, site) for site in self.sites_of(job)) >= job.min_sites
 
     def has_enough_runners(self, job: QueuedJob) -> bool:
         done = [site for site in self.sites_of(job) if job.post_of(site).stage == "done"]
-        active = [site for site in self.runners(job) if not self._state(site).is_paused]
+        active = [site for site in self.runners(job) if site in job.sites and not self._state(site).is_paused]
         return len({*done, *active}) >= job.min_sites
 
     def is_under_way(self, job: QueuedJob) -> bool:
         """Return whether another site is busy with a job."""
-        return any(site != self.own and self._state(site).is_busy for site in self.runners(job))
+        others = (site for site in self.runners(job) if site in job.sites and site != self.own)
+        return any(self._state(site).is_busy for site in others)
 
     def _state(self, site: PeerId) -> SitePost:
         """An offline site runs nothing, even if its last post names a job."""
@@ -167,7 +202,7 @@ class Scheduler:
         current = next((job for job in view.jobs if job.id == self.running), None)
         if current is not None and not _may_continue(view, current, is_finishing=is_finishing):
             current = None
-        if current is not None and (view.has_enough_runners(current) or view.is_trained(current)):
+        if current and (view.own in current.solo or view.has_enough_runners(current) or view.is_trained(current)):
             self._enough_at = now
         self.is_busy = current is not None and now < self._enough_at + PATIENCE_S
         chosen = current if self.is_busy else _next_job(view) or current
@@ -179,12 +214,19 @@ class Scheduler:
 def _may_continue(view: QueueView, job: QueuedJob, *, is_finishing: bool) -> bool:
     if job.post_of(view.own).stage != "ready" or view.is_cancelled(job) or view.own in view.gone:
         return False
-    return view.is_open(job) or (is_finishing and view.is_trained(job))
+    return view.is_open_for(job, view.own) or (is_finishing and view.is_trained(job))
 
 
 def _next_job(view: QueueView) -> QueuedJob | None:
     if view.members.get(view.own, SitePost()).is_paused:
         return None
-    own = (job for job in view.jobs if view.own in view.sites_of(job) and job.post_of(view.own).stage == "ready")
-    ready = [job for job in own if view.is_open(job)]
-    return next(filter(view.is_under_way, ready), None) or next(filter(view.can_run, ready), None)
+    own = (job for job in view.jobs if view.own not in view.gone and job.post_of(view.own).stage == "ready")
+    ready = [job for job in own if view.own in (*job.sites, *job.solo) and view.is_open_for(job, view.own)]
+    under_way = (job for job in ready if view.own in job.sites and view.is_under_way(job))
+    return next(under_way, None) or next((job for job in ready if _can_begin(view, job)), None)
+
+
+def _can_begin(view: QueueView, job: QueuedJob) -> bool:
+    if view.own in job.sites:
+        return view.can_run(job)
+    return not job.sites or (job.post_of(view.own).result is not None and not view.lacks_result(job, view.own))

@@ -218,7 +218,7 @@ class RoundLearning:
         core = exchange.core
         manifest = self._writer.sign(written, core.gossip_step, len(core.neighbours))
         self.progress.enter("gathering")
-        is_alone = isolation.is_alone(trio.current_time())
+        is_alone = isolation.is_alone(trio.current_time()) or self.sites.others_only_measure
         exchange.publish(manifest, is_alone=is_alone and self.monitor.hurries_alone and not self._options.is_private)
         if is_alone and core.phase is Phase.GATHERING:
             self.progress.wait_for(Wait.FIRST_NEIGHBOUR)

@@ -110,11 +110,13 @@ class Score(NamedTuple):
     text: str
     interval: XY | None
     colour: str
+    sites: Sequence[tuple[float, bool]] = ()  # the value of each site, and whether that is external
 
 
 def score_rows(scores: Sequence[Score], label: str) -> str:
     """Return a picture with a row for each score, on one horizontal axis."""
-    low, high = span([end for score in scores for end in (score.value, *(score.interval or ()))])
+    ends = [end for score in scores for end in (score.value, *(score.interval or ()))]
+    low, high = span([*ends, *(value for score in scores for value, _ in score.sites)])
     bottom = TOP + LANE * len(scores)
 
     def x_of(value: float) -> float:
@@ -132,8 +134,15 @@ def score_rows(scores: Sequence[Score], label: str) -> str:
             f'<path d="M{left:.1f} {y}H{right:.1f}" stroke="{score.colour}" stroke-width="2"/>',
             f'<circle cx="{x_of(score.value):.1f}" cy="{y}" r="5" fill="{score.colour}"/>',
             _text(WIDTH, y + 4, score.text, "end", "var(--ink)"),
+            *(_site_mark(x_of(value), y, score.colour, is_external=is_external) for value, is_external in score.sites),
         ]
     return _svg(parts, bottom + BOTTOM, f"{label} of each job")
+
+
+def _site_mark(x: float, y: float, colour: str, *, is_external: bool) -> str:
+    if is_external:
+        return f'<circle cx="{x:.1f}" cy="{y}" r="3.5" fill="none" stroke="{colour}" stroke-width="1.5"/>'
+    return f'<path d="M{x:.1f} {y - 7}V{y + 7}" stroke="{colour}" stroke-width="1.5"/>'
 
 
 def _shortened(name: str, length: int) -> str:

@@ -9,9 +9,11 @@ from typing import NamedTuple
 
 from peer.evaluation.metrics import format_metric
 from peer.status.history import Point, finite
+from peer.status.job_metrics import Comparison, side_by_side
 from peer.status.jobs import JobRow, differing_arguments
 from peer.versions.report.charts import XY, Score, SvgChart, score_rows, span
 from peer.versions.report.html import document, table
+from peer.versions.report.metrics import metrics_notes
 from peer.versions.report.plots import MIN_ROUNDS
 
 UNKNOWN = "-"
@@ -35,10 +37,29 @@ class ComparedJob(NamedTuple):
 
 def jobs_html(title: str, jobs: Sequence[ComparedJob]) -> str:
     """Return the page."""
-    scored = [job for job in jobs if finite(job.row.score) is not None]
+    by_id = {job.row.id: job for job in jobs}
+    scored = [by_id[row.id] for row in side_by_side([job.row for job in jobs]) if finite(row.score) is not None]
     colours = {job.row.id: colour for job, colour in zip(scored, cycle(COLOURS))}
     figure = _figure(scored, colours) if scored else "<p>No job has a score on this device, so there is no figure.</p>"
-    return document(title, f"<h1>{escape(title)}</h1><h2>Scores</h2>{figure}<h2>Jobs</h2>{_table(jobs, colours)}")
+    sections = f"<h2>Scores</h2>{figure}{_metrics(jobs, colours)}<h2>Jobs</h2>{_table(jobs, colours)}"
+    return document(title, f"<h1>{escape(title)}</h1>{sections}")
+
+
+def _metrics(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
+    compared = Comparison([job.row for job in jobs])
+    if not compared.jobs:
+        return ""
+    rows = []
+    for line in compared.lines():
+        site, name, *cells = (escape(text.replace("`", "")) for text in line.texts)
+        rows.append([site, _key(line.job, colours) + name, *cells])
+    head = [escape(title) for title in compared.head]
+    notes = escape(metrics_notes([job.metrics for job in compared.jobs]))
+    return f"<h2>Sites and metrics</h2>{table(head, rows, range(3, len(head) - 1))}<p>{notes}</p>"
+
+
+def _key(row: JobRow, colours: dict[str, str]) -> str:
+    return f'<span class="key" style="background: {colours[row.id]}"></span>' if row.id in colours else ""
 
 
 def _figure(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
@@ -51,6 +72,8 @@ def _figure(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
     drawn = [job for job in jobs if len(job.curve) > 1]
     notes = {
         "Dots: the score of each job's version, with its 95 % interval if it has one.": True,
+        "A job with --alone or --measure has the mean of its sites instead.": any(job.row.mode for job in jobs),
+        "Strokes: each site's value. Rings: those of external sites.": any(job.row.metrics.sites for job in jobs),
         "Each metric has its own axes.": len(groups) > 1,
         "Curves: the metric at this site during training, so they can end at another value.": bool(drawn),
         "A job has no curve if this device has not trained it, or must not publish its figures.": drawn != jobs,
@@ -76,14 +99,16 @@ def _score(row: JobRow, colour: str) -> Score:
     stated = row.version and row.version.headline
     low, high = (finite(stated.low), finite(stated.high)) if stated else (None, None)
     interval = None if low is None or high is None else (low, high)
-    return Score(row.name, row.score, format_metric(row.metric, row.score), interval, colour)
+    is_common = stated is not None and not stated.is_held_out
+    values = [(site.validation.get(row.metric), site.is_external) for site in row.metrics.sites if not is_common]
+    sites = [(value, is_external) for value, is_external in values if value is not None]
+    return Score(row.name, row.score, format_metric(row.metric, row.score), interval, colour, sites)
 
 
 def _table(jobs: Sequence[ComparedJob], colours: dict[str, str]) -> str:
     rows = []
     for job, arguments in zip(jobs, differing_arguments([job.row for job in jobs]), strict=True):
         row = job.row
-        key = f'<span class="key" style="background: {colours[row.id]}"></span>' if row.id in colours else ""
         texts = map(escape, (row.state_line, row.figure or UNKNOWN, job.time, row.program))
-        rows.append([key + escape(row.name), *texts, arguments and f"<code>{escape(arguments)}</code>"])
+        rows.append([_key(row, colours) + escape(row.name), *texts, arguments and f"<code>{escape(arguments)}</code>"])
     return table(("job", "state", "score", "time", "program", "arguments that differ"), rows, (2, 3))
