@@ -32,6 +32,7 @@ from peer.cli.swarm.drafting import (
     task_options,
 )
 from peer.cli.swarm.guarantee import checked_epsilon
+from peer.cli.swarm.successor import note_new_pool
 from peer.cli.swarm.trial import after_trial
 from peer.cli.swarm.values import settings_in
 from peer.cli.terminal import command_for, folder_argument, is_terminal, json_option
@@ -110,7 +111,6 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
         chosen, min_sites = options.pop("sites"), options.pop("min_sites")
         mode = mode_of(alone=options.pop("alone"), measure=options.pop("measure"))
         call, request = _requested(site, name, origin, options)
-        call = call._replace(keeps_pooled=mode == "measure")
         check_mode(mode, call, request)
         sites = chosen_sites(members, chosen, mode, needs_data=_needs_data(call, request, origin, site))
         if origin is not None:
@@ -125,6 +125,8 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
             error.args = (for_job(str(error)),)
             raise
         check_plan(mode, plan.swarm)
+        if mode != "measure":
+            note_new_pool(call.origins)
         sites = sites if can_be_measured(plan.swarm) else needed
         job, files = _described(site, call, plan, code or _task_code(plan), sites, origin, mode)
         _confirm(site, job, code or _task_code(plan), sites, asks=not call.yes)

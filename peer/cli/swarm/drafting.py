@@ -25,7 +25,7 @@ from peer.cli.swarm.chosen_task import agree_to_copies, show_data
 from peer.cli.swarm.disclosures import show_disclosures
 from peer.cli.swarm.flower import choose_app
 from peer.cli.swarm.guarantee import declare_public, show_guarantee
-from peer.cli.swarm.successor import in_newest_edition, note_new_pool, settings_now, successor_task
+from peer.cli.swarm.successor import in_newest_edition, settings_now, successor_task
 from peer.cli.swarm.trial import prepare_trial
 from peer.cli.terminal import is_terminal
 from peer.config.components import SCRIPT_TASK, has_flower_app
@@ -142,7 +142,6 @@ class Invocation(NamedTuple):
     newest_edition: bool = False
     runs: bool = False
     until_done: bool = False
-    keeps_pooled: bool = False  # the model of `origins` comes with its pooled values
 
 
 def check_options(call: Invocation, request: SwarmRequest, *, trains: bool) -> None:
@@ -255,8 +254,6 @@ def _draft_successor(call: Invocation, request: SwarmRequest, *, trains: bool) -
         request, task = choose_app(call.flower, call.run_config, request, devices[0])
     else:
         task = successor_task(devices, request, about_data, temporary, keeps_optimizer=call.keep_optimizer)
-        if not call.keeps_pooled:
-            note_new_pool(devices[0])
     request = replace(
         request,
         admission=request.admission or old.membership.admission,

@@ -46,6 +46,7 @@ from peer.cli.swarm.founder import (
 )
 from peer.cli.swarm.guarantee import checked_epsilon
 from peer.cli.swarm.site import SiteOptions, show_site, site_options
+from peer.cli.swarm.successor import note_new_pool
 from peer.cli.swarm.trial import after_trial, device_option
 from peer.cli.swarm.values import settings_in
 from peer.cli.terminal import folder_argument, peer_file_in
@@ -162,6 +163,7 @@ def new(**options: Any) -> None:
         request, plan = _plan_for_jobs(call, request)
     else:
         request, plan = ask_and_draft(call, request, trains=not device.no_train)
+        note_new_pool(call.origins)
         ask_for_consent(call, plan)
     peer = choose_device(folder, next(iter(call.origins), None), device, takes_default=call.yes)
     if not has_jobs:

@@ -10,6 +10,7 @@ import click
 from msgspec.structs import replace
 
 from peer.cli.model.source import ModelSource, running_user_code
+from peer.cli.terminal import peer_file_in
 from peer.config.changes import changed
 from peer.config.disclosure import Disclosure
 from peer.config.editions import NEWEST, changes_for_edition
@@ -107,11 +108,11 @@ def _write_mean_model(
     return source
 
 
-def note_new_pool(old: ModelSource) -> None:
-    """Print that a successor does not get the pooled values of the old swarm, if that has any."""
+def note_new_pool(origins: Sequence[Path]) -> None:
+    """Print that a successor does not get the pooled values of the devices in `origins`, if they have any."""
     from peer.store.pooled import read_pooled
 
-    if pooled := read_pooled(old.peer.store.folder).results:
+    if origins and (pooled := read_pooled(peer_file_in(origins[0]).store.folder).results):
         click.echo(
             f"note    the new swarm pools {listed([result.call.name for result in pooled])} again; if the sites or "
             "their data have changed, the model must relearn the scales and the numbers of the categories"
