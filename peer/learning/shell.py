@@ -70,7 +70,7 @@ async def wait_for_learners(node: Node, sites: Sites, number: int, progress: Lea
     The second condition keeps a new device from waiting for members that have left permanently.
     """
     sites.publish(progress.samples)
-    while (ready := sites.num_ready()) + sites.num_given_up < number and not _has_begun(node):
+    while (ready := sites.num_ready()) + sites.num_excused() < number and not _has_begun(node):
         progress.wait_for(Wait.MEMBERS, f"{ready} of {number}")
         await sites.changed(LOOK_S)
 

@@ -48,7 +48,8 @@ class Sites:
         self.rule = rule
         self.influence = influence or Influence(node.membership.own_id)
         self.newest = Weighting()  # the last result of `weighting`
-        self.num_given_up = 0  # members whose scripts keep failing or have no samples; no round waits for them
+        self.num_given_up = 0  # members whose scripts keep failing, so the first round does not wait for them
+        self.num_without_samples = 0  # members that were expected to train, but only measure
         self.others_only_measure = False  # there are other members, but none will ever send a model
         self.roll = Roll()
         self.before_mix: BeforeMix | None = None
@@ -156,6 +157,11 @@ class Sites:
         if self._all_report and self._node.state is not None:
             return len(self.rows())
         return len(self._node.membership.learners())
+
+    def num_excused(self) -> int:
+        """Return the number of members that the first round does not need. None replaces one that is still starting."""
+        is_any_starting = self.num_ready() < len(self._node.membership.learners())
+        return self.num_given_up + (0 if is_any_starting else self.num_without_samples)
 
     async def changed(self, look_s: float) -> None:
         """Return when `num_ready` may have changed. With a shared state, return after `look_s` at the latest."""

@@ -138,7 +138,8 @@ class RunReporter:
             return
         survey, now = self._board.survey(), trio.current_time()
         others = failing_members(survey) - survey.learners - {self._board.own_id}
-        self._sites.num_given_up = self._failed_starts.count(others, now) + len(survey.without_samples)
+        self._sites.num_given_up = self._failed_starts.count(others, now)
+        self._sites.num_without_samples = len(survey.without_samples)
         was_withdrawn = self._withdrawal.is_withdrawn
         self._withdrawal.note(self.failures.number, now, is_up=self.supervisor.is_open)
         if was_withdrawn or self._withdrawal.is_withdrawn:  # repeated, because the end of a pause also sets it
