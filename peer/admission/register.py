@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from peer.admission.statements import names_in
 from peer.admission.tickets import TicketNote
+from peer.core.admission.messages import MAX_NAMES
 from peer.core.admission.policy import AdmissionPolicy, Statements
 from peer.core.hybrid_clock import unix_ms
-from peer.core.messages import Grant, Grants, PeerId
+from peer.core.messages import Grant, Grants, PeerId, PublicKey
 from peer.identity import peer_id_of, public_key_of
 from peer.state.schema import Ban, Entries, read
 from peer.status.members import BanRow, FounderRow, MemberRow, Register, TicketRow
@@ -77,6 +78,14 @@ def members_of(found: RegisterInputs) -> Iterable[MemberRow]:
             since_s=_seconds(grants[-1].at if grants else at),
             is_here=peer in found.live,
         )
+
+
+def names_for_newcomer(found: RegisterInputs, newcomer: PeerId) -> tuple[tuple[PublicKey, str], ...]:
+    """Return the names of some other members, so that a site can recognise its earlier device."""
+    names = names_of(found.documents)
+    others = (row for row in members_of(found) if row.peer != newcomer and row.peer in names)
+    first = sorted(others, key=lambda row: row.is_here)[:MAX_NAMES]
+    return tuple((public_key_of(PeerId(row.peer)), names[row.peer]) for row in first)
 
 
 def _founders(found: RegisterInputs) -> Iterable[FounderRow]:

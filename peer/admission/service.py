@@ -21,7 +21,14 @@ from peer.admission import statements
 from peer.admission.allow_list import AllowList
 from peer.admission.frozen import FrozenDocuments
 from peer.admission.keyring import derive_discovery_key
-from peer.admission.register import MemberDocument, RegisterInputs, members_of, names_of, register_of
+from peer.admission.register import (
+    MemberDocument,
+    RegisterInputs,
+    members_of,
+    names_for_newcomer,
+    names_of,
+    register_of,
+)
 from peer.admission.restored import RestoredStatements
 from peer.admission.revision_copies import publish_copies
 from peer.admission.seats import Seats
@@ -286,7 +293,8 @@ class AdmissionService:
         *newer, first = self._discovery_keys() or (DiscoveryKey(b""),)
         if any(self._follows(peer, founder) for founder in self.policy.deposed):
             newer = []  # it would pass them to the deposed founder
-        return JoinAccepted(canonical(self._swarm), decision.grants, first.key, self._places(), newer_keys=tuple(newer))
+        names = names_for_newcomer(self._sources(), peer)
+        return JoinAccepted(canonical(self._swarm), decision.grants, first.key, self._places(), (), tuple(newer), names)
 
     def _unpublished_grants(self, peer: PeerId) -> Grants:
         is_allowed_again = peer in self._statements_of(self._identity.public_key).allowed

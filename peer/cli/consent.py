@@ -24,9 +24,15 @@ def with_consent(peer: PeerFile, swarm: SwarmFile, folder: Path, given: str = ""
     Raises `ConfigError` if `given` is another hash.
     """
     from peer.config.template import change_setting
-    from peer.train.team.task_files import check_file, file_without_consent, matches_hash_prefix, task_files
+    from peer.train.team.task_files import (
+        check_file,
+        file_without_consent,
+        matches_hash_prefix,
+        task_files,
+        untrusted_file,
+    )
 
-    file = file_without_consent(peer, swarm)
+    file = untrusted_file(peer, swarm) if given else file_without_consent(peer, swarm)  # `export` also runs it
     if file is None:
         return peer
     files = [one for one in task_files(swarm.task) if one.is_code]

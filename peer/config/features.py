@@ -26,6 +26,7 @@ from topology.registry import ComponentSpec
 from topology.traits import Trait
 
 HIDDEN = "the swarm hides each site's data and size"
+SCRIPT_HAS_ENDED = "the script has ended"
 HALF = ComponentSpec("half")
 OF_ROUNDS = ("momentum", "growth", "leaves", "squares", "changes", "bound", "running_mean", "mean_of_two", "pieces")
 

@@ -350,10 +350,17 @@ def unused_setting(protocol: ComponentSpec, method: MethodSettings) -> str:
 
 def unused_by_protocol(settings: Any, protocol: ComponentSpec) -> list[str]:
     """Return a warning for each setting of a swarm or scenario that has no effect under its protocol."""
-    unused = [path for path, setting in _set_in(settings) if _lacks(protocol, setting.used_if)]
-    if value_at(settings, "rounds.versions") and "rounds.deadline_s" in unused:
-        unused.remove("rounds.deadline_s")  # it also bounds the wait for votes
+    ignored = ignored_by(settings, protocol)
+    unused = [path for path, _ in _set_in(settings) if path in ignored]
     return [f"{path} has no effect, because protocol {protocol.name!r} does not use it" for path in unused]
+
+
+def ignored_by(settings: Section, protocol: ComponentSpec) -> set[str]:
+    """Return the paths of all settings that have no effect under a protocol, also of those at their defaults."""
+    unused = {path for path, setting in settings_by_path(type(settings)).items() if _lacks(protocol, setting.used_if)}
+    if value_at(settings, "rounds.versions"):
+        unused.discard("rounds.deadline_s")  # it also bounds the wait for votes
+    return unused
 
 
 def _set_in(settings: Section) -> Iterator[tuple[str, Setting]]:

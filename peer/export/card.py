@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from peer.config.column_map import ABSENT
+from peer.config.toml_text import toml_value
 from peer.evaluation.exports import FILES, HUGGINGFACE, ONNX, PROGRAM, PROVENANCE_FILE
 from peer.evaluation.metrics import EvaluationResult
 from peer.export.bundle import bundle
@@ -27,6 +28,7 @@ from peer.tasks.public_sets import ClassTask
 from peer.tasks.table.task import TableTask
 from peer.train.local_task import LocalTask
 from peer.train.team.task_files import task_files
+from peer.versions.origin import Origin
 from topology.registry import ComponentSpec
 
 
@@ -44,6 +46,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     version: int | None = None
     version_hash: str = ""  # SHA-256 of the version's file in the store, hex
     notes: tuple[str, ...] = ()  # that a reader must know about this model
+    origin: Origin | None = None  # how the version was made
     files: tuple[str, ...] = ()  # all files of the export; a later export replaces only these
 
 
@@ -187,8 +190,16 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
             f"- `{PROVENANCE_FILE}` has these facts for programs{classes}",
             "",
             *usage,
+            *(_origin_lines(provenance.origin, provenance.version) if provenance.origin else []),
         ]
     )
+
+
+def _origin_lines(origin: Origin, version: int | None) -> list[str]:
+    facts = (f"- {in_markdown(name)}: {in_markdown(text)}" for name, text in origin.facts(version))
+    settings = (f"{path} = {toml_value(value)}".replace("<", r"\u003c") for path, value in origin.settings.items())
+    heading = ["## How it was made", "", "These facts describe the site that has exported the model.", ""]
+    return [*heading, *facts, "", origin.about_settings, "", "```toml", *settings, "```", ""]
 
 
 def _in_words(found: EvaluationResult) -> str:

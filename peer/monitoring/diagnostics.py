@@ -58,6 +58,7 @@ ADVICE = (
     "until done",
     "approval",
     "same name",
+    "continued run",
     *(activity.topic for activity in (OLDER_VERSIONS, COMMON_START, GAIN, OTHERS_GAIN)),
 )  # topics of notices that leave a device working
 ANYWHERE = 'net.listen = ["/ip4/0.0.0.0/tcp/4001", "/ip4/0.0.0.0/udp/4001/quic-v1"]'

@@ -95,7 +95,7 @@ _TRAINING = {
     "script_changed": "The training script has changed, so it has a new optimizer and the saved model.",
     "script_lines_cut": "The stop has cut the lines after a call of swarm.step. The next start may skip their rest.",
     "script_rates_restored": "The restarted script continues with its saved rates, so no factor applies twice.",
-    "run_begun": "The script trains in a new run, which leads to a new version.",
+    "run_begun": "The script trains in a new run, which continues the saved model and leads to a new version.",
     "run_rejoined": "Other sites are in the middle of a run, so the changed script continues at their position.",
     "script_not_resumed": "The saved state of the training script is unusable, so the script begins at step 0.",
 }

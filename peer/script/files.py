@@ -6,6 +6,7 @@
     waypoint-N  an earlier `state` after N steps, which the script loads to go back (`Directions`)
     phase-N the `state` at the start of the phase `Place.phase`, for a loop that goes back without a restart
     run     the name of this attempt, if an earlier one has trained the model (`peer.core.versions.runs`)
+    about   its command, hash, optimizers and libraries (`peer.script.description`)
     first-model  the weights at `join`, if a stand-in needs them for public copies
     layout  the names and shapes of the exchanged tensors, and the local buffers of losses, for `export`
 
@@ -20,6 +21,7 @@ import contextlib
 import hashlib
 import os
 import pickle
+import re
 import shutil
 import sys
 from collections.abc import Sequence
@@ -32,6 +34,7 @@ from msgspec.structs import replace
 
 from aggregation.param_space import Kind, ParamSpace, Segment
 from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
+from peer.status.stints import ScriptAndLibraries
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 from peer.system.atomic import atomic_write, is_temporary
@@ -43,8 +46,9 @@ LAYOUT = "layout"
 FIRST_MODEL = "first-model"
 NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes the files of its attempt
 LAYOUT_COPIES = "layouts"  # beside the trainer's folder
-WAYPOINT, PHASE_START = ".waypoint-", ".phase-"
+WAYPOINT, PHASE_START, ABOUT = ".waypoint-", ".phase-", ".about"
 ATTEMPT_BYTES = 8
+LOCAL_BASE = re.compile(r'("base_model_name_or_path": )"/(?:[^"\\]|\\.)*"')  # in the JSON of an adapter
 
 ArrayTypes = tuple[tuple[str, str], ...]
 """The name and the NumPy type that a Flower app has for each tensor."""
@@ -58,6 +62,11 @@ class PeftAdapter(msgspec.Struct, frozen=True, array_like=True):
     encoder: tuple[tuple[str, str], ...] = ()  # the same for the tensors of a module that computes a prompt
     constants: bytes = b""  # a safetensors file with the tensors that no step changes
     lacking: tuple[str, ...] | None = None  # the trained parameters outside the adapter; None before version 0.11.0
+
+    @property
+    def public(self) -> PeftAdapter:
+        """The adapter without the local folder of its base model."""
+        return replace(self, config=LOCAL_BASE.sub(r"\1null", self.config))
 
 
 class PretrainedModel(msgspec.Struct, frozen=True, array_like=True):
@@ -97,7 +106,7 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
         pretrained = self.pretrained
         if pretrained is not None and Path(pretrained.source).is_absolute():
             pretrained = replace(pretrained, source="")
-        return replace(self, losses=b"", pretrained=pretrained)
+        return replace(self, losses=b"", pretrained=pretrained, adapter=self.adapter and self.adapter.public)
 
     @property
     def space(self) -> ParamSpace:
@@ -144,13 +153,24 @@ def find_layout(trainer_folder: Path, space: bytes) -> ScriptLayout | None:
 
 def copy_layout(trainer_folder: Path) -> None:
     """Keep the layout of the script that has run last for `find_layout`. Raises `StoreError`."""
-    if (layout := read_layout(trainer_folder)) is None:
-        return
-    path = trainer_folder.parent / LAYOUT_COPIES / layout.space.space_hash.hex()
+    if (layout := read_layout(trainer_folder)) is not None:
+        keep_layout(trainer_folder.parent, layout)
+
+
+def keep_layout(state_folder: Path, layout: ScriptLayout) -> None:
+    """Keep a layout for `find_layout`. Raises `StoreError`."""
+    path = state_folder / LAYOUT_COPIES / layout.space.space_hash.hex()
     if read_record(path, ScriptLayout) != layout:
         with as_store_errors(path.parent):
             path.parent.mkdir(mode=0o700, exist_ok=True)
         write_record(path, layout)
+
+
+def read_description(trainer_folder: Path) -> ScriptAndLibraries | None:
+    """Return the description of the script that has joined last. Raises `StoreError`."""
+    with as_store_errors(trainer_folder / FOLDER):
+        paths = [path for path in trainer_folder.glob(f"{FOLDER}/*{ABOUT}") if not is_temporary(path.name)]
+    return read_record(paths[0], ScriptAndLibraries) if paths else None
 
 
 def script_hash() -> bytes:
@@ -170,6 +190,7 @@ class ScriptFiles:
         self._state, self.end = self.folder / f"{name}.state", self.folder / f"{name}.end"
         self._run = self.folder / f"{name}.run"
         self.encores = self.folder / f"{name}.encores"
+        self.about = self.folder / f"{name}{ABOUT}"
         self.attempt = b""  # changes each time that a script starts again with a trained model
 
     def open(self, *, has_checkpoint: bool) -> bool:
@@ -180,7 +201,8 @@ class ScriptFiles:
         with as_store_errors(self.folder):
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             is_new_run = (self.folder / NEW_RUN).exists()
-            own = (self._state, self.end, self._run, self.encores) if has_checkpoint and not is_new_run else ()
+            resumes = has_checkpoint and not is_new_run
+            own = (self._state, self.end, self._run, self.encores, self.about) if resumes else ()
             numbered = (*self._numbered(WAYPOINT), *self._numbered(PHASE_START)) if own else ()
             kept = (self.folder / LAYOUT, self.folder / NEW_RUN, *own, *numbered)
             removed = [path for path in self.folder.iterdir() if path not in kept]

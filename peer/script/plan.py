@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from aggregation.features import Features
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.stages.momentum import momentum_at
+from peer.config.features import SCRIPT_HAS_ENDED
 from peer.config.peer_file import store_for
 from peer.config.swarm_file import MethodSettings
 from peer.script.observer.optimizers import OptimizerFacts
@@ -63,7 +64,7 @@ def plan_of(config: TrainConfig, facts: ScriptFacts) -> ScriptPlan:
         features = replace(features, momentum=replace(features.momentum, asked=limited))
     features = features.without("growth", because=why_not_counted(config, facts.knows_batch), is_expected=True)
     if facts.has_ended and config.script_fit != "off":
-        features = features.without("momentum", because="the script has ended", is_expected=True)
+        features = features.without("momentum", because=SCRIPT_HAS_ENDED, is_expected=True)
     return ScriptPlan(config, features, features.limits_momentum and optimizers.are_several, not obstacle)
 
 

@@ -14,6 +14,7 @@ from torch import nn
 
 from peer.core.run.position import Restart
 from peer.errors import StoreError
+from peer.script.description import ScriptDescriber
 from peer.script.files import FIRST_MODEL, ScriptFiles, ScriptLayout, copy_layout, script_hash
 from peer.script.local_buffers import loss_file
 from peer.script.loop import ScriptLoop
@@ -50,6 +51,7 @@ class SavedLoop:
                 atomic_write(files.folder / FIRST_MODEL, tensor_file({"x": first}).write)
         except StoreError as error:
             notice("script_not_saved", str(error))
+        self._describer = ScriptDescriber(files.about, site.optimizers.working)
         if problem := self.load():
             notice("script_not_resumed", f"{problem}; the script starts at step 0")
         self._revision, self.end = site.state.revision, files.read_end(config.total_rounds)

@@ -48,6 +48,7 @@ class ModelList(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int  # in the store's own folder, unfinished files included
     max_bytes: int
     versions: tuple[VersionRow, ...] = ()  # oldest first; only `murmuration models` fills this in
+    commands: dict[int, tuple[str, ...]] = {}  # ditto; those that have made each version on this device
 
 
 class FetchResult(msgspec.Struct, frozen=True, kw_only=True):

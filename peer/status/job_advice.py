@@ -21,6 +21,7 @@ REWORDINGS = {
     r"To train together, stop all sites\. Then start each with its usual command and the option --new-run\.": AGAIN,
     r"To train again, bring all sites online\. A founder then adds rounds: `[^`]*`\.": AGAIN,
     r"To train again, change it or use `run --new-run`\.": AGAIN,
+    r"For an independent run, use jobs: `[^`]*`\.": "For an independent run, submit the job again.",
     r"train again at all sites with `murmuration run DIR --new-run -- COMMAND`": "submit the job again",
     r"make a new swarm without --from: `murmuration swarm new NEW --task script`": "submit a job without --from",
     r"add the class: murmuration swarm new NEW_DIR --from DIR (--add-class .*) -y": r"submit the job again with \1",

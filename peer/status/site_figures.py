@@ -132,6 +132,8 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     epochs: Annotated[Steps, Source.PUBLIC] = 0.0  # the length of a script's run
     rounds: Annotated[Count, Source.PUBLIC] = 0  # of another task since the last version; its `course` counts these
     statistics_flaw: Annotated[Word, Source.LOCAL_MODEL] = ""  # a further key of `SCRIPT_FLAWS`, about BatchNorm
+    first_step: Annotated[Count | None, Source.SIZE] = None  # `steps` when the training for this version began
+    run_start: Annotated[Count, Source.PUBLIC] = 0  # as `ScriptRun.first_version`
 
     @property
     def main(self) -> SetFigures | None:

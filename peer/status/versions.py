@@ -31,6 +31,7 @@ FLAWS = {
     "diverged": "comes from a training that has diverged",
 }
 CHECK_MEMBERS = "Check the data, and look for a broken member with `murmuration peers` and `murmuration doctor`."
+INDEPENDENT_RUN = "For an independent run, use jobs: `murmuration swarm new NEW_DIR --jobs`."
 
 HASH_DIGITS = 12  # that people see
 
@@ -86,6 +87,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     flaw: VersionFlaw = ""  # why it is no success
     script_notes: tuple[str, ...] = ()  # the flaws that the sites' scripts have found, each with its remedy
     metrics: MetricsTable = MetricsTable()  # all metrics of each site
+    continues: int | None = None  # the version whose model its script's run began with; 0: a run without a version
 
     @property
     def headline(self) -> VersionRow:
@@ -108,8 +110,10 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def advice(self) -> str:
-        """Sentences with a leading space that name what to try against a flaw, or ""."""
+        """Sentences with a leading space that name what to try against a flaw or a doubtful score, or ""."""
         notes = self.script_notes or (CHECK_MEMBERS,) * bool(self.flaw)
+        if self.continues is not None:
+            notes = (*notes, continuation_note("Its run", self.continues))
         return "".join(f" {note}" for note in notes)
 
     @property
@@ -227,6 +231,20 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
         if not self.patience:
             return f"{version} comes when the training ends, or by a founder's `murmuration swarm finish`."
         return f"{version} comes after {self.patience} rounds without progress ({self.rounds_without_progress} so far)."
+
+
+def continuation(run: str, earlier: int) -> str:
+    """Return the warning for a `run` that began with the version `earlier`. 0: the earlier run has no version."""
+    model = f"version {earlier}" if earlier else "the model of an earlier run"
+    return (
+        f"{run} continues {model}. "
+        "So its score may be too high if an earlier run has trained on the tested rows, as in a cross-validation."
+    )
+
+
+def continuation_note(run: str, earlier: int) -> str:
+    """Return `continuation` with its remedy."""
+    return f"{continuation(run, earlier)} {INDEPENDENT_RUN}"
 
 
 def missed_notes(epochs_by_site: Iterable[tuple[str, float]]) -> list[str]:

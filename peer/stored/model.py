@@ -205,7 +205,7 @@ class _WeightLoader:
 
     def __init__(self, peer: PeerFile, swarm: SwarmFile, task: LocalTask, model: nn.Module, space: ParamSpace) -> None:
         self._folder = peer.store.folder / "snapshots"
-        self._data = peer.data
+        self._data, self._trains = peer.data, peer.train.enabled
         self._swarm, self._task, self._model, self._space = swarm, task, model, space
 
     def load(self, given: GivenSnapshot | None) -> int | None:
@@ -311,9 +311,10 @@ class _WeightLoader:
         """Reject a snapshot if the model has personal layers, which only a checkpoint contains."""
         missing = [name for name, t in self._space.local_state(self._model).items() if _is_trained(t)]
         if missing:
+            remedy = "`murmuration run` makes one" if self._trains else "use the model at a site that trains"
             raise TrainerError(
                 f"{path}: without {missing[0]}, which each device keeps to itself, and this one has no checkpoint yet;"
-                " `murmuration run` makes one"
+                f" {remedy}"
             )
 
     @property

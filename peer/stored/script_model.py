@@ -38,6 +38,11 @@ class ScriptWeights(LocalTask):
                 "this model has other tensors than this device's script, so their names are unknown here; export it "
                 "at another site, or start the script that has trained it once with `murmuration run`"
             )
+        if layout is None and space and not any(folder.glob("checkpoint-*")):
+            raise TrainerError(
+                "this device has not run the script, so it needs the names of the weights from a member; export at "
+                "a site that has trained, or run this device while such a site is online with release 0.11.0 or later"
+            )
         if layout is None:
             raise TrainerError(
                 f"{folder}: the names of the script's weights are not saved yet; start it once with `murmuration run`"

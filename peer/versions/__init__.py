@@ -21,6 +21,8 @@ retries.py      repeats the steps that have failed
 run_state.py    publishes how this device's run has ended, and shows failed scripts
 until_done.py   waits for the end of a run with `--until-done`, which `completion.py` decides
 member_log.py   records joins and outages
+stints.py       records how this device trains, from which `origin.py` describes how a version was made
+layouts.py      gets the names of a script's weights for a member that has not run the script
 files.py        keeps entries and models in the content store
 ledger.py       saves the log, and lists its versions, also without a daemon
 report/         writes the report of a version

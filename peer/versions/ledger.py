@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from collections.abc import Collection
 from itertools import chain
@@ -16,6 +17,7 @@ from peer.core.marks import mark_of
 from peer.core.messages import Count, PeerId, decoded_in_threads
 from peer.core.run.outages import are_harmful, witnessed
 from peer.core.run.roll import SavedRoll
+from peer.core.versions.lineage import base_of, continued_by, steps_in
 from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Version, VersionLog
 from peer.core.versions.metrics import SiteMetrics
 from peer.errors import ConfigError
@@ -37,7 +39,8 @@ from peer.status.site_figures import (
     pooled,
 )
 from peer.status.site_metrics import metrics_row
-from peer.status.versions import FLAWS, SiteRow, VersionFlaw, VersionRow, missed_notes
+from peer.status.stints import Stint
+from peer.status.versions import FLAWS, SiteRow, VersionFlaw, VersionRow, continuation_note, missed_notes
 from peer.store.content_folder import object_file, space_of_object
 from peer.store.dag import root_cid
 from peer.store.record import read_record
@@ -137,6 +140,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     roll: RunRoll = RunRoll()
     joint: KeptJoint = KeptJoint()
     metrics: tuple[SavedMetrics, ...] = ()
+    stints: tuple[Stint, ...] = ()  # oldest first
 
     def metrics_of(self, version: Version) -> dict[PeerId, SavedMetrics]:
         """Return the further metrics that members have posted about a version."""
@@ -167,6 +171,7 @@ class SavedVersions:
         self._is_job = is_job
         self._banned = ledger.banned
         self.joint = ledger.joint
+        self._stints = ledger.stints
         self._metrics_of = ledger.metrics_of
         self._partners = ledger.partners.sites if ledger.partners.era == log.era else {}
         self._is_rolled_back = log.is_rolled_back or ledger.rolled_back_to > 0
@@ -200,6 +205,8 @@ class SavedVersions:
         names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}
         notes = [f"It {FLAWS[flaw]}."] if (flaw := self.flaw(version)) else []
         notes += self._script_notes(version)
+        if (earlier := self._continued(version)) is not None:
+            notes.append(continuation_note("Its run", earlier))
         figures = self.figures(version)
         if unmatched := sorted(names[peer] for peer in names.keys() & figures if figures[peer].has_unmatched_rows):
             notes.append(
@@ -219,6 +226,27 @@ class SavedVersions:
         if unlearned := sorted(names[peer] for peer in version.present - version.learned_from):
             notes.append(f"It has not learned from {listed(unlearned)}.")
         return notes + self.notes_on_bans(version) + (self._notes_on_newer(version) if version == self.current else [])
+
+    def _continued(self, version: Version) -> int | None:
+        """Return `VersionRow.continues`. A job has only one run, even if its script has started again."""
+        starts = {one.run_start for one in self.figures(version).values()} - {0}
+        return continued_by(self.log, version, starts) if starts and not self._is_job else None
+
+    def steps(self, version: Version) -> dict[PeerId, int]:
+        """Return each site's local steps in a version's model. Those of a rejected training do not count."""
+        figures = functools.cache(self.figures)
+
+        def counts(peer: PeerId, at: Version) -> tuple[int | None, int | None]:
+            site = figures(at).get(peer, SiteFigures())
+            return site.first_step, site.steps
+
+        found = {peer: steps_in(self.log, version, functools.partial(counts, peer)) for peer in figures(version)}
+        return {peer: steps for peer, steps in found.items() if steps is not None}
+
+    def stints(self, version: Version) -> list[Stint]:
+        """Return this device's training between a version and the version or rollback before it."""
+        base = base_of(self.log, version.number)
+        return [one for one in self._stints if one.base == base and one.first_round < version.round]
 
     def _script_notes(self, version: Version) -> tuple[str, ...]:
         """Name the outages if they can explain a poor result, or have harmed the run."""
@@ -390,6 +418,7 @@ class SavedVersions:
             flaw=self.flaw(version),
             script_notes=self._script_notes(version),
             metrics=self._metrics(version),
+            continues=self._continued(version),
         )
 
     def _metrics(self, version: Version) -> MetricsTable:

@@ -30,10 +30,11 @@ from peer.core.versions.choice import (
     with_model_of,
 )
 from peer.core.versions.joint import joint_models, missing_sites, must_win
+from peer.core.versions.lineage import base_of
 from peer.core.versions.log import Contributor, LogEntry, Version
 from peer.core.versions.planning import VersionPlanner
 from peer.core.versions.posts import MAX_AWAITED, Approval, Candidates, ModelOffer, OpenChoice
-from peer.core.versions.runs import is_superseded
+from peer.core.versions.runs import is_superseded, run_of
 from peer.core.versions.survey import Survey
 from peer.core.versions.trust import deserves_approval, is_approved
 from peer.errors import InvalidModelError, NetError
@@ -277,7 +278,7 @@ class VersionMerge:
         figures: dict[bytes, SiteFigures] = {}
         for model in models.values():
             if (found := await self._evaluator.details(await self._fetch(model, sources))) is not None:
-                figures[model] = self._with_course(found)
+                figures[model] = self._with_start(self._with_course(found))
         approval = {APPROVAL: await self._approval(survey, figures)} if survey.is_robust else {}
         others = {**approval, **await self._keep_open(survey.choice_to_keep)}
         room_bytes = self._board.room_for_evaluations(others) // len(models)
@@ -286,6 +287,14 @@ class VersionMerge:
         await self._board.publish({**dict.fromkeys([*EVALUATIONS, PARENT_EVALUATION]), **signed, **others})
         if valid != models:
             raise InvalidModelError("a candidate does not fit this device's model, so it is not evaluated")
+
+    def _with_start(self, figures: SiteFigures, number: int = 0) -> SiteFigures:
+        """Add where the training for version `number` has begun, by default for the next one."""
+        survey = self._board.survey()
+        base = base_of(survey.log, number)
+        first_step = next((one.first_step for one in self._files.ledger.stints if one.base == base), None)
+        run_start = run_of(survey, self._board.own_id).first_version
+        return self._board.policy.redact(replace(figures, first_step=first_step, run_start=run_start))
 
     def _with_course(self, figures: SiteFigures) -> SiteFigures:
         """Add the outages and repeats of the local script, or the outages in the ledger."""
@@ -363,8 +372,8 @@ class VersionMerge:
             if (figures := await self._evaluator.details(stored)) is None:
                 raise InvalidModelError(f"{stored.cid} does not fit this device's model, so it is not evaluated")
             room_bytes = self._board.room_for_evaluations({})
-            signed = self._evaluator.signed(stored.digest, self._with_course(figures), room_bytes)
-            await self._board.publish({LATE_EVALUATION: signed})
+            figures = self._with_start(self._with_course(figures), version.number)
+            await self._board.publish({LATE_EVALUATION: self._evaluator.signed(stored.digest, figures, room_bytes)})
 
 
 def _ended_scripts(survey: Survey, model: bytes) -> set[PeerId]:

@@ -34,6 +34,7 @@ from peer.status.versions import VersionRow, VersionState, VersionStatus
 from peer.status.waiting import Wait
 from peer.versions.completion import Completion, EndRule, RunEnd
 from peer.versions.files import VersionFiles
+from peer.versions.layouts import LayoutSharing
 from peer.versions.ledger import SavedVersions
 from peer.versions.left_out import note_left_out
 from peer.versions.member_log import MemberLog
@@ -48,6 +49,7 @@ from peer.versions.review import VersionReview
 from peer.versions.run.buffers import compare_buffers
 from peer.versions.run.relay import PositionRelay
 from peer.versions.run_state import RunReporter
+from peer.versions.stints import StintRecorder
 from peer.versions.training import VersionedTraining
 from peer.versions.until_done import UntilDone
 from peer.versions.voting import LogVoter
@@ -95,6 +97,8 @@ class VersionService:
         self._kept_others: object = None
         self._rows: tuple[object, dict[Version, VersionRow]] = (None, {})
         self._member_log = MemberLog(self._files, self._board.own_id)
+        self._stints = StintRecorder(device, self._board, self._files)
+        self._layouts = LayoutSharing(device, self._board, self._saved)
         self._shared_state = state
         self._position = PositionRelay(self._board, device.node)
         self._run = RunReporter(
@@ -122,6 +126,7 @@ class VersionService:
             nursery.start_soon(self._show_namesakes)
             if self._settings.genesis.task.name == SCRIPT_TASK:
                 nursery.start_soon(self._retries.repeat, self._position.publish, self._board.watcher(), PUBLISHING)
+                nursery.start_soon(self._layouts.run)
                 for compare in (self._position.compare_trained, self._position.name_outages, self._compare_buffers):
                     nursery.start_soon(self._retries.repeat, compare, self._board.changed, PUBLISHING)
             else:
@@ -171,6 +176,7 @@ class VersionService:
         self._run.follow(learning)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(learning.supervisor.run.run)
+            nursery.start_soon(self._stints.follow, learning, swarm)
             await (self._train_with_versions(learning, swarm) if swarm.rounds.versions else learning.run())
             nursery.cancel_scope.cancel()
 

@@ -10,8 +10,10 @@ import pytest
 import trio
 
 from peer.admission.keyring import MembershipCard, write_card
+from peer.admission.register import NAME
 from peer.admission.service import AdmissionService
 from peer.admission.tickets import DAY_S, InvitationTerms
+from peer.cli.swarm.member import warn_of_namesakes
 from peer.config.swarm_file import canonical
 from peer.core.admission.grants import proof_text
 from peer.core.admission.messages import JoinAccepted, JoinAnswer, JoinRejected, JoinRequest, MemberAddress
@@ -93,6 +95,16 @@ async def test_the_founder_admits(street: Street) -> None:
     assert street.judge_of(FOUNDER).rejection_reason(ANN.public_key, welcome.grants) == ""
     assert welcome.door_key == DOOR_KEY
     assert [place.member for place in welcome.places] == [FOUNDER.public_key]
+
+
+async def test_a_newcomer_is_warned_of_a_member_with_its_name(street: Street, capsys) -> None:
+    await street.table.desks[FOUNDER.public_key].say({NAME: '"north"'})
+    assert (await street.visits(ANN, street.ticket(), only_looks=True)).welcome.names == ()
+    welcome = await street.joins(ANN, street.ticket())
+    warn_of_namesakes(welcome, "south")
+    assert "warning" not in capsys.readouterr().err
+    warn_of_namesakes(welcome, "north")
+    assert f"swarm ban --keep-model {FOUNDER.peer_id}" in capsys.readouterr().err
 
 
 FILES = (b"def model(): ...\n", b"", bytes(300_000))

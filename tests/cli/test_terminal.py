@@ -15,7 +15,7 @@ from peer.cli.terminal import peer_file_in
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MembershipSettings, SwarmFile
-from peer.config.template import swarm_toml
+from peer.config.template import change_setting, swarm_toml
 from peer.errors import ConfigError, IdentityError
 from peer.identity import Identity
 from peer.train.team.task_files import consent_needed, file_without_consent
@@ -81,6 +81,13 @@ def test_a_script_names_the_hash(device: Path, monkeypatch: pytest.MonkeyPatch) 
     assert not may_run(device)
     asked(device, monkeypatch, trust=SHA256[:16])
     assert may_run(device)
+
+
+def test_a_device_that_does_not_train_can_trust_the_file_for_its_exports(device, monkeypatch) -> None:
+    change_setting(device / "peer.toml", "train", "enabled", False)
+    assert asked(device, monkeypatch).train.trusts == ()
+    asked(device, monkeypatch, trust=SHA256[:16])
+    assert peer_file_in(device).train.trusts == (SHA256,)
 
 
 def test_a_changed_byte_is_refused(device: Path, capsys: pytest.CaptureFixture[str]) -> None:

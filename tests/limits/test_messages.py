@@ -9,7 +9,7 @@ from trio.testing import MemoryReceiveStream
 
 from peer.core.admission.messages import MAX_ANSWER_BYTES, MAX_SWARM_FILE_BYTES, JoinAnswer, JoinRequest
 from peer.core.app_turns import MAX_REPORT
-from peer.core.layouts import ModelLayout
+from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout
 from peer.core.membership.suspicion import in_messages
 from peer.core.merge.secret_member import MergeReply, MergeRequest
 from peer.core.messages import Message, Records
@@ -20,15 +20,20 @@ from peer.learning.parts import flower_app
 from peer.net import probes
 from peer.net.link import MAX_FRAME_BYTES, MessageReader, encode_frame
 from peer.node import layouts
+from peer.script.files import ScriptLayout
 from peer.state.schema import MAX_PACKED_LENGTH
+from peer.versions import layouts as script_layouts
 from peer.versions.files import MAX_ENTRY_BYTES
 from tests.limits.largest import largest
 
 FRAMES = {
-    **dict.fromkeys([*get_args(AnyMessage), JoinRequest, flower_app.AppQuestion], MAX_FRAME_BYTES),
+    **dict.fromkeys(
+        [*get_args(AnyMessage), JoinRequest, flower_app.AppQuestion, script_layouts.LayoutQuestion], MAX_FRAME_BYTES
+    ),
     **dict.fromkeys(get_args(JoinAnswer), MAX_ANSWER_BYTES),
     **dict.fromkeys([MergeRequest, MergeReply], probes.MAX_FRAME_BYTES),
     ModelLayout: layouts.MAX_BYTES,
+    script_layouts.LayoutAnswer: script_layouts.MAX_BYTES,
     flower_app.AppAnswer: flower_app.MAX_BYTES,
 }
 IN_BATCHES = (Records, Entries)
@@ -48,7 +53,8 @@ def test_each_message_is_tested():
 @pytest.mark.parametrize("kind", [kind for kind in FRAMES if kind not in IN_BATCHES], ids=lambda kind: kind.__name__)
 async def test_the_largest_message_arrives(kind):
     reports = dict.fromkeys((f"{site:052}" for site in range(NUM_FLOWER_SITES)), "x" * MAX_REPORT)
-    message = largest(kind, random.Random(1), {"AppAnswer.reports": reports})
+    layout = ScriptLayout((("x" * MAX_NAME, (2**31,) * 4, "parameter"),) * MAX_TENSORS)
+    message = largest(kind, random.Random(1), {"AppAnswer.reports": reports, "LayoutAnswer.layout": layout})
     assert await received(message) == message
 
 

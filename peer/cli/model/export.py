@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from peer.cli.job_folders import record_of
 from peer.cli.model.source import (
     ModelChoice,
     ModelSource,
@@ -28,7 +29,7 @@ from peer.cli.terminal import folder_argument
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import swarm_id
 from peer.control.client import NoAnswerError, RequestRefusedError
-from peer.errors import need
+from peer.errors import ConfigError, need
 from peer.evaluation.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES
 from peer.evaluation.metrics import EvaluationResult
 from peer.system.atomic import atomic_path, is_taken
@@ -37,6 +38,7 @@ from peer.train.failures import describe_error
 if TYPE_CHECKING:
     from peer.export.writing import PreparedExport
     from peer.stored.model import StoredModel
+    from peer.versions.origin import Origin
 
 
 @click.command()
@@ -188,9 +190,24 @@ def _write_folder(
         version=stored.version.number or None if stored.version else None,
         notes=stored.notes,
         version_hash=stored.version.sha256.hex() if stored.version else "",
+        origin=_origin(device, stored),
     )
     write_card(path, provenance, ready, swarm.task, task, read_pooled(device.peer.store.folder))
     return ready
+
+
+def _origin(device: ModelSource, stored: StoredModel) -> Origin | None:
+    from peer.versions.ledger import SavedVersions
+    from peer.versions.origin import exported, origin_of
+
+    if stored.version is None:
+        return None
+    job = record_of(device.peer.swarm.file.parent, device.peer)
+    try:
+        return exported(origin_of(SavedVersions.of(device.peer), stored.version, job.row.command if job else ()))
+    except ConfigError as error:  # the version has settings of a newer release
+        click.echo(f"the export does not say how the version was made: {error}", err=True)
+        return None
 
 
 def _of_all_members(device: ModelSource, stored: StoredModel) -> Iterator[EvaluationResult]:

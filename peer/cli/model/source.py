@@ -78,6 +78,11 @@ class ModelSource(NamedTuple):
 
         if (given := self._given()) is not None:
             return load_model(self.peer, self.swarm, given)
+        if not self.peer.train.enabled and not any(self.peer.store.folder.glob("snapshots/checkpoint-*")):
+            raise StoreError(
+                f"{self.peer.store.folder}: this device does not train, so it has no model of its own; "
+                "its daemon downloads each version, and `murmuration models` lists them"
+            )
         self._have_it_saved()
         merged = round_of_secret_mean(self.peer.store.folder, self.swarm)  # first, because the merge may end meanwhile
         stored = load_model(self.peer, self.swarm)

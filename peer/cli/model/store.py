@@ -17,7 +17,7 @@ from peer.cli.terminal import command_for, echo_json, folder_argument, json_opti
 from peer.errors import IntegrityError
 from peer.quoting import short_id
 from peer.status.content import CidRequest, FetchResult, ModelList, ModelRow
-from peer.status.versions import HASH_DIGITS, VersionRow
+from peer.status.versions import HASH_DIGITS, VersionRow, continuation_note
 from peer.system.atomic import HashingWriter, atomic_write
 
 cid_argument = click.argument("cid", metavar="CID", callback=checked_cid)
@@ -28,11 +28,14 @@ cid_argument = click.argument("cid", metavar="CID", callback=checked_cid)
 @json_option
 def models(folder: Path, as_json: bool) -> None:
     """List the versions, the earlier models and the files of the device in DIR (default: here), with their CIDs."""
-    from peer.versions.ledger import version_rows
+    from peer.versions.ledger import SavedVersions, version_rows
+    from peer.versions.origin import commands_of
 
     peer = peer_file_in(folder)
+    saved = SavedVersions.of(peer)
+    commands = {number: own for number, one in saved.log.versions.items() if (own := commands_of(saved, one))}
     with content_of(peer) as content:
-        found = msgspec.structs.replace(content.models(), versions=tuple(version_rows(peer)))
+        found = msgspec.structs.replace(content.models(), versions=tuple(version_rows(peer)), commands=commands)
     if as_json:
         echo_json(found)
         return
@@ -40,11 +43,20 @@ def models(folder: Path, as_json: bool) -> None:
         columns = ("version", "made", "round", "members", "hash", "result", "")
         cells = map(_version_cells, found.versions)
         print_wide(plain_table(columns, cells, right=("version", "round", "members"), uncut=("hash",)))
+        _print_origins(found)
         click.echo()
     headings = ("cid", "kind", "name", "round", "author", "size", "tensors", "providers", "pinned")
     _print_files(found, headings, map(_model_cells, found.models))
     if is_site(peer):
         click.echo(f"note    Each job has its own models: {command_for('models', folder / 'jobs' / 'NAME')}", err=True)
+
+
+def _print_origins(found: ModelList) -> None:
+    for number, commands in found.commands.items():
+        for command in commands:
+            click.echo(f"command of version {number}: {command}")
+    for row in [row for row in found.versions if row.continues is not None][-1:]:
+        click.echo(f"note    {continuation_note(f'The run of {row.title.lower()}', row.continues or 0)}", err=True)
 
 
 def _version_cells(row: VersionRow) -> tuple[str, ...]:
@@ -54,6 +66,7 @@ def _version_cells(row: VersionRow) -> tuple[str, ...]:
         "after a rollback" * row.is_rollback,
         "provisional" * (not row.number),
         "partial" * row.is_partial,
+        (f"continues version {row.continues}" if row.continues else "continues a run") * (row.continues is not None),
         "not stored here" * (not row.is_stored),
     ]
     remark = ", ".join(filter(None, remarks))

@@ -43,6 +43,7 @@ from peer.cli.swarm.member import (
     save_discovery,
     save_epsilon,
     state_folder_in,
+    warn_of_namesakes,
     write_settings,
     write_task_files,
 )
@@ -249,6 +250,7 @@ def join(
                 change_setting(folder / PEER_FILE, "identity", "name", name)
         make_file(folder / SWARM_FILE, swarm_toml(swarm))  # last, because it marks the folder as complete
         click.echo(f"joined  {escape_unprintable(swarm.name)}, as {identity.peer_id}")
+        warn_of_namesakes(welcome, name)
     save_epsilon(folder, epsilon)
     _save_role(folder, measure_only=measure_only)
     save_discovery(folder, discovery)

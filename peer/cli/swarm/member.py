@@ -30,6 +30,7 @@ from peer.core.admission.ticket import Ticket
 from peer.errors import ConfigError
 from peer.identity import peer_id_of
 from peer.monitoring.diagnostics import doubts_about
+from peer.quoting import escape_unprintable
 from peer.train.local_task import note
 from peer.train.team.task_files import (
     MODULES,
@@ -199,3 +200,15 @@ def save_data_settings(folder: Path, own: tuple[Path, ColumnMap]) -> None:
         change_setting(folder / PEER_FILE, "data", "confirmed", sorted({*chosen, *(present.confirmed or ())}))
     if (doubts := doubts_about(peer_file_in(folder).data)) is not None:
         note(f"warning {doubts.says} {doubts.do}")
+
+
+def warn_of_namesakes(welcome: JoinAccepted, name: str) -> None:
+    """Name the members that have this device's name, as the earlier device of a site with a new disk has."""
+    for key, other in welcome.names:
+        if other == name:
+            click.echo(
+                f"warning Another member has the name {escape_unprintable(name)}, so this site may count twice.\n"
+                "        If that is this site's earlier device and is lost, a founder retires it:\n"
+                f"        murmuration swarm ban --keep-model {peer_id_of(key)}",
+                err=True,
+            )

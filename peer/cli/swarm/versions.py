@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from peer.cli.advice import for_device
-from peer.cli.job_folders import check_has_model, check_is_no_site
+from peer.cli.job_folders import check_has_model, check_is_no_site, record_of
 from peer.cli.status_view import history_of, status_of
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.config.peer_file import PeerFile
@@ -103,7 +103,8 @@ def write_version_report(folder: Path, number: int | None, out: Path) -> int:
             f"{folder}: this device has no version yet; a founder makes one with `murmuration swarm finish FOUNDER_DIR`"
         )
     own_id = peer_id_of(public_key_in(peer.identity.key))
-    page = VersionPage(saved, version, swarm, own_id)
+    job = record_of(folder, peer)
+    page = VersionPage(saved, version, swarm, own_id, job.row.command if job else ())
     points, events = history_of(peer), read_ledger(peer.store.folder).events
     has_curve = peer.jobs.site is None or any(site.peer == own_id for site in saved.row(version).sites)
     with atomic_path(out, replaces=True) as path:

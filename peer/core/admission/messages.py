@@ -21,6 +21,7 @@ from peer.core.messages import (
 )
 
 MAX_PLACES = 16
+MAX_NAMES = 32  # the offline members come first
 MAX_SWARM_FILE_BYTES = 768 * 1024  # a table's file names all columns and categories; versions before 0.4.0 take 32 KiB
 MAX_ANSWER_BYTES = MAX_SWARM_FILE_BYTES + 64 * 1024
 MAX_TASK_FILES = 68  # four kinds of files, and the modules of the code
@@ -63,6 +64,7 @@ class JoinAccepted(Message, frozen=True, tag="Welcome"):
     places: Places = ()
     file_bytes: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_TASK_FILES)] = ()
     newer_keys: Annotated[tuple[DiscoveryKey, ...], msgspec.Meta(max_length=MAX_KEYS)] = ()  # the current one first
+    names: Annotated[tuple[tuple[PublicKey, Word], ...], msgspec.Meta(max_length=MAX_NAMES)] = ()  # of other members
 
 
 class JoinRedirect(Message, frozen=True, tag="Elsewhere"):

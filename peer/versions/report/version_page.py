@@ -1,7 +1,7 @@
 """Builds the report of a version from the ledger and the history of one device. It needs no daemon and no torch.
 
 All figures about other sites come from their signed evaluations, so every member's report has the same ones. Only the
-learning curve is this device's own view.
+learning curve and the record of the local training are this device's own view.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import time
 from collections.abc import Mapping, Sequence
 from html import escape
 
-from peer.config.changes import flat_settings
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import is_secret
@@ -18,6 +17,7 @@ from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
 from peer.core.messages import PeerId
 from peer.core.sources import Source
+from peer.core.versions.lineage import maker_of
 from peer.core.versions.log import Version
 from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import listed, short_id
@@ -26,13 +26,16 @@ from peer.status.history import Point
 from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, on_common_test
 from peer.status.versions import SiteRow
 from peer.versions.ledger import CATCH_UP_ROUNDS, MemberEvent, SavedVersions
+from peer.versions.origin import origin_of
 from peer.versions.report.html import document, facts_table, table, tiles
+from peer.versions.report.methods import methods_paragraph
 from peer.versions.report.metrics import metrics_section
 from peer.versions.report.plots import answer_plots, learning_curve, online_spans
 
 UNKNOWN = "-"
-SCRIPT_SETTINGS = (
-    "Each script chooses its optimizer and its batches. method.step and method.batch_size do not show them."
+ABOUT_COMMAND = (
+    "Other sites may have other commands. Paths are shortened, and values that look like secrets are masked. "
+    "Read the command before you hand this page on."
 )
 MAX_EVENTS = 60
 REASONS = {
@@ -52,7 +55,16 @@ EVENTS = {
 class VersionPage:
     """The report of `version`. `genesis` is the swarm file, and `own_id` the device that writes it."""
 
-    def __init__(self, saved: SavedVersions, version: Version, genesis: SwarmFile, own_id: PeerId) -> None:
+    def __init__(
+        self,
+        saved: SavedVersions,
+        version: Version,
+        genesis: SwarmFile,
+        own_id: PeerId,
+        job_command: Sequence[str] = (),
+    ) -> None:
+        self._origin = origin_of(saved, version, job_command)
+        self._steps = saved.steps(version)
         self._saved = saved
         self._version = version
         self._row = saved.row(version)
@@ -76,6 +88,8 @@ class VersionPage:
             self._gains(),
             self._curves(points, [event for event in events if event.at_s <= self._version.made_s], has_curve),
             self._method(),
+            self._training(),
+            self._settings(),
         ]
         return document(title, "\n".join(filter(None, sections)))
 
@@ -125,8 +139,7 @@ class VersionPage:
         sentences = []
         if (parent := log.parents.get(self._version.number)) is not None:
             sentences.append(f"Its training continued from version {parent}.")
-        first = next((one for one in log.versions.values() if one.model == self._version.model), self._version)
-        if first != self._version:
+        if (first := maker_of(log, self._version)) != self._version:
             sentences.append(f"It has the model of {first.title}, because further training gave no better one.")
         if self._saved.current is not None and not self._row.is_current:
             sentences.append(f"The swarm's current version is {self._saved.current.number or 'provisional'}.")
@@ -201,7 +214,7 @@ class VersionPage:
             site.name,
             _count(site.rows),
             format_metric(ACCURACY, site.share),
-            _count(figures.steps),
+            _count(self._steps.get(PeerId(site.peer))),
             *_measured_cells(measured),
             f"{figures.privacy.epsilon:.3g}" if figures.privacy else UNKNOWN,
             "; ".join(filter(None, remarks)),
@@ -287,9 +300,16 @@ class VersionPage:
             ("signed by", ", ".join(site.name for site in self._row.sites if site.has_signed)),
             *_software(self._figures, self._names),
         ]
-        settings = "\n".join(f"{path} = {toml_value(value)}" for path, value in flat_settings(swarm).items())
-        note = _paragraph(SCRIPT_SETTINGS) if swarm.task.name == SCRIPT_TASK else ""
-        return f"<h2>Model and method</h2>{facts_table(facts)}<h2>Settings</h2>{note}<pre>{escape(settings)}</pre>"
+        paper = methods_paragraph(self._saved, self._version, self._origin, self._own_name, self._privacy())
+        return f"<h2>Model and method</h2>{facts_table(facts)}<h2>For a paper's methods</h2>{_paragraph(paper)}"
+
+    def _training(self) -> str:
+        note = _paragraph(ABOUT_COMMAND) if any(one.command for one in self._origin.programs) else ""
+        return f"<h2>Training at this site</h2>{facts_table(self._origin.facts(self._version.number))}{note}"
+
+    def _settings(self) -> str:
+        settings = "\n".join(f"{path} = {toml_value(value)}" for path, value in self._origin.settings.items())
+        return f"<h2>Settings</h2>{_paragraph(self._origin.about_settings)}<pre>{escape(settings)}</pre>"
 
     def _privacy(self) -> str:
         privacy = self._swarm.privacy

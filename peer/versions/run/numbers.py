@@ -15,12 +15,14 @@ from peer.core.versions import runs
 from peer.core.versions.posts import ScriptRun
 from peer.learning.shell import LearningLoop
 from peer.status.notices import Notices
+from peer.status.versions import INDEPENDENT_RUN, continuation
 from peer.status.waiting import Wait
 from peer.versions.completion import names_of
 from peer.versions.posts import SCRIPT_RUN, PostBoard
 
 MAX_WAIT_S = 300.0  # a site that comes later joins the run, and misses its first steps
 LEFT_BEHIND, EARLIER_MODEL, NO_ROUNDS = "earlier run", "earlier model", "new run"  # topics of notices
+CONTINUED = "continued run"
 AT_ALL_SITES = "To train together, stop all sites. Then start each with its usual command and the option --new-run."
 
 log = structlog.get_logger()
@@ -66,7 +68,20 @@ class RunMember:
         if number == before.number:
             log.info("run_rejoined", run=number + 1)
         else:
-            log.info("run_begun", run=number + 1)
+            log.info("run_begun", run=number + 1, continues_version=self._earlier_version or None)
+        self._show_continuation()
+
+    @property
+    def _earlier_version(self) -> int:
+        current = self._board.survey().current
+        return current.number if current else 0
+
+    def _show_continuation(self) -> None:
+        """The notice ends with the run's first version, which has the same warning."""
+        if not self._needs_run and self._own.first_version >= self._board.log.next_number:
+            self._notices.say(CONTINUED, continuation("This run", self._earlier_version), INDEPENDENT_RUN)
+        else:
+            self._notices.end(CONTINUED)
 
     async def _wait(self) -> int:
         board, progress = self._board, self._learning.progress
@@ -87,6 +102,7 @@ class RunMember:
     async def answer(self) -> None:
         """Answer the waiting members, and update the notices. Call it after each change of the posts."""
         self._show_notices()
+        self._show_continuation()
         await self._update(self._answered)
 
     def _answered(self, own: ScriptRun) -> ScriptRun:

@@ -6,6 +6,7 @@ import dataclasses
 import hashlib
 import json
 import random
+import shutil
 from contextlib import closing
 from pathlib import Path
 
@@ -313,3 +314,23 @@ def test_report_and_commands_warn_of_rows_that_were_not_matched(says: Says, caps
     assert "No site has trained on its tested rows" not in page
     assert not favours_earlier_models(sites, is_robust=True), "one hostile site must not remove the previous version"
     assert favours_earlier_models(sites[1:], is_robust=True)
+
+
+def test_the_export_of_a_python_file_says_how_it_was_made_without_a_record(says: Says) -> None:
+    site_of().add_version()
+    says("export", "north", "-o", "model")
+    made = json.loads(Path("model/murmuration.json").read_text())["origin"]
+    (program,) = made["programs"]
+    assert program["sha256"] == {"team.py": hashlib.sha256(LINEAR.encode()).hexdigest()}
+    assert program["optimizers"] == [{"name": "sgd", "groups": [{"lr": 0.1}]}]
+    assert (made["sent_bytes"], made["settings"]["method.batch_size"]) == (None, 32)
+
+
+def test_a_member_that_does_not_train_exports_only_versions(says: Says, capsys) -> None:
+    site_of().add_version()
+    at_site = exported(says)
+    shutil.rmtree(STATE / "snapshots")
+    change_setting(FOLDER / "peer.toml", "train", "enabled", False)
+    assert exported(says) == at_site
+    assert exit_code_of(["export", "north", "--newest", "-o", "m.pt"])
+    assert mentions(capsys.readouterr().err, "does not train … murmuration models")

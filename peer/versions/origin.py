@@ -1,0 +1,140 @@
+"""Describes how a version was made, for its report and its export. Imports no torch.
+
+Both are handed on. So a command has no secrets here, and no folders of absolute paths.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from peer.config.components import SCRIPT_TASK
+from peer.config.in_effect import settings_in_effect
+from peer.config.swarm_file import SwarmFile, read_canonical
+from peer.core.versions.lineage import maker_of, makers_of
+from peer.core.versions.log import Version
+from peer.quoting import listed
+from peer.redaction import without_folders, without_secrets
+from peer.status.stints import OptimizerDescription, ScriptDescription, Stint
+from peer.train.team.task_files import task_files
+from peer.versions.ledger import SavedVersions
+
+NO_RECORD = "has no record of its training, because it took no local steps, or had a release before 0.11.0"
+
+
+class Program(msgspec.Struct, frozen=True, kw_only=True):
+    """The code that has trained at this device. Empty fields are unknown, or do not apply to the task."""
+
+    command: str = ""
+    processes: int = 1
+    sha256: dict[str, str] = {}  # of a script's main file, or of a task's Python files, by their names
+    optimizers: tuple[OptimizerDescription, ...] = ()  # at the start of the run
+    libraries: dict[str, str] = {}
+
+
+class Origin(msgspec.Struct, frozen=True, kw_only=True):
+    """How a version was made."""
+
+    programs: tuple[Program, ...]  # several if the script has changed on the way to the version, oldest first
+    recorded_for: int | None  # the last version in this model for which this device has trained; 0: a provisional one
+    sent_bytes: int | None  # by this device, during the training for that version
+    settings: dict[str, Any]  # those in effect, by their paths
+    knows_features: bool  # False: `settings` may have features that the script has turned off
+
+    @property
+    def about_settings(self) -> str:
+        """The sentences that introduce the settings."""
+        sentences = ["Settings without an effect on this training are left out."]
+        if self.settings["task"]["name"] == SCRIPT_TASK:
+            sentences.append("Each script chooses its optimizer and its batches.")
+        if not self.knows_features:
+            sentences.append("The scripts may have turned off further features, which this device has not recorded.")
+        return " ".join(sentences)
+
+    def facts(self, version: int | None) -> list[tuple[str, str]]:
+        """Return all but the settings as names and plain texts. `version` is the number of the described one."""
+        facts = []
+        if self.recorded_for is None:
+            facts.append(("this site", NO_RECORD))
+        elif self.recorded_for != (version or 0):
+            facts.append(("this site", f"has last trained this model for version {self.recorded_for}, as follows"))
+        for number, program in enumerate(self.programs, 1):
+            part = f" ({number} of {len(self.programs)})" * (len(self.programs) > 1)
+            facts += [(name + part, text) for name, text in _facts_of(program) if text]
+        if self.sent_bytes is not None:
+            facts.append(("sent by this site", f"{self.sent_bytes:,} bytes"))
+        return facts
+
+
+def origin_of(saved: SavedVersions, version: Version, job_command: Sequence[str] = ()) -> Origin:
+    """Describe the training of a version's model. A job's submitter knows the `job_command` without having run it."""
+    maker = maker_of(saved.log, version)
+    swarm = read_canonical(maker.settings)
+    recorded = next(filter(saved.stints, makers_of(saved.log, version)), None)
+    stints = saved.stints(recorded) if recorded else []
+    features = {name: value for one in stints for name, value in one.features.items()}
+    unrecorded = Stint(b"", 0, 0, ScriptDescription(without_secrets(job_command)))
+    return Origin(
+        programs=tuple(_program_of(one, swarm) for one in stints or [unrecorded]),
+        recorded_for=recorded.number if recorded else None,
+        sent_bytes=sum(one.sent_bytes for one in stints) if stints else None,
+        settings=settings_in_effect(swarm, features if recorded == maker else None),
+        knows_features=recorded == maker or swarm.task.name != SCRIPT_TASK,
+    )
+
+
+def commands_of(saved: SavedVersions, version: Version) -> tuple[str, ...]:
+    """Return the commands that have made a version's model at this device, with their whole paths."""
+    stints = saved.stints(maker_of(saved.log, version))
+    return tuple(dict.fromkeys(shlex.join(one.script.command) for one in stints if one.script))
+
+
+def exported(origin: Origin) -> Origin:
+    """Leave out the settings that name members, and the task's lists, such as the categories of a table."""
+    settings = {path: one for path, one in origin.settings.items() if not path.startswith("membership.")}
+    for path in ("task", "topology"):
+        plain = {key: one for key, one in settings.get(path, {}).items() if not isinstance(one, list | dict)}
+        if plain:
+            settings[path] = {key: without_folders(one) if isinstance(one, str) else one for key, one in plain.items()}
+    return msgspec.structs.replace(origin, settings=settings)
+
+
+def _program_of(stint: Stint, swarm: SwarmFile) -> Program:
+    if swarm.task.name != SCRIPT_TASK:
+        step = swarm.method.step
+        return Program(
+            sha256={without_folders(file.name): file.sha256 for file in task_files(swarm.task) if file.is_code},
+            optimizers=(OptimizerDescription(step.name, (step.params,)),),
+            libraries=stint.libraries,
+        )
+    script = stint.script or ScriptDescription()
+    return Program(
+        command=shlex.join(map(without_folders, script.command)),
+        processes=script.num_processes,
+        sha256={script.file: script.sha256} if script.file else {},
+        optimizers=script.optimizers,
+        libraries=stint.libraries,
+    )
+
+
+def _facts_of(program: Program) -> list[tuple[str, str]]:
+    processes = f" (in each of {program.processes} processes)" * (program.processes > 1)
+    return [
+        ("command", program.command + processes),
+        *((f"SHA-256 of {name}", sha256) for name, sha256 in program.sha256.items()),
+        *(("optimizer", _in_words(optimizer)) for optimizer in program.optimizers),
+        ("libraries", ", ".join(f"{name} {version}" for name, version in program.libraries.items())),
+    ]
+
+
+def _in_words(optimizer: OptimizerDescription) -> str:
+    """Name each hyperparameter with its values in all groups. Switches that are off are left out."""
+    values: dict[str, dict[str, None]] = {}
+    for group in optimizer.groups:
+        for name, value in group.items():
+            values.setdefault(name, {})[f"{value:.6g}" if isinstance(value, float) else str(value)] = None
+    named = (f"{name} = {listed(list(found))}" for name, found in values.items() if list(found) != ["False"])
+    return "; ".join([optimizer.name, *named])
