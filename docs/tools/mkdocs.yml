@@ -76,6 +76,7 @@ nav:
       - Your model:
           - training/tasks.md
           - training/scripts.md
+          - training/metrics.md
           - training/pooled-values.md
           - training/runs.md
           - training/jobs.md

@@ -117,7 +117,8 @@ class PoolMember:
             return None
         if self._offered is None or self._offered[0] != request or not await self._files.has(self._offered[1].file):
             self._offered = request, PoolOffer(request.call, await self._files.add(request.value))
-            log.info("pooled_value_offered", call=str(request.call), content=request.content)
+            if not self._is_alone:
+                log.info("pooled_value_offered", call=str(request.call), content=request.content)
         return self._offered[1]
 
     async def _learn(self, step: LearnResults) -> None:

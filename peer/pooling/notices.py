@@ -11,7 +11,7 @@ from peer.status.notices import Notices
 RENAME = "give the call a new name at all sites, or start a new swarm"
 
 
-def note_results(notices: Notices, used: Sequence[PoolResult], changed: Set[str]) -> None:
+def note_results(notices: Notices, used: Sequence[PoolResult], changed: Set[str], *, is_alone: bool) -> None:
     """Show or end the notices for the results that a script has `used`. The names in `changed` had other inputs."""
 
     def show(topic: str, results: Sequence[PoolResult], says: str, do: str) -> None:
@@ -22,7 +22,7 @@ def note_results(notices: Notices, used: Sequence[PoolResult], changed: Set[str]
 
     show(
         "pooled alone",
-        [result for result in used if len(result.inputs) == 1],
+        [result for result in used if len(result.inputs) == 1 and not is_alone],
         "The result of {} has the data of only one site, and is fixed for all later ones.",
         "To pool over N sites, start a new swarm with `murmuration swarm new --start-members N`.",
     )

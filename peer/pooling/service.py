@@ -192,4 +192,4 @@ class PoolService:
 
     def _show_notices(self) -> None:
         used = [result for name, result in self._files.results.items() if name in self._inputs]
-        note_results(self._notices, used, self._changed)
+        note_results(self._notices, used, self._changed, is_alone=self._device.is_alone)

@@ -67,7 +67,7 @@ class ThreadRun(JobRun):
 
     def new_executor(self, peer, memory):
         self._owner.runs.append((self.job, (peer.swarm.file.parent / "code" / "train.py").read_bytes()))
-        config = train_config(peer, self.job.swarm, self._owner.identity)
+        config = train_config(peer, self.job.swarm_at(self._owner.id), self._owner.identity)
         return ThreadScript(config, partial(self._owner.script, self.job))
 
 
@@ -96,7 +96,10 @@ class Site:
         model = torch.nn.Linear(len(NAMES) + (behaviour == "differs" and is_hit), 1, bias=False)
         counts = torch.nn.init.zeros_(model.weight).detach()
         stated = {"evaluate": self.share_in, "higher_is_better": True} if behaviour == "scores" else {}
-        with process.join(model, 20, batch_size=10, epoch_steps=2, **stated) as swarm:
+        if behaviour in ("tests", "fails-its-test"):
+            stated = {"evaluate": self.steps_in, "test": partial(self.test, fails=behaviour != "tests" and is_hit)}
+        samples = 0 if behaviour == "has-no-samples" and is_hit else 20
+        with process.join(model, samples, batch_size=10, epoch_steps=2, **stated) as swarm:
             for self.epochs[job.name] in swarm.epochs(int(epochs)):
                 for _ in swarm.batches(range(2)):
                     process.pause(EPOCH_S / 2)
@@ -110,14 +113,22 @@ class Site:
         (counts,) = model.weight.detach()
         return float(counts[NAMES.index(self.name)] / counts.sum().clamp(min=1e-9))
 
-    async def create(self, approval, *, trains=True):
+    def steps_in(self, model):
+        return {"accuracy": model.weight.sum(), "own": model.weight[0, NAMES.index(self.name)]}
+
+    def test(self, model, *, fails):
+        if fails:
+            raise PlannedError(f"{SECRET} has no label")
+        return {"sites": (model.weight > 0).sum()}
+
+    async def create(self, approval, *, trains=True, measures=False):
         founder = self.world.sites[0]
         settings = PeerFile(
             identity=IdentitySettings(name=self.name),
             swarm=SwarmSettings(bootstrap=() if self is founder else (f"/memory/{founder.name}/p2p/{founder.id}",)),
             net=NET,
             discovery=DiscoverySettings(mdns="off", dht=False, rendezvous=False),
-            train=replace(PeerFile().train, enabled=trains),
+            train=replace(PeerFile().train, enabled=trains, measure_only=measures),
             jobs=JobSettings(approval=approval),
         )
         self.folder.mkdir()
@@ -168,7 +179,7 @@ class Site:
     def set(self, table, key, value):
         change_setting(self.folder / "peer.toml", table, key, value)
 
-    def new_job(self, name, *words, sites=None, min_sites=None, code=CODE, settings=None):
+    def new_job(self, name, *words, sites=None, min_sites=None, code=CODE, settings=None, mode="", external=()):
         """Return a job and the content of its attachments."""
         ids = [site.id for site in sites or self.world.trainers]
         membership = MembershipSettings(founder=self.id if self.id in ids else ids[0])
@@ -182,10 +193,12 @@ class Site:
             author=self.id,
             name=name,
             submitted_ms=next(self.world.clock),
-            sites=tuple(sorted(ids)),
+            sites=tuple(sorted({*ids, *(site.id for site in external)})),
             settings=canonical(swarm),
             code=Attachment.of(archive, self.id),
             command=("python", "train.py", *(words or ["2"])),
+            mode=mode,
+            external=tuple(site.id for site in external),
         )
         return job, [archive]
 
@@ -238,6 +251,10 @@ class Site:
         (weights,) = load_file(saved.path(saved.default)).values()
         return {name for name, count in zip(NAMES, weights.flatten(), strict=False) if count > 0}, saved.default.sha256
 
+    def metrics(self, job):
+        """Return each site's metrics by its label."""
+        return {site.label: site for site in self.row(job).metrics.sites}
+
     def journal(self):
         return [json.loads(line) for line in (self.folder / JOURNAL_FILE).read_text().splitlines()]
 
@@ -251,11 +268,11 @@ class World:
         self.swarm = plan_for_jobs(request).founded_by(person(NAMES[0]).peer_id, request).swarm
         self.sites, self.trainers, self.places = [], [], {}
 
-    async def add(self, approval="founders", *, trains=True):
+    async def add(self, approval="founders", *, trains=True, measures=False):
         site = Site(self, NAMES[len(self.sites)])
         self.sites.append(site)
-        self.trainers += [site] * trains
-        await site.create(approval, trains=trains)
+        self.trainers += [site] * (trains and not measures)
+        await site.create(approval, trains=trains, measures=measures)
         self.places[site.name] = site.peer
         return site
 

@@ -14,6 +14,7 @@ from peer.core.messages import Grant, Grants
 from peer.core.pooling.posts import MAX_FORM, MAX_NAME_BYTES
 from peer.core.rounds.influence import WeightLossCause
 from peer.core.versions.log import MAX_VOTERS
+from peer.core.versions.metrics import MAX_METRICS, SiteMetrics, fitting
 from peer.core.versions.posts import MemberPosts
 from peer.errors import StateError
 from peer.evaluation.histograms import MAX_CLASSES, NUM_BINS, Histogram
@@ -122,7 +123,8 @@ def largest_posts(rng, num_members):
         "VoterOrder.lost": marks(MAX_VOTERS),
         "FirstWeights.rounded": bytes(start.MAX_ROUNDED_BYTES),
     }
-    kinds = {name: kind for name, kind in get_type_hints(MemberPosts).items() if name not in ("name", "evaluations")}
+    others = ("name", "evaluations", "metrics")  # the last two share the room that is left
+    kinds = {name: kind for name, kind in get_type_hints(MemberPosts).items() if name not in others}
     return {getattr(posts, name.upper()): largest(get_args(kind)[0], rng, given) for name, kind in kinds.items()}
 
 
@@ -171,6 +173,8 @@ def test_all_posts_fit_after_the_other_writers_have_filled_the_document(seed, nu
     device.post({posts.VOTE: named[posts.VOTE]})
     device.report(rng)
     device.evaluate(table_figures(rng, 50_000, 1.0), [posts.LATE_EVALUATION])
+    values = fitting({f"{number:064}": 1 / 3 for number in range(MAX_METRICS)})
+    device.post({posts.METRICS: SiteMetrics(1, bytes(32), values, values)})
     with pytest.raises(StateError) as caught:
         device.ban_until_full(rng)
     assert mentions(str(caught.value), "full … swarm unban")

@@ -119,8 +119,9 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
         if min_sites and min_sites > len(needed):
             raise ConfigError(f"--min-sites {min_sites}: the job has only {listed([one.name for one in needed])}")
         code = _script_code(site, call, include)
+        request = dataclasses.replace(request, start_members=min_sites or len(needed))
         try:
-            plan = _plan(site, call, dataclasses.replace(request, start_members=min_sites or len(needed)), needed)
+            plan = _plan(site, call, request, needed, mode)
         except MurmurationError as error:
             error.args = (for_job(str(error)),)
             raise
@@ -271,7 +272,7 @@ def _task_code(plan: SwarmPlan) -> Code:
     return {name: CodeFile(content) for name, content in files.items()}
 
 
-def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[SiteRow]) -> SwarmPlan:
+def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[SiteRow], mode: Mode) -> SwarmPlan:
     """The submitter leads the job if it trains, because it is online now."""
     request, plan = ask_and_draft(call, request, trains=bool(call.data or call.script or call.flower))
     ask_for_consent(call, plan)
@@ -281,7 +282,8 @@ def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[S
     plan = plan.founded_by(leader.peer, request)
     if not (plan.swarm.rounds.versions or plan.swarm.rounds.total):
         raise ConfigError("this method has no versions, so its job needs a last round, such as --set rounds.total=100")
-    show_notes(request, plan, 0.0)
+    if not mode:  # the notes are about the exchange of models
+        show_notes(request, plan, 0.0)
     return plan
 
 

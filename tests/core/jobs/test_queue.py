@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 
 from peer.core.jobs.posts import JobPost, JobResult, SitePost, mark_of
@@ -103,3 +105,42 @@ def test_an_outcome_stays_when_others_delete_their_posts():
 def test_worlds(seeds):
     for seed in seeds:
         World(seed).play()
+
+
+def solo_job(number, sites="", solo="ab", min_sites=None, **posts):
+    queued = job(number, sites, min_sites or len(sites or solo), **dict.fromkeys(solo, READY) | posts)
+    return dataclasses.replace(queued, solo=tuple(solo))
+
+
+MEASURED = JobPost("done", metrics=b"digest")
+TRAINED = JobPost("done", result=RESULT)
+
+
+@pytest.mark.parametrize(
+    ("queued", "expected"),
+    [
+        (solo_job(1, b=JobPost("unapproved")), 1),
+        (solo_job(1, "bc", "a"), None),
+        (solo_job(1, "bc", "a", b=TRAINED, c=TRAINED), None),
+        (solo_job(1, "bc", "a", a=JobPost("ready", result=RESULT), b=TRAINED, c=TRAINED), 1),
+    ],
+)
+def test_a_solo_site_waits_only_for_the_model_that_it_measures(queued, expected):
+    assert chosen(view(queued)) == expected
+
+
+@pytest.mark.parametrize(
+    ("queued", "online", "outcome"),
+    [
+        (solo_job(1, a=MEASURED), "a", ""),
+        (solo_job(1, min_sites=1, a=MEASURED), "a", "done"),
+        (solo_job(1, min_sites=1, a=MEASURED), "ab", ""),
+        (solo_job(1, a=MEASURED, b=JobPost("failed")), "ab", "failed"),
+        (solo_job(1, "a", "b", a=TRAINED), "ab", ""),
+        (solo_job(1, "a", "b", a=TRAINED), "a", "done"),
+        (solo_job(1, "a", "b", a=TRAINED, b=JobPost("unapproved")), "ab", "done"),
+        (solo_job(1, "a", "b", a=TRAINED, b=JobPost("failed")), "ab", "done"),
+    ],
+)
+def test_a_job_waits_for_a_solo_site_that_it_needs_or_that_can_run_soon(queued, online, outcome):
+    assert view(queued, online=online).outcome(queued) == outcome
