@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Set
 
 import trio
 from msgspec.structs import replace
@@ -157,6 +157,12 @@ class Sites:
         if self._all_report and self._node.state is not None:
             return len(self.rows())
         return len(self._node.membership.learners())
+
+    def degree(self, neighbours: Collection[PeerId]) -> int:
+        """Return the number of neighbours that share a mix. A newcomer may turn out to have no samples."""
+        if self._all_report and self._node.state is not None:
+            return len(self.rows().keys() & neighbours)
+        return len(neighbours)
 
     def num_excused(self) -> int:
         """Return the number of members that the first round does not need. None replaces one that is still starting."""

@@ -7,7 +7,7 @@ Each world is played twice, with that site and without it. The scripts fit a lin
 
 Invariants:
 - the version and the scripts' last models have the same bits in both plays;
-- no epoch of a training site takes longer;
+- no epoch of a training site takes longer. Without `--measure-only`, the first one waits for any script that loads;
 - `test` has had each site's version once, and no other model;
 - in the end, all sites have the same metrics. Those of the measuring site are external, and in no mean.
 """
@@ -190,7 +190,7 @@ def check(found, plain):
         assert torch.equal(site.last_model, before.last_model), "a last model has changed"
         assert site.epochs_at[0] <= before.epochs_at[0] + JITTER_S, "the start is later"
         delays = [now - then for now, then in zip(_durations(site), _durations(before), strict=True)]
-        assert max(delays) <= JITTER_S, f"an epoch takes longer: {delays}"
+        assert max(delays[0 if found.visitor.visit.has_option else 1 :]) <= JITTER_S, f"an epoch takes longer: {delays}"
         assert len(site.tested) == 1
     visitor, table = found.visitor, found.tables[0]
     assert not visitor.epochs_at

@@ -216,7 +216,7 @@ class RoundLearning:
     def _publish(self, exchange: RoundExchange, written: SnapshotWritten, isolation: IsolationDetector) -> int:
         """Offer the snapshot to the neighbours. Return the degree that its manifest announces."""
         core = exchange.core
-        manifest = self._writer.sign(written, core.gossip_step, len(core.neighbours))
+        manifest = self._writer.sign(written, core.gossip_step, self.sites.degree(core.neighbours))
         self.progress.enter("gathering")
         is_alone = isolation.is_alone(trio.current_time()) or self.sites.others_only_measure
         exchange.publish(manifest, is_alone=is_alone and self.monitor.hurries_alone and not self._options.is_private)
