@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from peer.admission.statements import names_in
 from peer.admission.tickets import TicketNote
-from peer.core.admission.messages import MAX_NAMES
+from peer.core.admission.messages import MAX_NAME, MAX_NAMES
 from peer.core.admission.policy import AdmissionPolicy, Statements
 from peer.core.hybrid_clock import unix_ms
 from peer.core.messages import Grant, Grants, PeerId, PublicKey
@@ -85,7 +85,7 @@ def names_for_newcomer(found: RegisterInputs, newcomer: PeerId) -> tuple[tuple[P
     names = names_of(found.documents)
     others = (row for row in members_of(found) if row.peer != newcomer and row.peer in names)
     first = sorted(others, key=lambda row: row.is_here)[:MAX_NAMES]
-    return tuple((public_key_of(PeerId(row.peer)), names[row.peer]) for row in first)
+    return tuple((public_key_of(PeerId(row.peer)), names[row.peer][:MAX_NAME]) for row in first)
 
 
 def _founders(found: RegisterInputs) -> Iterable[FounderRow]:

@@ -126,7 +126,7 @@ def write_card(
 
 def _pretrained_usage(folder: Path, ready: PreparedExport, described: PretrainedModel) -> list[str]:
     if (folder / CONFIG).exists():
-        kind = described.kind
+        kind = described.kind if described.kind.isidentifier() else "AutoModel"  # it may be another member's text
         first = f"# Define {kind} as the script does." if described.is_own_class else f"from transformers import {kind}"
         code = [first, "", f'model = {kind}.from_pretrained(".")']
         about = "transformers loads this folder. It has no tokenizer or processor, so use that of the training script."

@@ -38,7 +38,7 @@ def why_incomplete(described: PretrainedModel, exported: Mapping[str, Tensor]) -
 
 def write_configuration(described: PretrainedModel, folder: Path) -> None:
     """Write the files that `save_pretrained` writes beside the weights."""
-    (folder / CONFIG).write_text(described.config, encoding="utf-8")
+    (folder / CONFIG).write_text(json.dumps(_harmless_config(described), indent=2) + "\n", encoding="utf-8")
     if described.generation:
         (folder / GENERATION_CONFIG).write_text(described.generation, encoding="utf-8")
 
@@ -71,12 +71,16 @@ def _class_named(name: str) -> Any:
 
 
 def _config(described: PretrainedModel, kind: Any) -> Any:
-    """Return the configuration. That of a job may be from another member, so it must not choose code to load."""
+    return kind.config_class.from_dict(_harmless_config(described))
+
+
+def _harmless_config(described: PretrainedModel) -> Any:
+    """Return the configuration. It may be from another member, so it must not choose code to load."""
 
     def harmless(fields: dict[str, Any]) -> dict[str, Any]:
         return {name: value for name, value in fields.items() if not name.endswith(CHOOSING_CODE)}
 
-    return kind.config_class.from_dict(json.loads(described.config, object_hook=harmless))
+    return json.loads(described.config, object_hook=harmless)
 
 
 def _in_types(described: PretrainedModel, state: Mapping[str, Tensor]) -> dict[str, Tensor]:

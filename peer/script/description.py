@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
 from peer.errors import StoreError
 from peer.quoting import escape_unprintable
@@ -43,23 +44,28 @@ class ScriptDescriber:
     def __init__(self, path: Path, optimizers: Callable[[], Sequence[Optimizer]]) -> None:
         self._path, self._optimizers = path, optimizers
         self._script = _running_script()
+        self._first: MutableMapping[Optimizer, OptimizerDescription] = WeakIdKeyDictionary()
+        saved: tuple[OptimizerDescription, ...] = ()
         with contextlib.suppress(StoreError):
             if (earlier := read_record(path, ScriptAndLibraries)) is not None and earlier.script is not None:
-                self._script = replace(self._script, optimizers=earlier.script.optimizers)
-        if not self._script.optimizers:
-            self._script = replace(self._script, optimizers=self._described())
+                saved = earlier.script.optimizers
+        self._is_final = bool(saved)
+        self._script = replace(self._script, optimizers=saved or self._described())
         self._write()
         watch_steps(self)
 
     def before_optimizer_step(self) -> None:
-        """Add an optimizer that the script has built only after `join`."""
-        if not self._script.optimizers and (found := self._described()):
+        """Only the first step shows which optimizers the script uses. It may have built them after `join`."""
+        if self._is_final or not (found := self._described()):
+            return
+        self._is_final = True
+        if found != self._script.optimizers:
             self._script = replace(self._script, optimizers=found)
             self._write()
 
     def _described(self) -> tuple[OptimizerDescription, ...]:
         inner = [one for one in self._optimizers() if "param_groups" in vars(one)]  # a wrapper has a property
-        return tuple(map(_description_of, inner[:MAX_OPTIMIZERS]))
+        return tuple(self._first.setdefault(one, _description_of(one)) for one in inner[:MAX_OPTIMIZERS])
 
     def _write(self) -> None:
         with contextlib.suppress(StoreError):  # the next checkpoint reports a full disk

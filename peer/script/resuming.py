@@ -51,7 +51,7 @@ class SavedLoop:
                 atomic_write(files.folder / FIRST_MODEL, tensor_file({"x": first}).write)
         except StoreError as error:
             notice("script_not_saved", str(error))
-        self._describer = ScriptDescriber(files.about, site.optimizers.working)
+        self._describer = ScriptDescriber(files.about, site.optimizers.working_or_waiting)
         if problem := self.load():
             notice("script_not_resumed", f"{problem}; the script starts at step 0")
         self._revision, self.end = site.state.revision, files.read_end(config.total_rounds)

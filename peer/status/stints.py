@@ -43,3 +43,4 @@ class Stint(msgspec.Struct, frozen=True, array_like=True):
     libraries: dict[str, str] = {}
     features: dict[str, float] = {}  # the last value of each that has been in effect, by `Feature.name`
     sent_bytes: Count = 0  # to all members, without framing and encryption
+    lacks_bytes: bool = False  # its daemon still trains, or was killed between two saves

@@ -41,6 +41,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     programs: tuple[Program, ...]  # several if the script has changed on the way to the version, oldest first
     recorded_for: int | None  # the last version in this model for which this device has trained; 0: a provisional one
     sent_bytes: int | None  # by this device, during the training for that version
+    lacks_bytes: bool  # the device has sent more than `sent_bytes`, as after a kill of its daemon
     settings: dict[str, Any]  # those in effect, by their paths
     knows_features: bool  # False: `settings` may have features that the script has turned off
 
@@ -65,7 +66,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
             part = f" ({number} of {len(self.programs)})" * (len(self.programs) > 1)
             facts += [(name + part, text) for name, text in _facts_of(program) if text]
         if self.sent_bytes is not None:
-            facts.append(("sent by this site", f"{self.sent_bytes:,} bytes"))
+            facts.append(("sent by this site", f"{'at least ' * self.lacks_bytes}{self.sent_bytes:,} bytes"))
         return facts
 
 
@@ -81,6 +82,7 @@ def origin_of(saved: SavedVersions, version: Version, job_command: Sequence[str]
         programs=tuple(_program_of(one, swarm) for one in stints or [unrecorded]),
         recorded_for=recorded.number if recorded else None,
         sent_bytes=sum(one.sent_bytes for one in stints) if stints else None,
+        lacks_bytes=any(one.lacks_bytes for one in stints),
         settings=settings_in_effect(swarm, features if recorded == maker else None),
         knows_features=recorded == maker or swarm.task.name != SCRIPT_TASK,
     )

@@ -57,23 +57,24 @@ class StintRecorder:
             while True:
                 stint = replace(stint, features=stint.features | _features_in(learning, swarm))
                 if trio.current_time() >= save_at:
-                    stint, save_at = await self._saved(stint), trio.current_time() + SAVE_S
+                    stint, save_at = await self._saved(stint, is_last=False), trio.current_time() + SAVE_S
                 await self._board.changed()
         finally:
             with trio.CancelScope(shield=True):
-                await self._saved(stint)
+                await self._saved(stint, is_last=True)
 
     def _continued(self, new: Stint) -> Stint:
         """Return the saved stint that `new` continues after a restart, or else `new`."""
         return next((last for last in self._files.ledger.stints[-1:] if _are_one(last, new)), new)
 
-    async def _saved(self, stint: Stint) -> Stint:
+    async def _saved(self, stint: Stint, *, is_last: bool) -> Stint:
         stints = self._files.ledger.stints
         others = stints[:-1] if stints and _are_one(stints[-1], stint) else stints
         with trio.CancelScope(shield=True), contextlib.suppress(StoreError):
             sent_bytes = self._device.transport.traffic.bytes_out
             newer = replace(stint, sent_bytes=stint.sent_bytes + sent_bytes - self._counted_bytes)
-            await self._files.update_ledger(stints=(*others, newer)[-MAX_STINTS:])
+            written = newer if is_last else replace(newer, lacks_bytes=True)
+            await self._files.update_ledger(stints=(*others, written)[-MAX_STINTS:])
             stint, self._counted_bytes = newer, sent_bytes
         return stint
 

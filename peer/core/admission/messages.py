@@ -22,6 +22,7 @@ from peer.core.messages import (
 
 MAX_PLACES = 16
 MAX_NAMES = 32  # the offline members come first
+MAX_NAME = 64  # characters, as in a `Word`
 MAX_SWARM_FILE_BYTES = 768 * 1024  # a table's file names all columns and categories; versions before 0.4.0 take 32 KiB
 MAX_ANSWER_BYTES = MAX_SWARM_FILE_BYTES + 64 * 1024
 MAX_TASK_FILES = 68  # four kinds of files, and the modules of the code

@@ -125,6 +125,10 @@ class ScriptOptimizers:
         stepping = [one for one in found if _steps[one][0]]
         return [one for one in stepping if not any(_has_replaced(other, one) for other in stepping)] or found
 
+    def working_or_waiting(self) -> list[Optimizer]:
+        """Return the working ones, and those of other parameters that may still begin."""
+        return list(dict.fromkeys([*self.working(), *self._waiting()]))
+
     def _waiting(self) -> list[Optimizer]:
         """Return those without a step so far. A GAN may train its discriminator only after a warm-up."""
         trained = {one for optimizer in self.working() for one in _parameters_of(optimizer)}

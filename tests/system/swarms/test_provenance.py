@@ -86,6 +86,7 @@ def test_two_folds_and_a_rejected_run(recipe, monkeypatch):
         first, last = saved.numbered(1), saved.current
         assert [commands_of(saved, one) for one in (first, last)] == [("python train.py 0",), ("python train.py 1",)]
         assert origin_of(saved, last).sent_bytes > 0
+        assert not origin_of(saved, last).lacks_bytes
         assert onlooker.saved().steps(last)[north.identity.peer_id] == 2 * EPOCHS * north.epoch_steps
         assert origin_of(onlooker.saved(), last).recorded_for is None
 

@@ -63,6 +63,18 @@ def test_an_optimizer_after_join_is_described_at_its_first_step(files):
     assert (found.name, found.groups[0]["lr"], found.groups[0]["betas"]) == ("Adam", 0.5, [0.9, 0.999])
 
 
+def test_an_unused_optimizer_is_left_out_and_one_of_other_parameters_stays(files):
+    model = torch.nn.Linear(1, 1)
+    unused, adam = torch.optim.SGD([model.weight], 0.1), torch.optim.Adam([model.weight], 0.5)
+    later = torch.optim.RMSprop([model.bias], 0.2)
+    describer = ScriptDescriber(files.about, ScriptOptimizers(model).working_or_waiting)
+    adam.param_groups[0]["lr"] = 0.25  # a late site skips a part of its schedule
+    adam.step()
+    del describer, unused, later
+    found = [(one.name, one.groups[0]["lr"]) for one in described(files).script.optimizers]
+    assert found == [("Adam", 0.5), ("RMSprop", 0.2)]
+
+
 @pytest.mark.parametrize(("base", "public"), [('"/home/ann/bert"', "null"), ('"google/bert"', '"google/bert"')])
 def test_other_members_get_no_local_folder_of_a_base_model(base, public):
     config = '{{"base_model_name_or_path": {}, "r": 8}}'.format
