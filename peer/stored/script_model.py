@@ -38,7 +38,8 @@ class ScriptWeights(LocalTask):
                 "this model has other tensors than this device's script, so their names are unknown here; export it "
                 "at another site, or start the script that has trained it once with `murmuration run`"
             )
-        if layout is None and space and not any(folder.glob("checkpoint-*")):
+        self._has_run = any(folder.glob("checkpoint-*"))
+        if layout is None and space and not self._has_run:
             raise TrainerError(
                 "this device has not run the script, so it needs the names of the weights from a member; export at "
                 "a site that has trained, or run this device while such a site is online with release 0.11.0 or later"
@@ -71,7 +72,8 @@ class ScriptWeights(LocalTask):
             names = listed(self._lacking, MAX_NAMED)
             notes.append(f"The export lacks these buffers, which each site's script makes itself: {names}.")
         if self._lacking and not self._knows_losses:
-            notes.append("Load it with strict=False. Exports have those of a loss after the script's next start.")
+            notes.append("Load it with strict=False.")
+            notes.append("Exports have those of a loss after the script's next start." * self._has_run)
         if self.adapter is not None and self.adapter.lacking:
             names = listed(self.adapter.lacking, MAX_NAMED)
             notes.append(f"peft does not load these trained weights, so also use load_state_dict: {names}.")

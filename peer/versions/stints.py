@@ -17,6 +17,7 @@ from peer.config.swarm_file import SwarmFile
 from peer.core.versions.lineage import base_of
 from peer.errors import StoreError
 from peer.learning.shell import LearningLoop
+from peer.learning.trainer_supervisor import LearningProgress
 from peer.node.device_parts import DeviceParts
 from peer.script.files import read_description
 from peer.status.stints import ScriptAndLibraries, Stint
@@ -42,22 +43,41 @@ class StintRecorder:
         """Record the loop `learning` with the settings `swarm`, until cancelled."""
         if not swarm.rounds.versions:
             return
-        progress, traffic = learning.progress, self._device.transport.traffic
-        self._counted_bytes = traffic.bytes_out
-        while not (progress.opened and progress.trained and progress.trained.steps > progress.opened.steps):
-            if self._board.survey().is_resting:
-                self._counted_bytes = traffic.bytes_out
+        self._counted_bytes = self._device.transport.traffic.bytes_out
+        progress = learning.progress
+        first_step = await self._until_steps(progress, None)
+        await self._record(learning, swarm, progress.first_round, first_step)
+        while True:  # some versions do not end the loop
+            first_round = learning.round
+            first_step = await self._until_steps(progress, progress.trained.steps if progress.trained else None)
+            await self._record(learning, swarm, first_round, first_step)
+
+    async def _until_steps(self, progress: LearningProgress, known: int | None) -> int:
+        """Wait for more steps than `known`, by default than the trainer had at its start. Return that number."""
+        while True:
+            survey = self._board.survey()
+            first = progress.opened.steps if known is None and progress.opened else known
+            must_restore = survey.restart_point not in ((), self._files.ledger.restored)  # that discards its steps
+            if first is not None and progress.trained and progress.trained.steps > first and not must_restore:
+                return first
+            if survey.is_resting or not survey.has_news:
+                self._counted_bytes = self._device.transport.traffic.bytes_out
             await self._board.changed()
-        stint = Stint(base_of(self._board.log), progress.first_round, progress.opened.steps)
-        save_at = trio.current_time()
+
+    async def _record(self, learning: LearningLoop, swarm: SwarmFile, first_round: int, first_step: int) -> None:
+        """Record one stint, until the next version or rollback."""
+        log = self._board.log
+        stint = Stint(base_of(log), first_round, first_step)
+        save_at, newest = trio.current_time(), log.newest
         try:
             with trio.CancelScope(shield=True):
                 program = await self._device.node.offload(self._program, swarm)
                 stint = self._continued(replace(stint, script=program.script, libraries=program.libraries))
-            while True:
+            while base_of(log) == stint.base:
                 stint = replace(stint, features=stint.features | _features_in(learning, swarm))
-                if trio.current_time() >= save_at:
-                    stint, save_at = await self._saved(stint, is_last=False), trio.current_time() + SAVE_S
+                if trio.current_time() >= save_at or log.newest != newest:  # a provisional version has a report too
+                    save_at, newest = trio.current_time() + SAVE_S, log.newest
+                    stint = await self._saved(stint, is_last=False)
                 await self._board.changed()
         finally:
             with trio.CancelScope(shield=True):

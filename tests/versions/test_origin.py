@@ -119,7 +119,7 @@ def test_the_paragraph_of_a_script():
         ({"method": "modest"}, "a sample of the sites", "graph"),
         ({"method": "ad-psgd"}, "asynchronously", "rounds"),
         ({"settings": {"protocol.group": True, "protocol.secret": True, "rounds.total": 5}}, "secure", "exchanged"),
-        ({"noise": 1.0}, "differential privacy: ε = 3", "script"),
+        ({"settings": {"privacy.noise": 1.0}}, "differential privacy: ε = 3", "script"),
     ],
 )
 def test_the_paragraph_follows_the_protocol(asked, said, unsaid):

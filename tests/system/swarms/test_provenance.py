@@ -68,6 +68,9 @@ def test_two_folds_and_a_rejected_run(recipe, monkeypatch):
             for device in devices:
                 nursery.start_soon(device.run)
             assert "continues" not in await version(1)
+            sent = origin_of(north.saved(), north.saved().current)
+            assert (sent.sent_bytes > 0, sent.lacks_bytes) == (True, False)
+            await trio.sleep(60.0)
             assert find_layout(onlooker.state / "snapshots", onlooker.saved().space).tensors[0][0] == "weight"
 
             await stop()
@@ -85,8 +88,7 @@ def test_two_folds_and_a_rejected_run(recipe, monkeypatch):
         saved = north.saved()
         first, last = saved.numbered(1), saved.current
         assert [commands_of(saved, one) for one in (first, last)] == [("python train.py 0",), ("python train.py 1",)]
-        assert origin_of(saved, last).sent_bytes > 0
-        assert not origin_of(saved, last).lacks_bytes
+        assert origin_of(saved, first) == sent, "the traffic after a version does not count"
         assert onlooker.saved().steps(last)[north.identity.peer_id] == 2 * EPOCHS * north.epoch_steps
         assert origin_of(onlooker.saved(), last).recorded_for is None
 
