@@ -52,9 +52,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         if self.settings["task"]["name"] == SCRIPT_TASK:
             sentences.append("Each script chooses its optimizer and its batches.")
         if not self.knows_features:
-            sentences.append(
-                "This device has no record of the features that the scripts have limited or turned off."
-            )
+            sentences.append("This device has no record of the features that the scripts have limited or turned off.")
         return " ".join(sentences)
 
     def facts(self, version: int | None) -> list[tuple[str, str]]:

@@ -109,8 +109,16 @@ def test_the_paragraph_of_a_script():
     assert mentions(
         paragraph(saved_with(swarm_of(), "ab", stints)),
         "2 sites, on 400 training samples … (version 1) … At north … AdamW (base learning rate 0.001) … 20 to 60 local "
-        "steps … in rounds … weights of 25 to 75 % … accuracy 90.0 % in the mean of the sites",
+        "steps, including … in rounds … weights of 25 to 75 % … accuracy 90.0 % in the mean of the sites",
     )
+
+
+def test_the_paragraph_has_a_site_that_was_lost_before_the_merge():
+    saved = saved_with(swarm_of())
+    sites = (*saved.current.contributors, Contributor("C", "west", 200, 0.0, False))
+    version = msgspec.structs.replace(saved.current, model=b"z" * 32, contributors=sites)
+    text = methods_paragraph(saved, version, origin_of(saved, version), "north", "")
+    assert mentions(text, "2 sites, on 400 … One further site was offline")
 
 
 @pytest.mark.parametrize(

@@ -22,10 +22,11 @@ def methods_paragraph(saved: SavedVersions, version: Version, origin: Origin, ow
     has_several = len(maker.learned_from) > 1
     sentences = [
         _sites(saved, maker),
+        _absent(maker),
         f"Training continued from an earlier model of the swarm (version {parent.number})." if parent else "",
         "The first weights came from a given model." if swarm.task.params.get("start") and not parent else "",
         _program(swarm, origin, own_name, is_recorded=origin.recorded_for == maker.number),
-        _steps(saved, maker),
+        _steps(saved, maker, has_parent=parent is not None),
         _exchange(swarm) if has_several else "",
         _merge(maker) if has_several else "",
         f"Training had differential privacy: {privacy}." if swarm.privacy.is_on else "",
@@ -44,6 +45,13 @@ def _sites(saved: SavedVersions, version: Version) -> str:
     return f"The model was trained by decentralised federated learning with {tool}, at {len(sites)} sites{rows}."
 
 
+def _absent(version: Version) -> str:
+    """Their earlier rounds may be in the model, although they have no share in the merge."""
+    count = sum(not (one.is_present or one.share) for one in version.contributors)
+    sites = "One further site was" if count == 1 else f"{count} further sites were"
+    return f"{sites} offline at the final merge." if count else ""
+
+
 def _program(swarm: SwarmFile, origin: Origin, own_name: str, *, is_recorded: bool) -> str:
     optimizers = " and ".join(map(_optimizer, origin.programs[-1].optimizers))
     if swarm.task.name != SCRIPT_TASK:
@@ -60,13 +68,14 @@ def _optimizer(optimizer: OptimizerDescription) -> str:
     return optimizer.name + (f" (base learning rate {_span(rates, 'g')})" if rates else "")
 
 
-def _steps(saved: SavedVersions, version: Version) -> str:
+def _steps(saved: SavedVersions, version: Version, *, has_parent: bool) -> str:
     """A Flower app counts its rounds as steps."""
     steps = saved.steps(version)
     if has_flower_app(read_canonical(version.settings)) or not version.learned_from <= steps.keys():
         return ""
     counts = [steps[peer] for peer in version.learned_from]
-    return f"Each site did {_span(counts, ',')} local steps." if counts else ""
+    earlier = ", including those for the earlier model" * has_parent
+    return f"Each site did {_span(counts, ',')} local steps{earlier}." if counts else ""
 
 
 def _exchange(swarm: SwarmFile) -> str:
@@ -95,6 +104,8 @@ def _result(row: VersionRow) -> str:
     if row.value is None:
         return ""
     figure = row.in_words().replace(", likely ", ", with a 95 % interval of ")
+    if row.metric == "metric":  # the script has not named it
+        figure = figure.replace("metric", "a score of", 1)
     if not row.rows:
         figure += " at the median site" if row.is_median else " in the mean of the sites"
     chosen = " The same data served to choose the model." * row.is_held_out
