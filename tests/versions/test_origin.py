@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from peer.config.in_effect import settings_in_effect
-from peer.config.swarm_file import canonical
+from peer.config.swarm_file import PrivacySettings, canonical
 from peer.core.versions.log import Contributor, LogEntry, SignedEvaluation, Version
 from peer.export.card import Provenance, _readme
 from peer.planning.plan import SwarmRequest, plan_swarm
@@ -113,6 +113,11 @@ def test_the_paragraph_of_a_script():
     )
 
 
+def test_the_paragraph_has_the_guarantee_of_a_swarm_with_noise():
+    swarm = msgspec.structs.replace(swarm_of("digits-mlp", method="d-psgd"), privacy=PrivacySettings(noise=1.0))
+    assert "differential privacy: ε = 3" in paragraph(saved_with(swarm))
+
+
 def test_the_paragraph_has_a_site_that_was_lost_before_the_merge():
     saved = saved_with(swarm_of())
     sites = (*saved.current.contributors, Contributor("C", "west", 200, 0.0, False))
@@ -127,7 +132,6 @@ def test_the_paragraph_has_a_site_that_was_lost_before_the_merge():
         ({"method": "modest"}, "a sample of the sites", "graph"),
         ({"method": "ad-psgd"}, "asynchronously", "rounds"),
         ({"settings": {"protocol.group": True, "protocol.secret": True, "rounds.total": 5}}, "secure", "exchanged"),
-        ({"settings": {"privacy.noise": 1.0}}, "differential privacy: ε = 3", "script"),
     ],
 )
 def test_the_paragraph_follows_the_protocol(asked, said, unsaid):
