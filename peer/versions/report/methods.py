@@ -19,16 +19,18 @@ def methods_paragraph(saved: SavedVersions, version: Version, origin: Origin, ow
     """Return the paragraph. `privacy` is the version's guarantee in words, if the swarm adds noise."""
     maker = maker_of(saved.log, version)
     swarm, parent = read_canonical(maker.settings), parent_of(saved.log, maker)
-    has_several = len(maker.learned_from) > 1
+    is_app = has_flower_app(swarm)  # its strategy makes the first weights, and combines the results
+    has_mixed = len(maker.learned_from) > 1 and not is_app
+    has_start = swarm.task.params.get("start") and not (parent or is_app)
     sentences = [
         _sites(saved, maker),
         _absent(maker),
         f"Training continued from an earlier model of the swarm (version {parent.number})." if parent else "",
-        "The first weights came from a given model." if swarm.task.params.get("start") and not parent else "",
+        "The first weights came from a given model." if has_start else "",
         _program(swarm, origin, own_name, is_recorded=origin.recorded_for == maker.number),
         _steps(saved, maker, has_parent=parent is not None),
-        _exchange(swarm) if has_several else "",
-        _merge(maker) if has_several else "",
+        _exchange(swarm) if has_mixed else "",
+        _merge(maker) if has_mixed else "",
         f"Training had differential privacy: {privacy}." if swarm.privacy.is_on else "",
         _result(saved.row(version).headline),
     ]
@@ -57,7 +59,7 @@ def _program(swarm: SwarmFile, origin: Origin, own_name: str, *, is_recorded: bo
     if swarm.task.name != SCRIPT_TASK:
         return f"The task was “{swarm.task.name}”, and the local step was {optimizers}."
     if has_flower_app(swarm):
-        return "Each site ran a Flower app on its local data."
+        return f"Each site ran a Flower app on its local data, with the strategy {swarm.task.params['flower']}."
     own = f" At {own_name}, the run began with {optimizers}." if optimizers and is_recorded else ""
     return f"Each site ran a training script on its local data.{own}"
 
