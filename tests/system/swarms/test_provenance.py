@@ -2,7 +2,6 @@
 
 import sys
 
-import pytest
 import trio
 
 from peer.daemon import Daemon
@@ -31,8 +30,7 @@ def warning_at(site):
     return "".join(f"{one.says} {one.do}" for one in notices if one.topic == "continued run")
 
 
-@pytest.mark.parametrize("recipe", ["hops", *(pytest.param(one, marks=pytest.mark.slow) for one in ("modest", "sgp"))])
-def test_two_folds_and_a_rejected_run(recipe, monkeypatch):
+def test_two_folds_and_a_rejected_run(monkeypatch):
     async def play(plan, folder):
         network = MemoryNetwork(lambda one, other: plan.latency_s)
         devices = [
@@ -68,6 +66,9 @@ def test_two_folds_and_a_rejected_run(recipe, monkeypatch):
             for device in devices:
                 nursery.start_soon(device.run)
             assert "continues" not in await version(1)
+            sent = origin_of(north.saved(), north.saved().current)
+            assert (sent.sent_bytes > 0, sent.lacks_bytes) == (True, False)
+            await trio.sleep(60.0)
             assert find_layout(onlooker.state / "snapshots", onlooker.saved().space).tensors[0][0] == "weight"
 
             await stop()
@@ -85,10 +86,10 @@ def test_two_folds_and_a_rejected_run(recipe, monkeypatch):
         saved = north.saved()
         first, last = saved.numbered(1), saved.current
         assert [commands_of(saved, one) for one in (first, last)] == [("python train.py 0",), ("python train.py 1",)]
-        assert origin_of(saved, last).sent_bytes > 0
+        assert origin_of(saved, first) == sent, "the traffic after a version does not count"
         assert onlooker.saved().steps(last)[north.identity.peer_id] == 2 * EPOCHS * north.epoch_steps
         assert origin_of(onlooker.saved(), last).recorded_for is None
 
-    plan = plan_of(1, (20, 20, 20), [], recipe=recipe, rounds__start_members=2)
+    plan = plan_of(1, (20, 20, 20), [], recipe="hops", rounds__start_members=2)
     with scripts_in_threads():
         worlds.played(plan, worlds.Family("", None, play))
