@@ -87,6 +87,7 @@ nav:
           - training/python.md
           - training/gpus.md
           - training/exports.md
+          - training/provenance.md
           - training/new-data.md
       - The devices:
           - training/swarms.md

@@ -54,7 +54,7 @@ def models(folder: Path, as_json: bool) -> None:
 def _print_origins(found: ModelList) -> None:
     for number, commands in found.commands.items():
         for command in commands:
-            click.echo(f"command of version {number}: {command}")
+            click.echo(f"command of version {number}: {command}", err=True)
     for row in [row for row in found.versions if row.continues is not None][-1:]:
         click.echo(f"note    {continuation_note(f'The run of {row.title.lower()}', row.continues or 0)}", err=True)
 
