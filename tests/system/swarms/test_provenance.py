@@ -2,6 +2,7 @@
 
 import sys
 
+import pytest
 import trio
 
 from peer.daemon import Daemon
@@ -30,7 +31,8 @@ def warning_at(site):
     return "".join(f"{one.says} {one.do}" for one in notices if one.topic == "continued run")
 
 
-def test_two_folds_and_a_rejected_run(monkeypatch):
+@pytest.mark.parametrize("recipe", ["hops", *(pytest.param(one, marks=pytest.mark.slow) for one in ("modest", "sgp"))])
+def test_two_folds_and_a_rejected_run(recipe, monkeypatch):
     async def play(plan, folder):
         network = MemoryNetwork(lambda one, other: plan.latency_s)
         devices = [
@@ -90,6 +92,6 @@ def test_two_folds_and_a_rejected_run(monkeypatch):
         assert onlooker.saved().steps(last)[north.identity.peer_id] == 2 * EPOCHS * north.epoch_steps
         assert origin_of(onlooker.saved(), last).recorded_for is None
 
-    plan = plan_of(1, (20, 20, 20), [], recipe="hops", rounds__start_members=2)
+    plan = plan_of(1, (20, 20, 20), [], recipe=recipe, rounds__start_members=2)
     with scripts_in_threads():
         worlds.played(plan, worlds.Family("", None, play))
