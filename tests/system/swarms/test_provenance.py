@@ -92,6 +92,7 @@ def test_two_folds_and_a_rejected_run(recipe, monkeypatch):
         assert onlooker.saved().steps(last)[north.identity.peer_id] == 2 * EPOCHS * north.epoch_steps
         assert origin_of(onlooker.saved(), last).recorded_for is None
 
-    plan = plan_of(1, (20, 20, 20), [], recipe=recipe, rounds__start_members=2)
+    # Without an interval, the rounds of a lone site under MoDeST would take no time, and the virtual clock would stop.
+    plan = plan_of(1, (20, 20, 20), [], recipe=recipe, rounds__start_members=2, rounds__interval_s=0.1)
     with scripts_in_threads():
         worlds.played(plan, worlds.Family("", None, play))
