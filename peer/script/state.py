@@ -22,6 +22,7 @@ from peer.script.copies import copied
 from peer.script.moment import Moment
 from peer.script.moving_average import MovingAverage
 from peer.script.observer.optimizers import watch_steps
+from peer.script.observer.state_dicts import state_dict_only_reads
 from peer.script.position.cursor import Cursor
 from peer.script.position.loaders import saves_its_pass
 from peer.script.position.new_rates import Stretch
@@ -197,9 +198,9 @@ class LoopState:
         return next((str(one.device) for one in parameters if not (one.is_cpu or one.is_meta)), "cpu")
 
     def _begin_phase(self) -> None:
-        """Keep the present state if the loop may have to go back to it."""
+        """Keep the present state if the loop may have to go back to it. Otherwise only a restart leads there."""
         cursor, self._phase_start, self._first_states = self.cursor, None, {}
-        if cursor.guidance is not None and cursor.guidance.keeps_phase_start:
+        if cursor.guidance is not None and cursor.guidance.keeps_phase_start and all(map(_is_readable, self.parts)):
             self._phase_start = self._with_states([], is_in_step=False)
             self._phase_start.place.is_complete = True
             self._take_first_states()
@@ -249,3 +250,8 @@ class LoopState:
     def _complete(self, moment: Moment) -> None:
         moment.place.is_complete = True
         self._at_start, self._is_open = moment, False
+
+
+def _is_readable(part: Stateful) -> bool:
+    """Return whether `_take_first_states` certainly leaves the run as it is."""
+    return saves_its_pass(part) or state_dict_only_reads(part.copy if isinstance(part, MovingAverage) else part)

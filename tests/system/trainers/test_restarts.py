@@ -266,6 +266,27 @@ async def test_any_other_loop_goes_back_by_a_restart(tmp_path, monkeypatch, case
     assert (lines[24:48], num_starts) == (lines[:24], 2)
 
 
+async def test_a_swarm_that_may_go_back_calls_no_state_dict_with_effects_early(tmp_path, monkeypatch):
+    monkeypatch.setenv("CASE", "wrapped")
+    run = Run(tmp_path / "may repeat", EPOCH)
+    with trio.fail_after(OTHERS_GUARD_S):
+        expected = await Run(tmp_path / "plain", EPOCH).finish()
+        async with run.device() as device:
+            device.directions = lambda: Directions(may_repeat=True)
+            await run.train(device)
+            await device.release()
+            assert await device.last_line() == expected
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(("way", "num_starts"), [("to a waypoint", 1), ("to the start", 2)])
+async def test_such_a_state_dict_needs_a_restart_only_for_the_start(tmp_path, monkeypatch, way, num_starts):
+    found = await gone_back(tmp_path / "running", "wrapped", *WAYS[way], monkeypatch)
+    monkeypatch.setenv("RESTARTS", "1")
+    expected, _ = await gone_back(tmp_path / "restarted", "wrapped", *WAYS[way], monkeypatch)
+    assert found == (expected, num_starts)
+
+
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("limit", "steps", "num_starts"), [("iterator", STEPS, 2), ("counter", 6, 1)])
 async def test_no_variable_ends_a_loop_silently_after_it_has_gone_back(tmp_path, monkeypatch, limit, steps, num_starts):

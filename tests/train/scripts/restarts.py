@@ -2,7 +2,8 @@
 """Scripts with the habits that a restart must keep. `CASE` names a function and its arguments.
 
 Each step prints its number, its batch, its rates and the parameters that have a gradient. `FAULT` has the name of a
-signal or "wait", a place in the loop, and a step. `DEVICE` has the model. With `RESTARTS`, no loop goes back by itself.
+signal, "wait" or "stop", a place in the loop, and a step. `DEVICE` has the model. With `RESTARTS`, no loop goes back by
+itself.
 """
 
 import json
@@ -36,7 +37,13 @@ def maybe_fail(swarm, place):
     if place == wanted and swarm.steps >= int(step):
         del os.environ["FAULT"]
         print("fault", flush=True)
-        time.sleep(0.25) if kind == "wait" else signal.raise_signal(signal.Signals[kind])
+        if kind == "stop":
+            while not swarm._channel.is_closing():
+                time.sleep(0.01)
+        elif kind == "wait":
+            time.sleep(0.25)
+        else:
+            signal.raise_signal(signal.Signals[kind])
 
 
 def new_model():
@@ -333,6 +340,31 @@ def averages():
             maybe_fail(swarm, "end")
             of_epochs.update_parameters(model)
     return swarm, nn.ModuleList([model, ema, of_epochs]), meter.total
+
+
+class Checkpoint:
+    """The wrapper from the tutorial of torch.distributed.checkpoint. It steps an optimizer that has no state."""
+
+    def __init__(self, model, optimizer):
+        from torch.distributed.checkpoint import state_dict
+
+        self.get = partial(state_dict.get_optimizer_state_dict, model, optimizer)
+        self.load_state_dict = partial(state_dict.set_optimizer_state_dict, model, optimizer)
+
+    def state_dict(self):
+        return self.get()
+
+
+def wrapped():
+    model = new_model()
+    optimizer = Adam(model.parameters(), 0.01)
+    with join(model, [Checkpoint(model, optimizer)]) as swarm:
+        for _, batches in epochs_of(swarm, "batches", DataLoader(range(ROWS), BATCH_SIZE)):
+            for rows in batches:
+                loss = backward(model, rows)
+                update(swarm, model, [optimizer], rows)
+                swarm.step(loss)
+    return swarm, model, loss
 
 
 def with_lightning():
