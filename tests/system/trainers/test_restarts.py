@@ -7,6 +7,7 @@ import contextlib
 import math
 import random
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ from peer.core.run.position import Directions, Position, Restart
 from peer.core.timers import Backoff
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.script.position import way_back
 from peer.train.client.notices import LEFT_AFTER_RETURN
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import SCRIPTS, Device, _fork  # noqa: F401  a fixture
@@ -264,6 +266,61 @@ async def test_only_a_goal_in_an_earlier_phase_needs_a_restart(tmp_path, monkeyp
 async def test_any_other_loop_goes_back_by_a_restart(tmp_path, monkeypatch, case):
     lines, num_starts = await gone_back(tmp_path, case, None, 24, 0, monkeypatch)
     assert (lines[24:48], num_starts) == (lines[:24], 2)
+
+
+@pytest.mark.parametrize(("loop", "num_undone", "num_starts"), [("epochs", 1, 2), ("batches", 0, 1)])
+async def test_undone_steps_that_take_too_long_end_with_a_restart(tmp_path, monkeypatch, loop, num_undone, num_starts):
+    case, (lost, turn, goal) = f"unfreezing {loop} before", WAYS["to a waypoint"]
+    expected, _ = await gone_back(tmp_path / "expected", "unfreezing batches before", lost, turn, goal, monkeypatch)
+    monkeypatch.setattr(way_back, "LONGEST_S", -1.0)  # the script is forked
+    found, found_starts = await gone_back(tmp_path / "hurried", case, lost, turn, goal, monkeypatch)
+    del found[turn : turn + num_undone]
+    assert (found, found_starts) == (expected, num_starts)
+
+
+async def train_on(device, way):
+    while not device.has_loop_ended:
+        await device.do(Train(way.round))
+        await device.do(Mix(way.round, way.round + 1, 0))
+        way.round += 1
+
+
+@pytest.mark.quick_cases(2)
+@pytest.mark.parametrize("fault", ["stop", "SIGKILL"])
+@pytest.mark.parametrize(("loop", "place"), [("epochs", "step"), ("epochs", "end"), ("batches", "end")])
+@pytest.mark.parametrize(("lost", "goal"), [(6, 6), (None, 0)])
+async def test_a_stop_on_the_way_back_changes_no_later_step(tmp_path, monkeypatch, lost, goal, loop, place, fault):
+    case, turn = f"unfreezing {loop} before", 27
+    expected, _ = await gone_back(tmp_path / "whole", case, lost, turn, goal, monkeypatch)
+    new_device = partial(Device, tmp_path / "stopped", "restarts.py", local_steps=EPOCH // 2, edition=2)
+    with trio.fail_after(OTHERS_GUARD_S):
+        monkeypatch.setenv("FAULT", f"{fault} {place} {turn}")
+        async with aclosing(new_device()) as device:
+            device.directions = way = Return(device, lost, turn, goal)
+            await device.open()
+            if fault == "stop":
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(train_on, device, way)
+                    await until(lambda: "fault" in device.lines and device.num_returns, within_s=OTHERS_GUARD_S)
+                    nursery.cancel_scope.cancel()
+            else:
+                with pytest.raises(TrainerError, match="signal 9"):
+                    await train_on(device, way)
+            assert device.is_restarting
+        monkeypatch.delenv("FAULT")
+        directions = way()
+        async with aclosing(new_device()) as device:
+            device.directions = lambda: directions
+            assert (await device.open()).round == way.round
+            resumed = device.steps
+            assert resumed in (goal, goal + EPOCH // 2), "the script may finish one round before it reads the stop"
+            await train_on(device, way)
+            await device.release()
+            last = await device.last_line()
+    found = [*(line for line in device.lines if line.startswith("step ")), last.strip()]
+    first = resumed if loop == "batches" else goal  # a plain loader repeats an unfinished epoch
+    assert found[:-1] == expected[first - STEPS - 1 : -1]
+    assert found[-1] == expected[-1] or first < resumed
 
 
 async def test_a_swarm_that_may_go_back_calls_no_state_dict_with_effects_early(tmp_path, monkeypatch):
