@@ -11,8 +11,10 @@ from functools import partial
 
 import pytest
 import trio
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from peer.config.features import features_of
+from peer.config.sites import site_rule
 from peer.core.run.position import Directions, Position, Restart
 from peer.core.timers import Backoff
 from peer.errors import TrainerError
@@ -22,6 +24,7 @@ from peer.train.client.notices import LEFT_AFTER_RETURN
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import SCRIPTS, Device, _fork  # noqa: F401  a fixture
 from tests.train.samples import slot_of
+from tests.train.script.sites import new_swarm
 from tests.waiting import OTHERS_GUARD_S, until
 
 pytestmark = pytest.mark.processes
@@ -239,6 +242,39 @@ WAYS = {  # the steps of the waypoint, of the turn and of the goal
 @pytest.mark.parametrize("way", WAYS)
 async def test_a_loop_goes_back_in_its_process_as_by_a_restart(tmp_path, monkeypatch, case, way):
     await check_return(tmp_path, case, *WAYS[way], monkeypatch)
+
+
+async def snapshots_of_pair(folder, lost, turn, goal):
+    """Let two sites mix and go back together. Return the hashes of one site's snapshots, and its starts."""
+    swarm, hashes = new_swarm(local_steps=EPOCH // 2), []
+    rule, settings = site_rule(swarm), {**asdict(swarm.method), "swarm_features": features_of(swarm)}
+    devices = [Device(folder / name, "restarts.py", **settings) for name in "ab"]
+    supervisors = [TrainerSupervisor(one, restart=Backoff(0.01, 0.01), rng=random.Random(0)) for one in devices]
+    for device in devices:
+        device.directions = Return(device, lost, turn, goal)
+    async with aclosing(devices[0]) as first, aclosing(devices[1]):
+        opened, _ = [await one.open() for one in supervisors]
+        site = rule.weighting(opened.samples, rule.sizes([opened.samples] * 2), is_complete=True)
+        while not first.has_loop_ended:
+            round = first.directions.round
+            written = [await one.retry_until_done(Train(round, site)) for one in supervisors]
+            for device, supervisor, other in zip(devices, supervisors, reversed(written), strict=True):
+                await supervisor.retry_until_done(Mix(round, round + 1, 1, (slot_of(opened, other, round),), site))
+                device.directions.round += 1
+            assert first.has_loop_ended or (written[0].features.momentum and written[0].features.squares)
+            hashes.append(written[0].sha256)
+    return hashes, first.num_starts
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("way", WAYS)
+async def test_momentum_and_shared_squares_go_back_as_by_a_restart(tmp_path, monkeypatch, way):
+    monkeypatch.setenv("CASE", "accumulation batches")
+    with trio.fail_after(OTHERS_GUARD_S):
+        found, num_starts = await snapshots_of_pair(tmp_path / "running", *WAYS[way])
+        monkeypatch.setenv("RESTARTS", "1")
+        expected, num_restarts = await snapshots_of_pair(tmp_path / "restarted", *WAYS[way])
+    assert (found, num_starts, num_restarts) == (expected, 1, 2)
 
 
 @pytest.mark.quick_cases(1)
