@@ -82,7 +82,9 @@ def exported(folder, model, form):
 @torch.no_grad()
 def assert_loads(folder, model):
     inputs = IMAGE if model.main_input_name == "pixel_values" else TOKENS
-    loaded = type(model).from_pretrained(folder)
+    loaded, found = type(model).from_pretrained(folder, output_loading_info=True)
+    missing = [name for name in found["missing_keys"] if not name.endswith("num_batches_tracked")]
+    assert not missing, "a new bias or statistic would equal the untrained one"
     torch.testing.assert_close(loaded(**inputs).logits, model.eval()(**inputs).logits, rtol=1e-5, atol=1e-7)
     assert loaded.config.id2label == model.config.id2label
 
@@ -114,7 +116,9 @@ def test_frozen_weights_are_read_from_the_pretrained_model_whose_path_stays_at_t
     assert not (plain / "config.json").exists()
     assert mentions((plain / "README.md").read_text(), "not exchanged … --as huggingface … lacks the frozen")
     assert_loads(saved, model)
-    for_members = msgspec.msgpack.encode(read_layout(tmp_path / "snapshots").public)
+    layout = read_layout(tmp_path / "snapshots")
+    assert bytes(tmp_path) in msgspec.msgpack.encode(layout)
+    for_members = msgspec.msgpack.encode(layout.public)
     for content in (for_members, *(file.read_bytes() for file in (*plain.iterdir(), *saved.iterdir()))):
         assert bytes(tmp_path) not in content
 
@@ -125,6 +129,7 @@ def test_the_configuration_lacks_the_paths_of_a_models_parts(tmp_path):
         transformers.BertModel(config).save_pretrained(tmp_path / name)
     paths = str(tmp_path / "encoder"), str(tmp_path / "decoder")
     model = transformers.EncoderDecoderModel.from_encoder_decoder_pretrained(*paths)
+    assert str(tmp_path) in model.config.to_json_string()
     assert str(tmp_path) not in (exported(tmp_path, model, None) / "config.json").read_text()
 
 
@@ -160,4 +165,6 @@ class WithScale(transformers.BertForSequenceClassification):
 @pytest.mark.parametrize("form", [None, "huggingface"])
 def test_a_class_of_the_script_loads_its_export(tmp_path, form):
     model = WithScale(bert().config)
-    assert_loads(exported(tmp_path, model, form), model)
+    folder = exported(tmp_path, model, form)
+    assert_loads(folder, model)
+    assert torch.equal(WithScale.from_pretrained(folder).scale.weight, model.scale.weight)
