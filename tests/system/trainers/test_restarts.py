@@ -7,19 +7,24 @@ import contextlib
 import math
 import random
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 import trio
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from peer.config.features import features_of
+from peer.config.sites import site_rule
 from peer.core.run.position import Directions, Position, Restart
 from peer.core.timers import Backoff
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.script.position import way_back
 from peer.train.client.notices import LEFT_AFTER_RETURN
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import SCRIPTS, Device, _fork  # noqa: F401  a fixture
 from tests.train.samples import slot_of
+from tests.train.script.sites import new_swarm
 from tests.waiting import OTHERS_GUARD_S, until
 
 pytestmark = pytest.mark.processes
@@ -239,6 +244,39 @@ async def test_a_loop_goes_back_in_its_process_as_by_a_restart(tmp_path, monkeyp
     await check_return(tmp_path, case, *WAYS[way], monkeypatch)
 
 
+async def snapshots_of_pair(folder, lost, turn, goal):
+    """Let two sites mix and go back together. Return the hashes of one site's snapshots, and its starts."""
+    swarm, hashes = new_swarm(local_steps=EPOCH // 2), []
+    rule, settings = site_rule(swarm), {**asdict(swarm.method), "swarm_features": features_of(swarm)}
+    devices = [Device(folder / name, "restarts.py", **settings) for name in "ab"]
+    supervisors = [TrainerSupervisor(one, restart=Backoff(0.01, 0.01), rng=random.Random(0)) for one in devices]
+    for device in devices:
+        device.directions = Return(device, lost, turn, goal)
+    async with aclosing(devices[0]) as first, aclosing(devices[1]):
+        opened, _ = [await one.open() for one in supervisors]
+        site = rule.weighting(opened.samples, rule.sizes([opened.samples] * 2), is_complete=True)
+        while not first.has_loop_ended:
+            round = first.directions.round
+            written = [await one.retry_until_done(Train(round, site)) for one in supervisors]
+            for device, supervisor, other in zip(devices, supervisors, reversed(written), strict=True):
+                await supervisor.retry_until_done(Mix(round, round + 1, 1, (slot_of(opened, other, round),), site))
+                device.directions.round += 1
+            assert first.has_loop_ended or (written[0].features.momentum and written[0].features.squares)
+            hashes.append(written[0].sha256)
+    return hashes, first.num_starts
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("way", WAYS)
+async def test_momentum_and_shared_squares_go_back_as_by_a_restart(tmp_path, monkeypatch, way):
+    monkeypatch.setenv("CASE", "accumulation batches")
+    with trio.fail_after(OTHERS_GUARD_S):
+        found, num_starts = await snapshots_of_pair(tmp_path / "running", *WAYS[way])
+        monkeypatch.setenv("RESTARTS", "1")
+        expected, num_restarts = await snapshots_of_pair(tmp_path / "restarted", *WAYS[way])
+    assert (found, num_starts, num_restarts) == (expected, 1, 2)
+
+
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", ["ddp epochs", "fsdp batches", "fsdp epochs"])
 @pytest.mark.parametrize("way", ["to a waypoint", "to the start"])
@@ -264,6 +302,82 @@ async def test_only_a_goal_in_an_earlier_phase_needs_a_restart(tmp_path, monkeyp
 async def test_any_other_loop_goes_back_by_a_restart(tmp_path, monkeypatch, case):
     lines, num_starts = await gone_back(tmp_path, case, None, 24, 0, monkeypatch)
     assert (lines[24:48], num_starts) == (lines[:24], 2)
+
+
+@pytest.mark.parametrize(("loop", "num_undone", "num_starts"), [("epochs", 1, 2), ("batches", 0, 1)])
+async def test_undone_steps_that_take_too_long_end_with_a_restart(tmp_path, monkeypatch, loop, num_undone, num_starts):
+    case, (lost, turn, goal) = f"unfreezing {loop} before", WAYS["to a waypoint"]
+    expected, _ = await gone_back(tmp_path / "expected", "unfreezing batches before", lost, turn, goal, monkeypatch)
+    monkeypatch.setattr(way_back, "LONGEST_S", -1.0)  # the script is forked
+    found, found_starts = await gone_back(tmp_path / "hurried", case, lost, turn, goal, monkeypatch)
+    del found[turn : turn + num_undone]
+    assert (found, found_starts) == (expected, num_starts)
+
+
+async def train_on(device, way):
+    while not device.has_loop_ended:
+        await device.do(Train(way.round))
+        await device.do(Mix(way.round, way.round + 1, 0))
+        way.round += 1
+
+
+@pytest.mark.quick_cases(2)
+@pytest.mark.parametrize("fault", ["stop", "SIGKILL"])
+@pytest.mark.parametrize(("loop", "place"), [("epochs", "step"), ("epochs", "end"), ("batches", "end")])
+@pytest.mark.parametrize(("lost", "goal"), [(6, 6), (None, 0)])
+async def test_a_stop_on_the_way_back_changes_no_later_step(tmp_path, monkeypatch, lost, goal, loop, place, fault):
+    case, turn = f"unfreezing {loop} before", 27
+    expected, _ = await gone_back(tmp_path / "whole", case, lost, turn, goal, monkeypatch)
+    new_device = partial(Device, tmp_path / "stopped", "restarts.py", local_steps=EPOCH // 2, edition=2)
+    with trio.fail_after(OTHERS_GUARD_S):
+        monkeypatch.setenv("FAULT", f"{fault} {place} {turn}")
+        async with aclosing(new_device()) as device:
+            device.directions = way = Return(device, lost, turn, goal)
+            await device.open()
+            if fault == "stop":
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(train_on, device, way)
+                    await until(lambda: "fault" in device.lines and device.num_returns, within_s=OTHERS_GUARD_S)
+                    nursery.cancel_scope.cancel()
+            else:
+                with pytest.raises(TrainerError, match="signal 9"):
+                    await train_on(device, way)
+            assert device.is_restarting
+        monkeypatch.delenv("FAULT")
+        directions = way()
+        async with aclosing(new_device()) as device:
+            device.directions = lambda: directions
+            assert (await device.open()).round == way.round
+            resumed = device.steps
+            assert resumed in (goal, goal + EPOCH // 2), "the script may finish one round before it reads the stop"
+            await train_on(device, way)
+            await device.release()
+            last = await device.last_line()
+    found = [*(line for line in device.lines if line.startswith("step ")), last.strip()]
+    first = resumed if loop == "batches" else goal  # a plain loader repeats an unfinished epoch
+    assert found[:-1] == expected[first - STEPS - 1 : -1]
+    assert found[-1] == expected[-1] or first < resumed
+
+
+async def test_a_swarm_that_may_go_back_calls_no_state_dict_with_effects_early(tmp_path, monkeypatch):
+    monkeypatch.setenv("CASE", "wrapped")
+    run = Run(tmp_path / "may repeat", EPOCH)
+    with trio.fail_after(OTHERS_GUARD_S):
+        expected = await Run(tmp_path / "plain", EPOCH).finish()
+        async with run.device() as device:
+            device.directions = lambda: Directions(may_repeat=True)
+            await run.train(device)
+            await device.release()
+            assert await device.last_line() == expected
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(("way", "num_starts"), [("to a waypoint", 1), ("to the start", 2)])
+async def test_such_a_state_dict_needs_a_restart_only_for_the_start(tmp_path, monkeypatch, way, num_starts):
+    found = await gone_back(tmp_path / "running", "wrapped", *WAYS[way], monkeypatch)
+    monkeypatch.setenv("RESTARTS", "1")
+    expected, _ = await gone_back(tmp_path / "restarted", "wrapped", *WAYS[way], monkeypatch)
+    assert found == (expected, num_starts)
 
 
 @pytest.mark.quick_cases(1)
