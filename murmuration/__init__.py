@@ -85,7 +85,6 @@ def join(
     samples: int,
     evaluate: Evaluate | None = None,
     *,
-    test: Evaluate | None = None,
     keep: Sequence[Stateful] = (),
     by_epochs: bool | None = None,
     unfreezes: bool | None = None,
@@ -93,6 +92,7 @@ def join(
     higher_is_better: bool | None = None,
     average: object = None,
     statistics: Literal["shared", "frozen", "local"] = "shared",
+    test: Evaluate | None = None,
 ) -> ScriptSession:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
 
@@ -238,11 +238,11 @@ def callback(
     *,
     samples: int | None = None,
     evaluate: Evaluate | None = None,
-    test: Evaluate | None = None,
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
     statistics: Literal["shared", "frozen", "local"] = "shared",
+    test: Evaluate | None = None,
 ) -> Any:
     """Return a callback that makes the `Trainer` of transformers train in the swarm.
 
@@ -269,11 +269,11 @@ def lightning_callback(
     *,
     samples: int | None = None,
     evaluate: Evaluate | None = None,
-    test: Evaluate | None = None,
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
     statistics: Literal["shared", "frozen", "local"] = "shared",
+    test: Evaluate | None = None,
 ) -> Any:
     """Return a callback that makes the `Trainer` of Lightning train in the swarm.
 

@@ -73,7 +73,7 @@ async def test_what_a_job_lacks(tmp_path):
     metadata = {**listing, "train.py": CodeFile(b'# /// script\n# dependencies = ["numpy", "murmuration"]\n# ///\n')}
 
     async def lacking(job, code=CODE, site=site):
-        obstacle = await obstacle_of(job, code, site, tmp_path)
+        obstacle = await obstacle_of(job, code, job.sites[0], site, tmp_path)
         return obstacle and obstacle.reason
 
     assert await lacking(job_of()) is None

@@ -20,6 +20,7 @@ def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told:
     daemon = SimpleNamespace(
         reporting=SimpleNamespace(status=a_status, is_apart=False, gradients=GradientHealth()),
         _alone=SimpleNamespace(own=None, measured={}),
+        node=SimpleNamespace(only_measures=False),
         content=SimpleNamespace(newest_public=None),
         current=SimpleNamespace(
             learning=SimpleNamespace(progress=progress),

@@ -106,7 +106,7 @@ def test_each_layer_returns_to_its_mode_after_evaluate():
     shared.train()
     before = [layer.training for layer in model.modules()]
     evaluate = ScriptProcess(model, LoopState()).evaluated(lambda model: model(torch.ones(4)).sum().item())
-    assert evaluate(model) == 6.0
+    assert evaluate(model).score == 6.0
     assert [layer.training for layer in model.modules()] == before
     assert not model[0].is_merged
 

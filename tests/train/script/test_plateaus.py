@@ -78,7 +78,7 @@ def test_two_steps_with_the_score_of_one_round_are_noticed(steps_in_round, is_re
     assert state.plateaus.has_repeated_score == is_repeated
 
 
-@pytest.mark.parametrize("result", [None, (0.3, 0.9), {"accuracy": 0.9}, torch.ones(2)], ids=type)
+@pytest.mark.parametrize("result", [None, (0.3, 0.9), {}, torch.ones(2)], ids=type)
 def test_an_evaluate_without_one_number_is_named(result):
     score = local_score(torch.nn.Linear(1, 1), lambda _: result)
     with pytest.raises(TrainerError, match=r"`evaluate` has returned .* one number"):
