@@ -5,6 +5,8 @@ import math
 import msgspec
 from msgspec.structs import replace
 
+from peer.config.disclosure import Disclosure
+from peer.config.swarm_file import SwarmFile
 from peer.core.versions.metrics import SiteMetrics
 from peer.evaluation.metrics import format_metric
 from peer.status.job_metrics import Comparison
@@ -13,6 +15,7 @@ from peer.status.metrics import MetricsTable, metrics_table
 from peer.status.site_metrics import metrics_row
 from peer.versions.report.jobs_page import ComparedJob, jobs_html
 from peer.versions.report.metrics import metrics_section
+from topology.registry import ComponentSpec
 
 MARKUP = "<script>"
 
@@ -68,3 +71,12 @@ def test_names_of_sites_and_metrics_stay_text_in_the_reports():
     for page in (metrics_section(table), jobs_html("jobs", [ComparedJob(row, "1 s", [])])):
         assert "test &lt;script&gt;" in page
         assert MARKUP not in page
+
+
+def test_a_secret_merge_withholds_all_names_and_values():
+    posted = SiteMetrics(1, bytes(32), (("f1", 0.5),), (("auc", 0.7),))
+    swarm = SwarmFile(name="lab", task=ComponentSpec("script"))
+    secret = replace(swarm, protocol=ComponentSpec("rounds", {"group": True, "secret": True}))
+    assert Disclosure.for_swarm(swarm).redact(posted) == posted
+    found = Disclosure.for_swarm(secret).redact(posted)
+    assert (found.number, found.validation, found.test) == (1, (), ())
