@@ -54,7 +54,8 @@ def test_scripts_run_to_their_last_line_and_give_a_version(
     assert mentions(err, "Warning … same.pt")
     report = Path("demo-output/report.html").read_text()
     assert "own optimizer and the mixer linear" in report
-    assert "method.step and method.batch_size do not show them" in report
+    assert "Each script chooses its optimizer and its batches" in report
+    assert "method.step =" not in report
     results = json.loads(Path("demo-output/results.json").read_text())
     assert results["version"]["members"] == 2
     assert [Path(site["folder"], "swarm.toml").exists() for site in results["sites"]] == [True, True]

@@ -12,7 +12,7 @@ from peer.control.calls import APPROVE, CANCEL, DECLINE, REMOVE, SUBMIT, SubmitR
 from peer.errors import ConfigError, NetError
 from peer.jobs.code import CodeFile
 from peer.jobs.job import Attachment
-from peer.jobs.records import JobFolders
+from peer.jobs.records import JobFolders, KnownJob
 from peer.status.jobs import queue_line
 from peer.store.content_folder import object_file
 from peer.store.pause import Pause
@@ -319,7 +319,7 @@ async def test_only_the_sites_and_the_submitter_get_a_jobs_files_and_model(tmp_p
         async with service._stepping:
             (tmp_path / "bait").write_bytes(bait.content)
             await service._files.add(tmp_path / "bait")
-            await service._files.serve([bait], [])
+            await service._files.serve([KnownJob(bait, west.record(job))], [])
             await service._board.add_entry(bait.id)
             await until(lambda: south.row(bait))
             await trio.sleep(10)

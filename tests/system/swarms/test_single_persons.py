@@ -109,6 +109,7 @@ def report_of(swarm: Any, opened: Any, loss: float) -> Any:
             status=lambda: replace(a_status(), loss=loss, data=opened.data), is_apart=False, gradients=GradientHealth()
         ),
         _alone=SimpleNamespace(own=None, measured={}),
+        node=SimpleNamespace(only_measures=False),
         content=SimpleNamespace(newest_public=None),
         current=SimpleNamespace(learning=SimpleNamespace(progress=progress), swarm=swarm, common=common),
     )

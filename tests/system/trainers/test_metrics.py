@@ -21,13 +21,22 @@ def _folders(tmp_path, monkeypatch):
     monkeypatch.setenv("OUT", str(tmp_path / "out"))
 
 
-def site_in(folder, **train):
-    return Device(folder, "measured.py", local_steps=1, has_versions=True, train=TrainSettings(**train))
+@pytest.fixture
+def site_in():
+    """The report of a failed test shows the scripts' output."""
+    sites = []
+
+    def new_site(folder, **train):
+        sites.append(Device(folder, "measured.py", local_steps=1, has_versions=True, train=TrainSettings(**train)))
+        return sites[-1]
+
+    yield new_site
+    print(*(line for site in sites for line in site.lines), sep="\n")  # noqa: T201
 
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("loop", ["plain", "ranks", "range", "transformers", "lightning"])
-async def test_a_measuring_site_gets_the_figures_of_a_training_one(tmp_path, monkeypatch, loop):
+async def test_a_measuring_site_gets_the_figures_of_a_training_one(tmp_path, monkeypatch, site_in, loop):
     monkeypatch.setenv("LOOP", loop)
     trains, measures = site_in(tmp_path / "trains"), site_in(tmp_path / "measures", measure_only=True)
     with trio.fail_after(OTHERS_GUARD_S):
@@ -54,7 +63,7 @@ async def test_a_measuring_site_gets_the_figures_of_a_training_one(tmp_path, mon
     assert float(last_line.split()[1]) == pytest.approx(error, abs=1e-4)
 
 
-async def test_a_script_with_one_number_is_not_asked_for_further_metrics(tmp_path, monkeypatch):
+async def test_a_script_with_one_number_is_not_asked_for_further_metrics(tmp_path, monkeypatch, site_in):
     monkeypatch.setenv("LOOP", "range")
     monkeypatch.setenv("PLAIN", "1")
     device = site_in(tmp_path)
