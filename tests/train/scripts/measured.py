@@ -1,6 +1,7 @@
 # ruff: noqa: T201  printing is what a team's code does
 """A line with two metrics and a test. `LOOP` chooses the kind of loop, and `PLAIN` leaves only one number."""
 
+import logging
 import os
 
 import torch
@@ -65,6 +66,8 @@ def with_transformers():
 
 def with_lightning():
     import lightning
+
+    logging.disable()  # a forked handler may print an error for each line, and the daemon then drops later lines
 
     class Module(Line, lightning.LightningModule):
         def training_step(self, batch):
