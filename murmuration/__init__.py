@@ -10,6 +10,7 @@ while True:
 
 The trainers of transformers and Lightning need only `callback()` or `lightning_callback()`. `flower(client)` runs a
 client of Flower. Before `join`, `pooled_mean_std` and `pooled_categories` give all sites the same scale and classes.
+`make_private` gives each record differential privacy.
 
 Or create, run and use a device, also in a notebook:
 
@@ -32,6 +33,8 @@ from murmuration.name_clash import FOR_SIMULATION, FOR_TRAINING, check_packages
 
 if TYPE_CHECKING:
     from torch import nn
+    from torch.optim import Optimizer
+    from torch.utils.data import DataLoader
 
     from murmuration.device import Device
     from netsim.experiments.running import Runs
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
     from peer.release import VERSION as __version__  # noqa: N811
     from peer.script.flower.client import Arrays, ClientConfig
     from peer.script.metrics import Evaluate
+    from peer.script.private.loader import PrivateLoader
     from peer.script.session import ScriptSession
     from peer.script.state import Stateful
 
@@ -52,6 +56,7 @@ __all__ = [
     "flower",
     "join",
     "lightning_callback",
+    "make_private",
     "pooled_categories",
     "pooled_mean_std",
     "results",
@@ -179,6 +184,47 @@ def join(
         higher_is_better=higher_is_better,
         average=average,
         statistics=statistics,
+    )
+
+
+def make_private(
+    model: nn.Module,
+    optimizer: Optimizer,
+    loader: DataLoader[Any],
+    *,
+    epochs: int,
+    max_grad_norm: float,
+    epsilon: float | None = None,
+    loss_reduction: Literal["mean", "sum"] = "mean",
+) -> tuple[nn.Module, Optimizer, PrivateLoader]:
+    """Give each record differential privacy, by DP-SGD with Opacus. Call it once, before `join`.
+
+        model, optimizer, loader = murmuration.make_private(model, optimizer, loader, epochs=10, max_grad_norm=1.0)
+
+    It returns the same model and optimizer, and a loader with secret batches of changing size. Take exactly one
+    `optimizer.step()` on each batch. That step clips each record's gradient to `max_grad_norm`, and adds noise.
+    The loss must be the mean of one loss for each record, or their sum with `loss_reduction="sum"`.
+
+    The noise lets `epochs` passes spend the swarm's `--epsilon`, or the site's stricter one, or a stricter `epsilon`.
+    Steps that a crash undoes also pay, and the loop ends when the budget is spent.
+
+    Without a swarm that has `--epsilon`, the call needs `epsilon`, and gives no guarantee for a swarm's messages.
+    docs/training/private-scripts.md lists the leaks that only a reader of the script can find.
+    """
+    check_packages(FOR_TRAINING)
+    from peer.errors import need
+
+    need("opacus")
+    from peer.script.private import making
+
+    return making.make_private(
+        model,
+        optimizer,
+        loader,
+        epochs=epochs,
+        max_grad_norm=max_grad_norm,
+        epsilon=epsilon,
+        loss_reduction=loss_reduction,
     )
 
 

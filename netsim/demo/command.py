@@ -17,6 +17,7 @@ from netsim.demo.outcome import MissedTargetError
 from netsim.demo.run import MARKER, DemoOptions
 from netsim.demo.script import ScriptOptions, plan_script, run_script, site_names
 from peer.cli.scripts import WithScript
+from peer.cli.swarm.guarantee import checked_epsilon
 from peer.config.peer_file import check_attack
 from peer.errors import ConfigError, need
 from peer.system.atomic import plain_reason
@@ -133,6 +134,9 @@ def _rate(_ctx: click.Context, _param: click.Parameter, mbit_s: float | None) ->
     help="Limit each site's upload to RATE Mbit/s, for a script.",
 )
 @click.option(
+    "--epsilon", type=float, callback=checked_epsilon, help="Give each record of a script differential privacy."
+)
+@click.option(
     "--out", default="demo-output", show_default=True, type=click.Path(path_type=Path), help="Folder for all files."
 )
 def demo(
@@ -150,6 +154,7 @@ def demo(
     sites: str,
     settings: tuple[str, ...],
     upload_mbit: float | None,
+    epsilon: float | None,
     out: Path,
     script: tuple[str, ...],
 ) -> None:
@@ -183,6 +188,7 @@ def demo(
                 sites=names,
                 settings=settings,
                 upload_mbit_s=upload_mbit or 0.0,
+                epsilon=epsilon,
                 out=out,
                 num_devices=len(names),
                 method=recipe_name(method),
@@ -192,6 +198,8 @@ def demo(
         return
     if sites or settings or upload_mbit:
         raise click.UsageError("--sites, --set and --upload-mbit need a script, such as: -- python train.py {site}")
+    if epsilon:
+        raise click.UsageError("--epsilon needs a script here; a table takes it in `murmuration swarm new`")
     method = recipe_name(method) or (AGAINST_ATTACKS if attack else "")
     common: dict[str, Any] = {"out": out, "rounds": rounds, "seed": seed, "method": method, "kill_one": kill_one}
     common["attack"] = demo_attack(attack)

@@ -41,6 +41,7 @@ from peer.cli.swarm.versions import write_version_report
 from peer.config.components import SCRIPT_TASK
 from peer.config.net_settings import NetSettings
 from peer.config.peer_file import MAX_NAME, DataSettings, PeerFile, store_for
+from peer.config.reading import read_peer_file
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
 from peer.evaluation.metrics import format_metric
@@ -48,6 +49,7 @@ from peer.planning.plan import SwarmPlan, SwarmRequest, plan_swarm
 from peer.quoting import escape_unprintable, listed
 from peer.status.device import Notice, Status
 from peer.status.versions import VersionRow
+from peer.store.privacy_ledger import open_ledger
 from peer.system.atomic import atomic_write
 from peer.system.imports import long_lived_objects
 
@@ -66,6 +68,7 @@ class ScriptOptions(DemoOptions):
     sites: tuple[str, ...]
     settings: tuple[str, ...] = ()  # KEY=VALUE
     upload_mbit_s: float = 0.0  # 0: no limit
+    epsilon: float | None = None
 
     def command_of(self, site: str) -> tuple[str, ...]:
         return command_of(self.script, site)
@@ -134,6 +137,7 @@ def plan_script(options: ScriptOptions) -> SwarmPlan:
         method=options.method or None,
         settings=settings_in(options.settings),
         start_members=options.num_devices,
+        epsilon=options.epsilon,
     )
     plan = plan_swarm(request)
     check_members(plan, request)
@@ -159,6 +163,8 @@ def local_swarm(swarm: SwarmFile, options: ScriptOptions) -> LocalSwarm:
     )
     threads = max(1, usable_cores() // options.num_devices)  # each script would take all cores
     for site, daemon in zip(options.sites, local.daemons, strict=True):
+        if swarm.privacy.epsilon:
+            open_ledger(read_peer_file(daemon.folder / "peer.toml").store.folder)
         daemon.script = options.command_of(site)
         daemon.default_environment = {"OMP_NUM_THREADS": str(threads)}
     return local

@@ -174,7 +174,9 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
         ),
     },
     "privacy": {
-        "noise cannot be added to a script's training loop; choose another task": lambda c: c.task == SCRIPT_TASK,
+        "a script cannot have privacy.noise; use --epsilon and murmuration.make_private": (
+            lambda c: c.task == SCRIPT_TASK and not c.privacy.epsilon
+        ),
         "protocol {protocol!r} sends models in the middle of a round, before they are hidden; choose one of "
         + ", ".join(PRIVATE_PROTOCOLS): lambda c: not traits_of(c.protocol).allows_noise,
         "algorithm {algorithm!r} may reveal more of the data than its model does; choose one of"

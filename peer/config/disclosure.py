@@ -67,6 +67,8 @@ class PrivacyChoice(Protocol):
     """The settings of a swarm file or a scenario that determine the policy."""
 
     @property
+    def task(self) -> ComponentSpec: ...
+    @property
     def protocol(self) -> ComponentSpec: ...
     @property
     def privacy(self) -> PrivacySettings: ...
@@ -78,10 +80,15 @@ class Disclosure:
 
     has_noise: bool = False
     has_secret_merge: bool = False
+    has_noisy_size: bool = False  # all sizes follow a noisy count, and the script's steps would show it anyway
 
     @classmethod
     def for_swarm(cls, swarm: PrivacyChoice) -> Disclosure:
-        return cls(swarm.privacy.is_on, is_secret(swarm.protocol))
+        return cls.of(swarm.task, swarm.privacy, has_secret_merge=is_secret(swarm.protocol))
+
+    @classmethod
+    def of(cls, task: ComponentSpec, privacy: PrivacySettings, *, has_secret_merge: bool) -> Disclosure:
+        return cls(privacy.is_on, has_secret_merge, has_noisy_size=bool(privacy.epsilon) and task.name == "script")
 
     @property
     def why_hidden(self) -> str:
@@ -98,7 +105,7 @@ class Disclosure:
     def allows(self, source: Source, persons: int | None = None) -> bool:
         """Return whether a figure may leave the device. `persons` are those behind it, if they are known."""
         rule = RULES[source]
-        if self.has_noise and not rule.with_noise:
+        if self.has_noise and not (rule.with_noise or (source is Source.SIZE and self.has_noisy_size)):
             return False
         if self.has_secret_merge and not rule.with_secret_merge:
             return False

@@ -182,7 +182,7 @@ def _why_no_running_mean(settings: SharedSettings) -> str:
         "method.outer is set": settings.method.outer,
         "protocol.overlap is set": settings.protocol.params.get("overlap"),
         "method.script_fit is 'off'": settings.task.name == SCRIPT_TASK and settings.method.script_fit == "off",
-        HIDDEN: is_hidden(settings),
+        HIDDEN: Disclosure.for_swarm(settings).why_hidden,
     }
     return _why_not_gossip(settings) or _first(reasons)
 
@@ -220,7 +220,7 @@ def _why_no_plain_exchanges(settings: SharedSettings) -> str:
     plain = asdict(Rounds.Config(group=protocol.config.group))
     reasons = {f"protocol.{name} is set": value != plain[name] for name, value in asdict(protocol.config).items()}
     reasons[f"method.gossip_steps is {method.gossip_steps}"] = method.gossip_steps > 1
-    reasons[HIDDEN] = is_hidden(settings)
+    reasons[HIDDEN] = bool(Disclosure.for_swarm(settings).why_hidden)
     return _why_not_gossip(settings) or _first(reasons)
 
 

@@ -47,4 +47,9 @@ def _unused_by_task(swarm: SwarmFile) -> tuple[str, ...]:
     if swarm.task.name != SCRIPT_TASK:
         return OF_SCRIPTS
     sets_length = method.script_rounds != "counted" or method.batch_size != MethodSettings().batch_size
-    return ("method.step", *(() if sets_length or swarm.rounds.total else ("method.batch_size",)))
+    return (
+        "method.step",
+        "privacy.clip",
+        "privacy.steps",
+        *(() if sets_length or swarm.rounds.total else ("method.batch_size",)),
+    )

@@ -78,8 +78,9 @@ def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[
         return
     yield "protocol", lambda: _check_protocol(swarm)
     yield "task", lambda: tasks.check(task.name, task.params)
-    if swarm.privacy.epsilon and not issubclass(tasks.piece(task.name), LocalTask):
-        yield "privacy", lambda: _reject(f"epsilon needs a table, images, texts or a Python file, not {task.name!r}")
+    if swarm.privacy.epsilon and not (task.name == SCRIPT_TASK or issubclass(tasks.piece(task.name), LocalTask)):
+        needed = "a table, images, texts, a Python file or a script"
+        yield "privacy", lambda: _reject(f"epsilon needs {needed}, not {task.name!r}")
     if task.name == SCRIPT_TASK:
         yield "method", lambda: check_conflicts("script", ComponentChoice(method))
     yield "method.step", lambda: _check(steps, method.step)
@@ -265,7 +266,7 @@ def check_privacy(
 ) -> None:
     """Raise `BadParameterError` if a device would send something that the noise does not protect."""
     if privacy.is_on:
-        check_conflicts("privacy", ComponentChoice(method, protocol.name, task.name))
+        check_conflicts("privacy", ComponentChoice(method, protocol.name, task.name, privacy))
         if privacy.epsilon and (reason := _why_no_epsilon(privacy, task, protocol, method)):
             raise BadParameterError(f"with epsilon, {reason}")
         given = {name for name, value in task.params.items() if value}
@@ -284,7 +285,11 @@ def _why_no_epsilon(
     trained = params.get("train", "head" if task.name == "images" else "lora")
     if not traits_of(protocol.name).mixes_in_rounds:
         return f"the protocol must be 'rounds', not {protocol.name!r}"
-    if not method.local_steps:
+    if params.get("flower"):
+        return "a Flower app cannot train; use a script with murmuration.make_private"
+    if task.name == SCRIPT_TASK and method.step.name == "sam":
+        return "a script cannot take sharpness-aware steps, whose closure has no noise; choose another method"
+    if not (method.local_steps or task.name == SCRIPT_TASK):
         return "set method.local_steps, because epochs would reveal the number of records"
     if params.get("start"):
         return "a swarm cannot start from a trained model, which the guarantee does not cover"

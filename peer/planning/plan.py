@@ -218,7 +218,8 @@ def draft_plan(
         task = task._replace(piece=ComponentSpec(swarm.task.name, dict(params)))
         swarm = replace(swarm, task=task.piece)
     _check_size(swarm)
-    is_settled = old is not None or bool(request.epsilon)  # a trial would reveal the number of records
+    hides_trial = bool(request.epsilon) and swarm.task.name != SCRIPT_TASK  # it would reveal the number of records
+    is_settled = old is not None or hides_trial
     return SwarmPlan(swarm, task, is_settled, notes, old is None or bool(request.method), own)
 
 

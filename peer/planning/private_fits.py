@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from aggregation.recipes import RECIPES
 from peer.config.column_map import key
-from peer.config.components import ComponentChoice, check_conflicts
+from peer.config.components import SCRIPT_TASK, ComponentChoice, check_conflicts
 from peer.config.protocols import traits_of
 from peer.config.recipes import PLAIN
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
@@ -73,7 +73,7 @@ def check_recipe(name: str) -> None:
 
 def change_to_recipe(swarm: SwarmFile) -> str:
     """Return a line on how `with_guarantee` has changed the founder's method, or "" for the default one."""
-    if swarm.recipe in ("", PLAIN):
+    if swarm.recipe in ("", PLAIN) or swarm.task.name == SCRIPT_TASK:
         return ""
     steps = {
         "sam": "sharpness-aware steps a round, each with two noisy gradients on different records",
@@ -102,6 +102,8 @@ def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> Swa
     """Return the settings for DP-SGD. The falling learning rate averages the noise of the last rounds."""
     if draft.topology.name == "hops":
         draft = _with_gossip_steps(draft)
+    if draft.task.name == SCRIPT_TASK:  # it plans its own steps, and has no budget to repeat epochs for a late site
+        return replace(draft, privacy=PrivacySettings(epsilon=epsilon), rounds=replace(draft.rounds, repeats=0.0))
     sizes = _step_sizes(draft.task)
     step = draft.method.step.name if draft.method.step.name in KEPT_STEPS else "sgd"
     num_gradients = ROUNDS * LOCAL_STEPS * (2 if step == "sam" else 1)

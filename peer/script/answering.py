@@ -247,7 +247,7 @@ class AnsweringSession(ScriptSession):
             trainer.drop()
         except ConfigError as error:
             trainer.drop()
-            self._service.attempt(command, partial(_raise, error))
+            self._reject(command, error)
         else:
             if not is_needed:
                 self._site.broadcast(RankCommand.CONTINUE)
@@ -260,6 +260,10 @@ class AnsweringSession(ScriptSession):
             elif self._begin(command):
                 return
         self._answer()
+
+    def _reject(self, command: protocol.Command, error: ConfigError) -> None:
+        """Answer `command` with an error that ends the daemon, because a restart would not help."""
+        self._service.attempt(command, partial(_raise, error))
 
     def _follow_waypoint(self) -> None:
         """After a round's first step, the saved state is that of the round's start."""
@@ -481,7 +485,7 @@ class AnsweringSession(ScriptSession):
         try:
             self._site.broadcast(RankCommand.START)
         except ConfigError as error:
-            self._service.attempt(command, partial(_raise, error))
+            self._reject(command, error)
             return False
         self._pending, self._is_ahead = command, learner.turns.has_pieces
         if self._watch:

@@ -99,6 +99,7 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
     has_local_statistics: bool = False  # its final model has the site's own ones
     masks: tuple[str, ...] = ()  # the binary ones of pruning
     pretrained: PretrainedModel | None = None  # also None with an adapter, and before version 0.11.0
+    keeps_buffers: bool = False  # no buffer leaves the site, so `losses` has those of all layers
 
     @property
     def public(self) -> ScriptLayout:
@@ -192,6 +193,11 @@ class ScriptFiles:
         self.encores = self.folder / f"{name}.encores"
         self.about = self.folder / f"{name}{ABOUT}"
         self.attempt = b""  # changes each time that a script starts again with a trained model
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether the script would continue an earlier start, if the model has a checkpoint."""
+        return (self._state.exists() or self.end.exists()) and not (self.folder / NEW_RUN).exists()
 
     def open(self, *, has_checkpoint: bool) -> bool:
         """Remove the files of other scripts, and return whether there were any.

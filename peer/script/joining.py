@@ -7,7 +7,7 @@ import socket
 import sys
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
@@ -34,9 +34,13 @@ from peer.train.models.layout import unwrapped
 from peer.train.models.watch import trained_parameters
 from peer.train.trainer.worker import end_with_daemon
 
+if TYPE_CHECKING:
+    from peer.script.private.steps import PrivateSteps
+
 SECOND_JOIN = "A later call of murmuration.join trains alone, because a device has only one model."
 
 _sessions: list[ScriptSession] = []  # of this process under a daemon, which has only one model
+private_calls: list[PrivateSteps] = []  # the results of `make_private` in this process
 
 
 def join_swarm(
@@ -64,16 +68,17 @@ def join_swarm(
     if statistics not in ("shared", "frozen", "local"):
         raise TrainerError(f'murmuration.join: `statistics` is "shared", "frozen" or "local", not {statistics!r}')
     averages = [] if average is None else averages_of(average, as_one_module(model))
+    private = _private_steps_of(model)
     address = _address_of_leader(take_socket_path()) if is_distributed() else take_socket_path()
     if not address:
         _warn_of_training_alone()
-        return ScriptSession(LoopState(keep), local_score(model, evaluate))
+        return ScriptSession(LoopState(keep, private=private), local_score(model, evaluate))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_distributed():
         raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
     check_no_local_results()
     model = as_one_module(model)
     check_sizes_known(model)
-    state = LoopState(keep, averages, model=unwrapped(model), is_resumed=is_resumed)
+    state = LoopState(keep, averages, model=unwrapped(model), is_resumed=is_resumed, private=private)
     trained_parameters(model)  # so that `shared` also restores those that the loop freezes for a while
     freezer = ScriptFreezer(model) if statistics == "frozen" else None
     if is_distributed() and dist.get_rank() > 0:  # it ends when its connection to rank 0 does
@@ -99,8 +104,15 @@ def join_swarm(
         test_metric=name_of(test).removeprefix("test_") if name_of(test) != "test" else "metric",
         **stated,
     )
-    _sessions.append(new_leader(script, site, connection))
+    _sessions.append(new_leader(script.with_private(private), site, connection))
     return _sessions[-1]
+
+
+def _private_steps_of(model: Modules) -> PrivateSteps | None:
+    if not private_calls:
+        return None
+    own = set(as_one_module(model).parameters())
+    return next((one for one in private_calls if not own.isdisjoint(one.parameters)), None)
 
 
 def _warn_of_training_alone() -> None:

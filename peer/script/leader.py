@@ -15,6 +15,7 @@ from peer.script.answering import AnsweringSession
 from peer.script.last_model import LastModel
 from peer.script.lifecycle import NEXT, NO_STEP, Event, Phase
 from peer.script.observer import interpreter
+from peer.script.private.guard import UnsafeScriptError
 from peer.script.process import ScriptProcess
 from peer.script.script import Script
 from peer.script.trainer import ScriptTrainer
@@ -146,6 +147,8 @@ class LeaderSession(AnsweringSession):
     def _note_exit(self, code: int | None, error: BaseException | None) -> str:
         """Return why the script has not finished, or "". Report that at once if its last lines have failed."""
         command, is_in_loop = self._pending, not self._life.has_begun_last_lines
+        if isinstance(error, UnsafeScriptError) and is_in_loop and isinstance(command, protocol.RunRequest):
+            self._reject(command, error)
         if not is_in_loop and (name := self._signals.take()) in interpreter.ENDING:  # a handler may exit with code 0
             failure = f"{name} has interrupted the script's last lines"
         else:

@@ -14,7 +14,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
 from peer.core.versions.buffers import MAX_BUFFERS, BufferChecksum
 from peer.train.models.layout import unwrapped, written_names
-from peer.train.models.losses import loss_buffers, saved_loss_buffers
+from peer.train.models.losses import loss_buffers, saved_buffers, saved_loss_buffers
 from peer.train.models.quantizers import integers_to_load, quantizer_buffers
 
 MAX_READ = 1 << 18  # entries of one buffer
@@ -34,10 +34,13 @@ def local_buffers(model: nn.Module, space: ParamSpace) -> dict[str, Tensor]:
     }
 
 
-def loss_file(model: nn.Module, space: ParamSpace) -> bytes:
-    """Return a safetensors file with the local buffers of losses and quantizers, which an export needs to load."""
+def buffer_file(model: nn.Module, space: ParamSpace, *, has_all: bool) -> bytes:
+    """Return a safetensors file with the local buffers that an export needs to load.
+
+    These are the buffers of losses and quantizers, or with `has_all` the saved ones of any layer.
+    """
     plain = unwrapped(model)
-    saved = saved_loss_buffers(plain)
+    saved = saved_buffers(plain, [plain]) if has_all else saved_loss_buffers(plain)
     local = set(map(id, local_buffers(model, space).values())) if saved else set()
     needed = {name: one for name, one in saved.items() if id(one) in local}
     needed |= integers_to_load(plain, {one.shared_name for one in space.segments})

@@ -21,9 +21,11 @@ from aggregation.store import Store
 from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.script.metrics import Function, Metrics, metrics_in
+from peer.script.private.guard import PrivacyGuard
 from peer.script.process import swapped
 from peer.script.scores import ScoreDirection
 from peer.script.script import Script
+from peer.status.device import PrivacyStatus
 from peer.train.client.notices import DOUBTED_SCORE, LATE_PRUNING, UNLIKE_MASKS, NoticeHook
 from peer.train.client.protocol import MAX_TEXT
 from peer.train.failures import describe_error, traceback_tail
@@ -39,8 +41,16 @@ from peer.train.oracles.site_statistics import SiteStatistics
 class ScriptLoop(GradientOracle):
     """Presents a script's loop to the trainer as both the oracle and the local step (`aggregation.steps`)."""
 
-    def __init__(self, script: Script, space: ParamSpace, batch_size: int, on_notice: NoticeHook) -> None:
+    def __init__(
+        self,
+        script: Script,
+        space: ParamSpace,
+        batch_size: int,
+        on_notice: NoticeHook,
+        guard: PrivacyGuard | None = None,
+    ) -> None:
         super().__init__(script.model, space, ignore)
+        self.guard = guard
         self.num_samples, self.batch_size = script.samples, batch_size
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
         self.functions = script.functions  # those that can still run
@@ -73,6 +83,8 @@ class ScriptLoop(GradientOracle):
         """Copy the script's model into `st["x"]` [1, D], unless `H` is 0. Return the mean loss, float64 [1]."""
         if H.any():
             with self.naming_changes():
+                if self.guard is not None:
+                    self.guard.check()
                 self._take_model(st["x"][0], ctx.space)
         return torch.tensor([self.mean_loss], dtype=torch.float64)
 
@@ -97,6 +109,11 @@ class ScriptLoop(GradientOracle):
     def begin_round_of_script(self) -> None:
         """Count the steps and the losses from now on."""
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())
+        if self.guard is not None:
+            self.guard.begin_round()
+
+    def privacy_status(self) -> PrivacyStatus | None:
+        return None if self.guard is None else self.guard.budget.status()
 
     def load(self, x: Tensor, space: ParamSpace | None = None) -> None:
         """Give the script the model `x` [D], or a piece with `space`. It gets its own statistics if it has asked."""

@@ -16,7 +16,6 @@ from peer.core.run.position import Restart
 from peer.errors import StoreError
 from peer.script.description import ScriptDescriber
 from peer.script.files import FIRST_MODEL, ScriptFiles, ScriptLayout, copy_layout, script_hash
-from peer.script.local_buffers import loss_file
 from peer.script.loop import ScriptLoop
 from peer.script.process import ScriptProcess
 from peer.script.trainer import ScriptTrainer
@@ -41,7 +40,7 @@ class SavedLoop:
             notice("script_changed", says)
         keeps_layers = any(isinstance(part, nn.Module) for part in site.state.parts)
         self._layout = replace(trainer.layout, keeps_layers=keeps_layers)
-        self._loss_file = partial(loss_file, trainer.learner.model, trainer.learner.space)
+        self._exported_buffers = trainer.exported_buffers
         self._statistics = cast(ScriptLoop, trainer.learner.oracle).statistics
         try:
             files.name_attempt(is_trained=bool(opened.steps or opened.round))
@@ -120,7 +119,7 @@ class SavedLoop:
         revision = self._site.state.revision
         with heartbeats(self._heartbeat, "saving"):
             states = self._site.dump_states() if with_state and revision != self._revision else []
-            layout = replace(self._layout, losses=self._loss_file()) if with_state else self._layout
+            layout = replace(self._layout, losses=self._exported_buffers()) if with_state else self._layout
         layout = replace(layout, unmixed=self._statistics.unmixed)
         return partial(self._write, states, revision, layout, end)
 

@@ -201,6 +201,8 @@ class RoundLength:
     @property
     def stretch(self) -> float:
         """The factor of this round's progress. It makes up for the fewer steps of a small site."""
+        if self._script.private is not None:  # it would also stretch the noise
+            return 1.0
         site = self._learner.site
         fewer = self._common_steps / max(1, self.steps)
         if self._is_counted and self.follows_rows:

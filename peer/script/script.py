@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch import nn
 
 from peer.script.files import PeftAdapter
 from peer.script.metrics import Function
 from peer.train.client.settings import TrainConfig
+
+if TYPE_CHECKING:
+    from peer.script.private.steps import PrivateSteps
 
 
 class Script(NamedTuple):
@@ -33,6 +36,15 @@ class Script(NamedTuple):
     has_local_statistics: bool = False  # of batch normalisation
     test: Callable[[nn.Module], object] | None = None  # like `evaluate`, but only for an agreed version
     test_metric: str = "metric"  # the name of its value
+    private: PrivateSteps | None = None  # from `make_private`
+
+    def with_private(self, private: PrivateSteps | None) -> Script:
+        """Return the script with these steps. Its sizes then follow their noisy count, because members see them."""
+        if private is None:
+            return self
+        samples = private.plan.count if self.samples else 0
+        epoch_steps = len(private.loader)
+        return self._replace(private=private, samples=samples, batch_size=private.batch_size, epoch_steps=epoch_steps)
 
     @property
     def functions(self) -> dict[Function, Callable[[nn.Module], object]]:

@@ -141,6 +141,9 @@ class ScriptSession:
             self._state.cursor.step()
             way_back.undo_step()
             self._step_on_way_back(way_back)
+        elif self._state.private is not None and self._state.private.is_overdrawn:
+            self.finish()
+            raise RoundsOver
         else:
             self._take_step(loss)
 

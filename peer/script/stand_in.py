@@ -24,6 +24,7 @@ from peer.script.loop import ScriptLoop
 from peer.script.parts.result_check import ResultCheck
 from peer.script.script import Script
 from peer.script.trainer import NewPart, ScriptTrainer, script_setup
+from peer.status.device import PrivacyStatus
 from peer.train.client.app_requests import AdvanceApp, AppState
 from peer.train.client.notices import NoticeHook
 from peer.train.client.protocol import OpenTrainer
@@ -50,6 +51,7 @@ class _Handover(msgspec.Struct, frozen=True):
     layout: ModelLayout | None
     has_metrics: bool
     only_measures: bool
+    privacy: PrivacyStatus | None
 
 
 def handover_of(script: Script, learner: Learner, opened: TrainerOpened) -> bytes:
@@ -66,6 +68,7 @@ def handover_of(script: Script, learner: Learner, opened: TrainerOpened) -> byte
         layout=opened.layout,
         has_metrics=opened.has_metrics,
         only_measures=opened.only_measures,
+        privacy=learner.oracle.privacy_status(),
     )
     return zlib.compress(msgspec.msgpack.encode(handover))
 
@@ -89,7 +92,7 @@ class StandInTrainer(ScriptTrainer):
 
     def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:
         torch.set_num_threads(config.train.threads)
-        loop = ScriptLoop(self._script, space, config.batch_size, on_notice)
+        loop = _EndedLoop(self._script, space, config.batch_size, on_notice, self._given.privacy)
         setup = script_setup(config, self._script, space, loop, self._given.bounds)
         if setup.first_model is not None:
             setup.first_model.copy_(load_file(config.folder / FOLDER / FIRST_MODEL)["x"])
@@ -97,6 +100,19 @@ class StandInTrainer(ScriptTrainer):
 
     def _own_parts(self) -> list[NewPart]:
         return [ResultCheck, lambda _: _AsScript(self._given)]
+
+
+class _EndedLoop(ScriptLoop):
+    """Reports the privacy that the script has `spent`."""
+
+    def __init__(
+        self, script: Script, space: ParamSpace, batch_size: int, on_notice: NoticeHook, spent: PrivacyStatus | None
+    ) -> None:
+        super().__init__(script, space, batch_size, on_notice)
+        self._spent = spent
+
+    def privacy_status(self) -> PrivacyStatus | None:
+        return self._spent
 
 
 class _AsScript(Part):

@@ -11,7 +11,7 @@ import dataclasses
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from torch import nn
 from torch.optim import Optimizer
@@ -31,6 +31,9 @@ from peer.script.restoring import load_optimizer
 from peer.train.failures import Attempt
 from peer.train.hardware.defaults import script_defaults
 from peer.train.oracles.base import ignore
+
+if TYPE_CHECKING:
+    from peer.script.private.steps import PrivateSteps
 
 
 @runtime_checkable
@@ -52,11 +55,15 @@ class LoopState:
         *,
         model: nn.Module | None = None,
         is_resumed: bool = False,
+        private: PrivateSteps | None = None,
     ) -> None:
+        self.private = private
         self.parts = [*parts, *averages]
         self.averages = list(averages)
         self.cursor = Cursor(model, parts, self._before_turn, self._hold)
         self.cursor.on_phase = self._begin_phase
+        if private is not None:
+            self.cursor.may_step, self.cursor.on_skip = private.may_step, private.forget_batches
         self.plateaus = Plateaus(parts, self.cursor)
         self.score = SwarmScore()  # at the start of this round's steps
         self._untaken: Sequence[Plateau] = ()  # until the round's first step

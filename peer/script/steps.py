@@ -23,6 +23,7 @@ from peer.errors import ConfigError, TrainerError
 from peer.script.following import Following
 from peer.script.loop import ScriptLoop
 from peer.script.plan import ScriptFacts, ScriptPlan, plan_of
+from peer.script.private.guard import UnsafeScriptError
 from peer.script.process import RankCommand, ScriptProcess
 from peer.script.reach import ScriptReach
 from peer.script.round_length import RoundLength
@@ -169,6 +170,8 @@ class ScriptSteps(LocalSteps):
     def count(self, loss: Tensor | float) -> None:
         """Count an optimizer step. `on_progress` may raise."""
         loop, second = self.loop, self._process.second_gradient
+        if loop.guard is not None:
+            loop.guard.note_step()
         loop.num_steps += 1
         self._loop_s = time.monotonic() - self._running_since
         # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
@@ -337,6 +340,8 @@ class ScriptSteps(LocalSteps):
     def _check_model(self) -> None:
         """Raise `ConfigError` if the script has trained tensors that no member mixes."""
         names = self._watch.check()
+        if names and self.loop.guard is not None:
+            raise UnsafeScriptError(f"frozen parameters have changed without noise: {named(names)}; keep them constant")
         if names and self._script.original is not None:  # rank 0 gathers only the exchanged tensors
             raise ConfigError(f"frozen parameters have changed, but no member mixes them: {named(names)}; {UNFREEZES}")
         keep_changed(self._learner, names)

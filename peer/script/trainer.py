@@ -31,7 +31,7 @@ from peer.config.protocols import traits_of
 from peer.core.layouts import NEW_SWARM
 from peer.errors import TrainerError
 from peer.script.files import ScriptLayout
-from peer.script.local_buffers import local_buffers, loss_file
+from peer.script.local_buffers import buffer_file, local_buffers
 from peer.script.loop import ScriptLoop
 from peer.script.model_change import check_same_model
 from peer.script.observer.freezing import Norms
@@ -51,6 +51,7 @@ from peer.script.parts.statistics_watch import StatisticsWatch
 from peer.script.parts.version_metrics import VersionMetrics
 from peer.script.plan import ScriptFacts, plan_of
 from peer.script.pretrained import pretrained_of
+from peer.script.private.guard import guard_of
 from peer.script.process import ScriptProcess
 from peer.script.round_length import RoundLength
 from peer.script.script import Script
@@ -80,6 +81,7 @@ from peer.train.models.layout import (
     unfreezable_parameters,
     unwrapped,
     with_huge_tensors,
+    without_buffers,
 )
 from peer.train.models.losses import loss_buffers, saved_loss_buffers
 from peer.train.models.quantizers import integers_to_load
@@ -174,13 +176,17 @@ class ScriptTrainer:
         model, unfreezes = self._script.model, self._script.unfreezes
         if unfreezes is None and config.layout == "written":
             unfreezes = False
-        return space_of(model, config, unfreezable_parameters(model, unfreezes), is_script=True)
+        thawing = unfreezable_parameters(model, unfreezes)
+        if config.privacy.epsilon:  # no noise covers a buffer, and frozen statistics cannot change
+            return without_buffers(model, space_of(model, config, thawing))
+        return space_of(model, config, thawing, is_script=True)
 
     def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:
         model = self._script.model
         space = with_huge_tensors(model, config, space)
         check_same_model(config, self._script, space)
-        loop = ScriptLoop(self._script, space, config.batch_size, on_notice)
+        guard = guard_of(config, self._script, space, on_notice)
+        loop = ScriptLoop(self._script, space, config.batch_size, on_notice, guard)
         params = config.task.params
         if params.get("start") and not params.get("flower"):  # an app loads it itself
             path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))
@@ -245,13 +251,18 @@ class ScriptTrainer:
             tied=tied_names(model),
             adapter=self._script.adapter,
             local=tuple(local_buffers(model, space)),
-            losses=loss_file(model, space),
+            losses=self.exported_buffers(),
+            keeps_buffers=bool(self.learner.config.privacy.epsilon),
             frozen=described(model, space).tensors[len(space.segments) :],
             unmixed=self._loop.statistics.unmixed,
             has_local_statistics=self._loop.statistics.is_used,
             masks=tuple(self._loop.masks),
             pretrained=None if self._script.adapter else pretrained_of(model, space),
         )
+
+    def exported_buffers(self) -> bytes:
+        """Return a safetensors file with the local buffers that this site's exports get."""
+        return buffer_file(self.learner.model, self.learner.space, has_all=bool(self.learner.config.privacy.epsilon))
 
     @property
     def only_measures(self) -> bool:
@@ -276,7 +287,8 @@ class ScriptTrainer:
         model, space = self.learner.model, self.learner.space
         shapes = {name: tuple(one.shape) for name, one in chain(model.named_parameters(), model.named_buffers())}
         has_steps = self._loop.num_steps > 0 or self._loop.has_local_model
-        return has_steps and all(shapes.get(one.name) == one.shape for one in space.segments)
+        is_intact = all(shapes.get(one.name) == one.shape for one in space.segments)
+        return has_steps and is_intact and (self._loop.guard is None or self._loop.guard.is_proven)
 
     def needs_model(self, request: AnyRequest) -> bool:
         """Return whether `request` may read or write the script's model. With pieces, most requests do neither."""

@@ -15,6 +15,7 @@ from peer.script.master_weights import MasterWeights
 from peer.script.moving_average import MovingAverage, is_copy_of, is_named_average, weights_in
 from peer.script.observer.interpreter import running_variables
 from peer.script.observer.optimizers import live_optimizers
+from peer.script.private.guard import UnsafeScriptError
 from peer.script.state import LoopState
 from peer.train.client.notices import LATE_QUANTIZERS, LOCAL_AVERAGE, SECOND_ITERATE, UNMIXED, NoticeHook, Topic
 from peer.train.failures import Attempt
@@ -34,9 +35,10 @@ class LoopWatch:
         self._masters, self._mixes = MasterWeights(model), OverwriteMonitor(model)
         self._checks: dict[Topic, Callable[[], str]] = {}  # from the first step on
         self._quantizers = QuantizerWatch(model)
+        self._outside: UnmixedWatch | None = None  # of a script with a guarantee
 
     def note_step(self) -> None:
-        """Raises `ConfigError` if the script undoes the mixes."""
+        """Raises `ConfigError` if the script undoes the mixes, or if a private one also learns without noise."""
         if not self._checks:
             model, kept = self._model, self._state.parts
             unmixed = UnmixedWatch([model, *(one for one in kept if isinstance(one, nn.Module))])
@@ -44,6 +46,10 @@ class LoopWatch:
             self._checks[LOCAL_AVERAGE] = LocalAverageWatch(model, kept, self._state.averages).check
             self._checks[SECOND_ITERATE] = IterateWatch(model, self._masters).check
             self._checks[LATE_QUANTIZERS] = self._quantizers.check
+            if self._state.private is not None and self._state.private.budget.folder:
+                self._outside = UnmixedWatch([model])
+        if self._outside is not None and self._outside.check(self._masters):
+            raise UnsafeScriptError("another optimizer trains without noise; give all parameters to make_private")
         self._mixes.check()
 
     def note_trained(self) -> None:

@@ -126,12 +126,12 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     has_unmatched_rows: Annotated[bool, Source.PUBLIC] = False  # an earlier model may have trained on its held-out rows
     missing_idea: Annotated[Word, Source.PUBLIC] = ""  # of the method, which this site's script does not allow
     is_far_worse: Annotated[bool, Source.LOCAL_MODEL] = False  # than the site's last model, before or after mixing
-    script_flaw: Annotated[Word, Source.LOCAL_MODEL] = ""  # a key of `SCRIPT_FLAWS`
+    script_flaw: Annotated[Word, Source.HELD_OUT_SCORE] = ""  # a key of `SCRIPT_FLAWS`
     missed_epochs: Annotated[float, Source.PUBLIC] = 0.0  # that its script has skipped in this run
     course: Annotated[Course | None, Source.SIZE] = None  # of its training, if that has had outages or repeats
     epochs: Annotated[Steps, Source.PUBLIC] = 0.0  # the length of a script's run
     rounds: Annotated[Count, Source.PUBLIC] = 0  # of another task since the last version; its `course` counts these
-    statistics_flaw: Annotated[Word, Source.LOCAL_MODEL] = ""  # a further key of `SCRIPT_FLAWS`, about BatchNorm
+    statistics_flaw: Annotated[Word, Source.HELD_OUT_SCORE] = ""  # a further key of `SCRIPT_FLAWS`, about BatchNorm
     first_step: Annotated[Count | None, Source.SIZE] = None  # `steps` when the training for this version began
     run_start: Annotated[Count, Source.PUBLIC] = 0  # as `ScriptRun.first_version`
 

@@ -56,6 +56,7 @@ class ScriptWeights(LocalTask):
         self._masks = layout.masks
         self._knows_losses = bool(layout.losses)
         self._losses = safetensors.torch.load(layout.losses) if layout.losses and not layout.arrays else {}
+        self._kind = "buffers without noise" if layout.keeps_buffers else "buffers of the loss"
         self._lacking = [name for name in layout.local if name not in self._losses]
         self._unmixed, self._has_local_statistics = layout.unmixed, layout.has_local_statistics
 
@@ -65,9 +66,7 @@ class ScriptWeights(LocalTask):
         notes = []
         if of_losses := [name for name in self._losses if not name.endswith((*INTEGERS, COUNTER))]:
             names = listed(sorted(of_losses), MAX_NAMED)
-            notes.append(
-                f"The export has the exporting site's buffers of the loss, which can describe its data: {names}."
-            )
+            notes.append(f"The export has the exporting site's {self._kind}, which can describe its data: {names}.")
         if self._lacking:
             names = listed(self._lacking, MAX_NAMED)
             notes.append(f"The export lacks these buffers, which each site's script makes itself: {names}.")

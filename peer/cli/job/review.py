@@ -11,6 +11,7 @@ import click
 from peer.cli.formatting import bytes_
 from peer.cli.job.site import Site
 from peer.cli.job_view import heading_lines, show_lines
+from peer.cli.swarm.guarantee import READ_THE_SCRIPT
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
 from peer.jobs.code import Code, CodeFile, unpack
@@ -109,6 +110,9 @@ def _leaving(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str
         yield "", "No model and no pooled value leaves this site."
     elif epsilon := swarm.privacy.epsilon:
         yield "", f"Noise gives each {swarm.privacy.unit} ε = {epsilon:g} for this job."
+        if job.is_script:
+            yield "", "The number of records also has noise."
+            yield "", READ_THE_SCRIPT
     else:
         yield "", "Trained weights can reveal records."
     details = "with its message" if site.peer.jobs.shares_errors else "without its message"

@@ -170,6 +170,9 @@ def check_options(call: Invocation, request: SwarmRequest, *, trains: bool) -> N
             call.runs and request.task == SCRIPT_TASK and not has_code and trains
         ),
         "--person and --public-schema need --epsilon": not request.epsilon and (request.person or call.public_schema),
+        "--person needs a table; a script protects each item of its Dataset": (
+            request.person and (call.script or request.task == SCRIPT_TASK)
+        ),
         "--epsilon does not cover --from, --start, --site-weights or --max-share; leave them out": (
             request.epsilon and (has_model or request.site_weights or request.max_share)
         ),
@@ -293,10 +296,8 @@ def _show_privacy(swarm: SwarmFile, max_epsilon: float) -> None:
         click.echo(f"note    {change}")
     if swarm.privacy.unit == "record" and (person := swarm.task.params.get("person")):
         click.echo(f"warning {person!r} seems to identify persons. To protect them, create the swarm with --person.")
-    rounds = swarm.rounds
-    click.echo(
-        f"note    Training starts with {rounds.start_members} devices (--start-members), and has {rounds.total} rounds."
-    )
+    length = f", and has {swarm.rounds.total} rounds" if swarm.rounds.total else ""
+    click.echo(f"note    Training starts with {swarm.rounds.start_members} devices (--start-members){length}.")
 
 
 def _ask(question: str, default: str, takes_default: bool) -> str:

@@ -6,6 +6,7 @@ import math
 
 import click
 
+from peer.config.components import SCRIPT_TASK
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import MAX_EPSILON, MIN_EPSILON, SwarmFile
 from peer.config.toml_text import toml_value
@@ -33,6 +34,9 @@ FROM_DATA = (
 """Parameters of built-in tasks that `swarm new` reads from the founder's data."""
 
 OWN_CODE = "data() must return each record as one sample, and must not use other records for it, such as their mean"
+READ_THE_SCRIPT = (
+    "Read the script, because no check can find all of its leaks; docs/training/private-scripts.md lists them."
+)
 
 
 def checked_epsilon(_context: click.Context, _option: click.Parameter, value: float | None) -> float | None:
@@ -56,6 +60,8 @@ def show_guarantee(swarm: SwarmFile, max_epsilon: float = 0.0) -> None:
         lines.append("Several records of one person add up too.")
     if swarm.task.name == "file":
         lines.append(f"In the task's Python file, {OWN_CODE}.")
+    if swarm.task.name == SCRIPT_TASK:
+        lines.append(READ_THE_SCRIPT)
     click.echo("\n        ".join(lines), err=True)
 
 

@@ -57,6 +57,8 @@ class Cursor:
         self.turned_at: int | None = None  # the steps from which this phase has first gone back in this process
         self.num_epochs_begun = 0  # in this process
         self.on_phase: Callable[[], None] = ignore  # at its first turn, before any skip
+        self.on_skip: Callable[[], None] = ignore  # after it has taken batches that the loop does not get
+        self.may_step: Callable[[], bool] = lambda: True  # False ends the loop, because its privacy budget is spent
         self.way_back: WayBack | None = None  # until the loop asks for its next turn
         self._model, self._before_turn = model, before_turn
         self._giving: tuple[int, int] | None = None  # the number and the thread of the phase that still gives turns
@@ -245,7 +247,7 @@ class Cursor:
         with self._giving_turns():
             while has_turns:
                 self._skip_epochs()
-                if place.epoch >= first + number:
+                if place.epoch >= first + number or not self.may_step():
                     break
                 self._is_whole = not place.batches and place.steps == place.epoch_start
                 if self._is_whole:
@@ -273,7 +275,7 @@ class Cursor:
         with self._giving_turns():
             while has_turns:
                 self._skip_numbers()
-                if place.numbers >= first + number:
+                if place.numbers >= first + number or not self.may_step():
                     break
                 self._before_turn()()
                 place.numbers += 1
@@ -308,7 +310,12 @@ class Cursor:
         while self.way_back is None and self._skip_steps():
             skipped = min(place.batches, end) - self._given
             self._given += skipped if is_random else sum(1 for _ in islice(source, skipped))
+            if skipped:
+                self.on_skip()
             if not self._is_whole and (self._has_all_steps or self._given >= end):
+                break
+            if self._given < end and not self.may_step():
+                self._is_whole = False
                 break
             place.is_last_batch = self._given >= end
             note_turn = self._before_turn() if self._given < end else None

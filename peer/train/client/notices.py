@@ -100,6 +100,12 @@ FAILED_METRICS = Topic(
     "measures; see docs/training/metrics.md.",
 )
 UNPUBLISHED_METRICS = Topic("further metrics", "Return only numbers, at most 24, and give them short names.")
+SPENT_BUDGET = Topic(
+    "privacy budget",
+    "Steps that a stop or a crash has undone also pay. If the loop has more epochs than make_private, correct that in "
+    "a new job or swarm.",
+)
+EARLIER_PLAN = Topic("privacy plan", "To train with the new settings, use a new job or swarm.")
 SMALL_DISK = Topic("small disk", "Make room on it, or lower store.keep in peer.toml.")
 SWINGS = Topic("swing", SCRIPT_FLAWS["swings"].remedy)
 FAR_WORSE = Topic("worse than own", SCRIPT_FLAWS["far worse"].remedy)

@@ -29,6 +29,7 @@ from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import AnyRequest, TrainerAck, TrainerOpened
+from peer.train.client.script_budget import budget_variables
 from peer.train.client.script_runner import with_runner
 from peer.train.client.settings import TrainConfig
 from peer.train.client.worker_process import Answer, WorkerProcess
@@ -211,8 +212,9 @@ class ScriptExecutor(ProcessExecutor):
         self.output.kept.clear()
         self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
         command = with_runner(self._command, self._folder)
+        environment = self.environment | budget_variables(self._config)
         self._script = await WorkerProcess.start_script(
-            self.output, command, self.socket_places, self._take_news, self.environment, self._folder
+            self.output, command, self.socket_places, self._take_news, environment, self._folder
         )
         return self._script
 

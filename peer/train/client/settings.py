@@ -61,7 +61,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
 
     @property
     def disclosure(self) -> Disclosure:
-        return Disclosure(self.privacy.is_on, self.has_secret_merge)
+        return Disclosure.of(self.task, self.privacy, has_secret_merge=self.has_secret_merge)
 
     @property
     def takes_turns(self) -> bool:

@@ -104,6 +104,16 @@ def with_huge_tensors(model: nn.Module, method: MethodSettings, space: ParamSpac
     return with_exact_tensors(ParamSpace(segments, space.base))
 
 
+def without_buffers(model: nn.Module, space: ParamSpace) -> ParamSpace:
+    """Return the layout of the parameters in `space`."""
+    segments: list[Segment] = []
+    parameters = dict(model.named_parameters())
+    for segment in space.segments:
+        if segment.name in parameters:
+            segments.append(replace(segment, offset=segments[-1].span.stop if segments else 0))
+    return ParamSpace(segments, space.base)
+
+
 def _selected(
     model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter], select: Callable[[nn.Module], ParamSpace]
 ) -> ParamSpace:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
@@ -25,7 +26,12 @@ def loss_buffers(model: nn.Module) -> dict[str, Tensor]:
 def saved_loss_buffers(model: nn.Module) -> dict[str, Tensor]:
     """Return the dense buffers inside of losses, of any type, under each name that they have in the state dict."""
     losses = [layer for prefix, layer in model.named_modules(remove_duplicate=False) if _is_loss(prefix, layer)]
-    found = {id(one) for loss in losses for one in loss.buffers() if _is_dense(one)}
+    return saved_buffers(model, losses)
+
+
+def saved_buffers(model: nn.Module, layers: Iterable[nn.Module]) -> dict[str, Tensor]:
+    """Like `saved_loss_buffers`, for any `layers` of the model."""
+    found = {id(one) for layer in layers for one in layer.buffers() if _is_dense(one)}
     state = model.state_dict(keep_vars=True) if found else {}
     return {name: one for name, one in state.items() if id(one) in found}
 

@@ -8,6 +8,7 @@ The steps' parameters depend on the noisy count. They keep (ε_steps, δ) for ev
 
 from __future__ import annotations
 
+import bisect
 import functools
 import math
 import secrets
@@ -26,6 +27,7 @@ from peer.status.device import PrivacyStatus
 from peer.store.privacy_ledger import NoisePlan, PrivacyLedger
 
 COUNT_SHARE = 0.05  # of ε
+MAX_COUNT_ERROR = 15  # in units of its Laplace noise; a larger one has a chance of 3 in 10 million
 MAX_SAMPLE_RATE = 0.25
 ORDERS = (1.5, *range(2, 33), 40, 48, 64, 96, 128, 192, 256)  # of Rényi divergences; a small ε needs the large ones
 
@@ -35,23 +37,38 @@ def fresh_seed() -> bytes:
     return secrets.token_bytes(32)
 
 
-def plan_noise(privacy: PrivacySettings, num_units: int, batch_size: int) -> NoisePlan:
-    """Count the records or persons with noise, and return the least noise that keeps `privacy.epsilon`."""
+def plan_noise(privacy: PrivacySettings, num_units: int, batch_size: int, epochs: int = 0) -> NoisePlan:
+    """Count the records or persons with noise, and return the least noise that keeps `privacy.epsilon`.
+
+    A script states its `epochs`. Other tasks take `privacy.steps`.
+    """
     count_epsilon = COUNT_SHARE * privacy.epsilon
     first, second = uniform(fresh_seed(), 2)
     laplace = math.log(first / second) / count_epsilon
     count = max(round(num_units + laplace), math.ceil(1 / count_epsilon))  # a smaller count is mostly noise
-    sample_rate = min(MAX_SAMPLE_RATE, batch_size / count)
+    return _plan_for(privacy, count, count_epsilon, batch_size, epochs)
+
+
+def _plan_for(privacy: PrivacySettings, count: int, count_epsilon: float, batch_size: int, epochs: int) -> NoisePlan:
+    sample_rate, steps = _schedule(privacy, count, batch_size, epochs)
     with warnings.catch_warnings(action="ignore"):  # the search passes noise levels that other orders would suit
         noise_multiplier = get_noise_multiplier(
             target_epsilon=privacy.epsilon - count_epsilon,
             target_delta=privacy.delta,
             sample_rate=sample_rate,
-            steps=privacy.steps,
+            steps=steps,
             epsilon_tolerance=privacy.epsilon / 500,
             alphas=ORDERS,
         )
-    return NoisePlan(count, count_epsilon, sample_rate, noise_multiplier, privacy.steps)
+    return NoisePlan(count, count_epsilon, sample_rate, noise_multiplier, steps)
+
+
+def _schedule(privacy: PrivacySettings, count: int, batch_size: int, epochs: int) -> tuple[float, int]:
+    """Return the sample rate and the number of steps. A script gets those of Opacus."""
+    if not epochs:
+        return min(MAX_SAMPLE_RATE, batch_size / count), privacy.steps
+    epoch_steps = math.ceil(count / batch_size)
+    return 1 / epoch_steps, epochs * epoch_steps
 
 
 def epsilon_after(plan: NoisePlan, steps: int, delta: float) -> float:
@@ -70,39 +87,62 @@ def _divergences(sample_rate: float, noise_multiplier: float) -> NDArray[np.floa
 
 
 class PrivacyBudget:
-    """The budget in the ledger of `folder`. `plan` is None if the ledger is lost. Methods raise `StoreError`."""
+    """The budget in the ledger of `folder`, or with None in memory. Methods raise `StoreError`.
 
-    def __init__(self, privacy: PrivacySettings, folder: Path, num_units: int, batch_size: int) -> None:
-        self._privacy = privacy
-        self._folder = folder
-        self._ledger = PrivacyLedger.read(folder)
-        if self._ledger is not None and self._ledger.plan is None:
-            self._ledger = replace(self._ledger, plan=plan_noise(privacy, num_units, batch_size))
-            self._ledger.write(folder)
-        self.plan = None if self._ledger is None else self._ledger.plan
+    `plan` is None if the ledger is lost. `plan_noise` describes the other arguments.
+    """
+
+    def __init__(
+        self, privacy: PrivacySettings, folder: Path | None, num_units: int, batch_size: int, epochs: int = 0
+    ) -> None:
+        self.privacy, self.folder = privacy, folder
+        self._wanted = num_units, batch_size, epochs
+        self._ledger = ledger = PrivacyLedger() if folder is None else PrivacyLedger.read(folder)
+        self.plan = plan = None if ledger is None else ledger.plan
+        if ledger is not None and plan is None:
+            self._save(replace(ledger, plan=plan_noise(privacy, num_units, batch_size, epochs)))
+        elif ledger and plan and epochs and not ledger.steps and plan.count_epsilon < privacy.epsilon / 2:
+            self._save(replace(ledger, plan=_plan_for(privacy, plan.count, plan.count_epsilon, batch_size, epochs)))
+        self._max_steps = self._affordable_steps()
+
+    @property
+    def is_spent(self) -> bool:
+        return self._ledger is None or self._ledger.steps >= self._max_steps
+
+    @property
+    def is_plan_outdated(self) -> bool:
+        """Whether an earlier start has fixed the plan for other settings, or for far more or fewer records."""
+        if (plan := self.plan) is None:
+            return False
+        num_units, batch_size, epochs = self._wanted
+        has_other_data = abs(num_units - plan.count) > MAX_COUNT_ERROR / plan.count_epsilon + num_units / 10
+        schedule = _schedule(self.privacy, plan.count, batch_size, epochs)
+        return has_other_data or schedule != (plan.sample_rate, plan.max_steps)
 
     def pay(self, wanted: int, *, begins_round: bool = True) -> int:
         """Write up to `wanted` steps into the ledger, and return their number."""
-        steps = self._affordable(wanted)
-        if steps and self._ledger is not None:
-            paid = replace(self._ledger, steps=self._ledger.steps + steps, rounds=self._ledger.rounds + begins_round)
-            paid.write(self._folder)
-            self._ledger = paid
+        if (ledger := self._ledger) is None:
+            return 0
+        steps = max(0, min(wanted, self._max_steps - ledger.steps))
+        if steps:
+            self._save(replace(ledger, steps=ledger.steps + steps, rounds=ledger.rounds + begins_round))
         return steps
 
-    def _affordable(self, wanted: int) -> int:
+    def _save(self, ledger: PrivacyLedger) -> None:
+        if self.folder is not None:
+            ledger.write(self.folder)
+        self._ledger, self.plan = ledger, ledger.plan
+
+    def _affordable_steps(self) -> int:
         """The plan does not suffice as a limit, because a site may lower its ε later."""
-        if self._ledger is None or self.plan is None:
+        if self.plan is None:
             return 0
-        done = self._ledger.steps
-        steps = min(wanted, self.plan.max_steps - done)
-        while steps and epsilon_after(self.plan, done + steps, self._privacy.delta) > self._privacy.epsilon:
-            steps //= 2
-        return steps
+        spent = functools.partial(epsilon_after, self.plan, delta=self.privacy.delta)
+        return bisect.bisect_right(range(1, self.plan.max_steps + 1), self.privacy.epsilon, key=spent)
 
     def status(self) -> PrivacyStatus:
         """Return the privacy loss so far. Without a ledger, it is the whole budget."""
-        privacy = self._privacy
+        privacy = self.privacy
         epsilon, rounds = privacy.epsilon, 0
         if self._ledger is not None and self.plan is not None:
             epsilon = epsilon_after(self.plan, self._ledger.steps, privacy.delta)
@@ -113,5 +153,5 @@ class PrivacyBudget:
             rounds=rounds,
             unit=privacy.unit,
             budget=privacy.epsilon,
-            is_spent=not self._affordable(1),
+            is_spent=self.is_spent,
         )

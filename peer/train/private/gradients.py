@@ -10,8 +10,10 @@ Shapes: N records, U records or persons, D exchanged parameters.
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
 from typing import Any
 
+import torch
 from opacus import GradSampleModule  # type: ignore[import-untyped]  # it has no stubs
 from torch import Tensor, nn
 
@@ -23,13 +25,21 @@ from peer.train.local_task import LocalTask
 MAX_ENTRIES = 1 << 22  # of the gradients that are computed at once
 
 
-def clipped_sum(gradients_UD: Tensor, clip: float) -> Tensor:
-    """Return the sum [D] of the rows, each shortened to the norm `clip`. A row that is not finite counts as zero."""
-    gradients_UD = gradients_UD.cpu().double()
-    norm_U = gradients_UD.norm(dim=1)
+def clipped_sums(parts: Sequence[Tensor], clip: float) -> list[Tensor]:
+    """Return the sum of the rows of each part [U, *]. The rows of one unit together are shortened to the norm `clip`.
+
+    A unit whose gradient is not finite counts as zero.
+    """
+    device = parts[0].device
+    norm_U = torch.stack([part.norm(dim=1).to(device) for part in parts]).norm(dim=0)
     is_finite_U = norm_U.isfinite()
     factor_U: Tensor = clip / norm_U[is_finite_U].clamp_min(clip)
-    return factor_U @ gradients_UD[is_finite_U]
+    return [factor_U.to(part) @ part[is_finite_U.to(part.device)] for part in parts]
+
+
+def clipped_sum(gradients_UD: Tensor, clip: float) -> Tensor:
+    """Return the result [D] of `clipped_sums` for whole gradients, in float64 on the CPU."""
+    return clipped_sums([gradients_UD.cpu().double()], clip)[0]
 
 
 def trained_layers(model: nn.Module) -> list[nn.Module]:

@@ -1,0 +1,155 @@
+"""Keeps a script's weights at its site, unless only private steps have led to them. Imports torch.
+
+The weights at the start of a round are *proven*. So are those after a private step from proven weights.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from aggregation.param_space import ParamSpace
+from peer.errors import ConfigError
+from peer.script.files import ScriptFiles, cancel_new_run, script_hash
+from peer.script.script import Script
+from peer.store.snapshots import checkpoint_space
+from peer.train.client.notices import EARLIER_PLAN, SCRIPT_FITTED, SPENT_BUDGET, NoticeHook
+from peer.train.client.settings import TrainConfig
+from peer.train.models.watch import named
+
+if TYPE_CHECKING:
+    from peer.script.private.steps import PrivateSteps
+
+Checksums = tuple[tuple[str, int], ...]
+
+NO_CALL = (
+    "this swarm gives each record a guarantee (--epsilon), so the script needs this line before `join`: model,"
+    " optimizer, loader = murmuration.make_private(model, optimizer, loader, epochs=N, max_grad_norm=1.0)"
+)
+NO_BUDGET = (
+    "this site has no privacy budget left, so it cannot begin a run; start the earlier script, add --measure-only to"
+    " get the versions, or train in a new job or swarm, whose ε adds to the spent one"
+)
+
+
+class UnsafeScriptError(ConfigError):
+    """A script would reveal records without noise. A restart would not help."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"privacy: {reason}")
+
+
+class PrivacyGuard:
+    """Watches the `private` steps of a model that exchanges `space`. Methods raise `UnsafeScriptError`."""
+
+    def __init__(self, private: PrivateSteps, script: Script, space: ParamSpace) -> None:
+        self.budget = private.budget
+        self._model = script.model
+        self._exchanged = {one.name for one in space.segments}
+        self._buffers: Checksums | None = None  # at the start of the first round
+        self._proven: list[Checksums] = []
+        self._before_step: Checksums | None = None  # None: no private step has followed the last `swarm.step`
+        stepped = set(private.parameters)
+        outside = [name for name, one in self._model.named_parameters() if one.requires_grad and one not in stepped]
+        if outside:
+            raise UnsafeScriptError(
+                f"the optimizer of make_private lacks {named(outside)}; add these parameters to it, or freeze them"
+            )
+        private.on_step = self._note_start_of_step
+        private.optimizer.register_step_post_hook(lambda *_: self._note_end_of_step())
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether the model's present weights may leave the site."""
+        return self._checksums() in self._proven
+
+    def begin_round(self) -> None:
+        """Call this when the model has the swarm's weights."""
+        if self._buffers is None:
+            self._buffers = _checksums_of(dict(self._model.named_buffers()))
+        self._proven = [self._parameter_checksums() + self._buffers]
+        self._before_step = None
+
+    def note_step(self) -> None:
+        """Call this in each `swarm.step`."""
+        before, self._before_step = self._before_step, None
+        if before is None:
+            raise UnsafeScriptError(
+                "swarm.step follows no step of the optimizer of make_private; call its step() on each batch"
+            )
+        self._check(before)
+
+    def check(self) -> None:
+        """Call this before the trainer takes the model's weights."""
+        self._check(self._checksums())
+
+    def _check(self, found: Checksums) -> None:
+        if found not in self._proven:
+            changed = sorted({name for name, _ in set(found) ^ set(self._proven[-1])})
+            raise UnsafeScriptError(
+                f"the script has changed {named(changed)} without noise; after `join`, only the optimizer of"
+                " make_private may change the model, and all buffers must be constant"
+            )
+
+    def _note_start_of_step(self) -> None:
+        self._before_step = self._checksums()
+
+    def _note_end_of_step(self) -> None:
+        if self._before_step in reversed(self._proven):
+            self._proven.append(self._checksums())
+
+    def _checksums(self) -> Checksums:
+        return self._parameter_checksums() + _checksums_of(dict(self._model.named_buffers()))
+
+    def _parameter_checksums(self) -> Checksums:
+        """`FrozenMonitor` samples the other parameters, because a pretrained model is large."""
+        parameters = self._model.named_parameters()
+        return _checksums_of({name: one for name, one in parameters if one.requires_grad or name in self._exchanged})
+
+
+def guard_of(config: TrainConfig, script: Script, space: ParamSpace, on_notice: NoticeHook) -> PrivacyGuard | None:
+    """Return the guard that the swarm needs, if any. Raises `ConfigError` before the earlier script's files change."""
+    private = script.private
+    if private is not None:
+        private.on_spent = partial(on_notice, SPENT_BUDGET)
+    if not config.privacy.epsilon or script.only_measures(config):
+        return None
+    try:
+        private = _with_budget(config, private)
+        guard = PrivacyGuard(private, script, space)
+    except ConfigError:
+        cancel_new_run(config.folder)
+        raise
+    plan = private.plan
+    steps = f"{plan.max_steps:,} steps on about {private.batch_size:,} of {plan.count:,} records"
+    on_notice(SCRIPT_FITTED, f"the privacy budget has {steps}, with the noise multiplier {plan.noise_multiplier:.3f}")
+    if private.budget.is_plan_outdated:
+        on_notice(EARLIER_PLAN, f"An earlier start has fixed {steps}, so other epochs, batches or data do not count.")
+    return guard
+
+
+def _with_budget(config: TrainConfig, private: PrivateSteps | None) -> PrivateSteps:
+    """Return `private`, if it pays from this device's budget and the run can continue or begin."""
+    if private is None:
+        raise ConfigError(NO_CALL)
+    budget = private.budget
+    if budget.folder != config.folder.parent.absolute() or budget.privacy.epsilon > config.privacy.epsilon:
+        raise ConfigError("make_private has not got this device's budget; let the launcher pass on MURMURATION_BUDGET")
+    resumes = checkpoint_space(config.folder, config.swarm) and ScriptFiles(config.folder, script_hash()).has_progress
+    if budget.is_spent and not resumes:
+        raise ConfigError(NO_BUDGET)
+    return private
+
+
+def _checksums_of(tensors: Mapping[str, Tensor]) -> Checksums:
+    return tuple((name, zlib.crc32(_bytes_of(tensor))) for name, tensor in tensors.items())
+
+
+def _bytes_of(tensor: Tensor) -> memoryview:
+    flat = tensor.detach().to_dense().reshape(-1).to("cpu", copy=True)  # `numpy` would bar a resize of the tensor
+    return flat.view(torch.uint8).numpy().data

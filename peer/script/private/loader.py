@@ -1,0 +1,82 @@
+"""The batches of a private script. No member can predict them, even if it knows the script's seed. Imports torch."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from aggregation.privacy import uniform
+from peer.train.private import budget
+
+KEPT_OPTIONS = (
+    "collate_fn",
+    "num_workers",
+    "pin_memory",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "prefetch_factor",
+)
+
+
+class Drawn(NamedTuple):
+    """A batch that waits for its step. A batch without records has one row, which must not count."""
+
+    num_records: int
+    num_rows: int
+
+
+class PrivateLoader:
+    """Yields `length` batches of `loader.dataset`. Each has each record with the probability `sample_rate`."""
+
+    def __init__(self, loader: DataLoader[Any], sample_rate: float, length: int) -> None:
+        self.dataset: Any = loader.dataset
+        self.batch_size, self.collate_fn = loader.batch_size, loader.collate_fn
+        self.fresh: list[Drawn] = []  # of this pass, since the last step
+        self._sample_rate, self._length = sample_rate, length
+        self._options = {name: getattr(loader, name) for name in KEPT_OPTIONS}
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[Any]:
+        samples = [poisson_sample(len(self.dataset), self._sample_rate) for _ in range(self._length)]
+        batches = [
+            sample or [0] for sample in samples
+        ]  # many models fail on an empty batch, and members would see that
+        self.fresh.clear()
+        _seed_secretly()  # the workers take their seeds from torch
+        for sample, rows, batch in zip(
+            samples, batches, DataLoader(self.dataset, batch_sampler=batches, **self._options), strict=True
+        ):
+            _seed_secretly()
+            self.fresh.append(Drawn(len(sample), len(rows)))
+            yield batch
+
+
+def poisson_sample(num_records: int, rate: float) -> list[int]:
+    """Return the places of a Poisson sample. Its gaps are geometric, so the cost follows the size of the sample."""
+    if rate in (0, 1):
+        return list(range(num_records if rate else 0))
+    places: list[int] = []
+    last = -1.0
+    while last < num_records:
+        gaps = np.log(uniform(budget.fresh_seed(), 2 * math.ceil(rate * num_records) + 1)) // math.log1p(-rate) + 1
+        found = last + gaps.cumsum()
+        places += found[found < num_records].astype(np.int64).tolist()
+        last = found[-1]
+    return places
+
+
+def _seed_secretly() -> None:
+    """With a known seed, one more record would shift the dropout and the augmentation of all later ones."""
+    seed = budget.fresh_seed()
+    torch.manual_seed(int.from_bytes(seed[:7]))
+    np.random.seed(list(seed))  # noqa: NPY002  the script may use the global generator
+    random.seed(seed)

@@ -1,0 +1,114 @@
+"""Implements `murmuration.make_private`. Imports torch and Opacus."""
+
+from __future__ import annotations
+
+import math
+import numbers
+import os
+import warnings
+from typing import Any
+
+from opacus.validators import ModuleValidator  # type: ignore[import-untyped]  # it has no stubs
+from opacus.validators.errors import IllegalModuleConfigurationError  # type: ignore[import-untyped]  # ditto
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+
+from peer.config.swarm_file import MAX_EPSILON, MIN_EPSILON, PrivacySettings
+from peer.errors import TrainerError
+from peer.script.joining import private_calls
+from peer.script.private.loader import PrivateLoader
+from peer.script.private.steps import PrivateSteps
+from peer.script.process import is_distributed
+from peer.train.client.script_budget import BudgetPlace, take_budget_place
+from peer.train.private.budget import PrivacyBudget
+
+MAX_EPOCHS = 100_000
+NO_GUARANTEE = (
+    "make_private gives no guarantee for a swarm's messages here; that needs a swarm, a job or a demo with --epsilon"
+)
+
+
+def make_private(
+    model: nn.Module, optimizer: Optimizer, loader: DataLoader[Any], **options: Any
+) -> tuple[nn.Module, Optimizer, PrivateLoader]:
+    """Make the steps private, with the budget that the daemon has named. `private_steps` describes the `options`."""
+    if any(one.budget.folder for one in private_calls):
+        raise _error("a script has one budget, so call it once, with the epochs of all phases")
+    place = take_budget_place()
+    steps = private_steps(model, optimizer, loader, place, **options)
+    if place is None:
+        warnings.warn(NO_GUARANTEE, stacklevel=3)
+    private_calls.append(steps)
+    return model, optimizer, steps.loader
+
+
+def private_steps(
+    model: nn.Module,
+    optimizer: Optimizer,
+    loader: DataLoader[Any],
+    place: BudgetPlace | None,
+    *,
+    epochs: int,
+    max_grad_norm: float,
+    epsilon: float | None = None,
+    loss_reduction: str = "mean",
+) -> PrivateSteps:
+    """Return the steps that pay from the budget at `place`, or else from one in memory. Raises `TrainerError`."""
+    _check_options(epochs, max_grad_norm, epsilon, loss_reduction)
+    _check_model(model, optimizer)
+    batch_size = _batch_size_of(loader)
+    if place is not None:
+        privacy = place.privacy.at_most(epsilon or 0.0)
+    elif epsilon is not None:
+        privacy = PrivacySettings(epsilon=epsilon)
+    else:
+        raise _error("no swarm with --epsilon has started this script; pass a value of its own, such as epsilon=3")
+    records: Any = loader.dataset
+    budget = PrivacyBudget(privacy, place.folder if place else None, len(records), batch_size, int(epochs))
+    return PrivateSteps(model, optimizer, loader, budget, clip=float(max_grad_norm), loss_reduction=loss_reduction)
+
+
+def _error(reason: str) -> TrainerError:
+    return TrainerError(f"murmuration.make_private: {reason}")
+
+
+def _check_options(epochs: object, max_grad_norm: object, epsilon: object, loss_reduction: object) -> None:
+    if not (isinstance(epochs, numbers.Integral) and 1 <= int(epochs) <= MAX_EPOCHS):
+        raise _error(f"`epochs` is a whole number from 1 to {MAX_EPOCHS:,}, not {epochs!r}")
+    if not (isinstance(max_grad_norm, numbers.Real) and 0 < float(max_grad_norm) < math.inf):
+        raise _error(f"`max_grad_norm` is one number above 0, such as 1.0, not {max_grad_norm!r}")
+    if not (epsilon is None or (isinstance(epsilon, numbers.Real) and MIN_EPSILON <= float(epsilon) <= MAX_EPSILON)):
+        raise _error(f"`epsilon` is a number from {MIN_EPSILON:g} to {MAX_EPSILON:g}, not {epsilon!r}")
+    if loss_reduction not in ("mean", "sum"):
+        raise _error(f'`loss_reduction` is "mean" or "sum", not {loss_reduction!r}')
+
+
+def _check_model(model: object, optimizer: object) -> None:
+    if not (isinstance(model, nn.Module) and isinstance(optimizer, Optimizer)):
+        raise _error("the first arguments are a torch module and its optimizer")
+    if is_distributed() or int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        raise _error("only one process can train privately; start the script without torchrun")
+    if any(hasattr(one, "grad_sample") for one in model.parameters()):
+        raise _error("the model already has the hooks of Opacus; remove PrivacyEngine, or the earlier call")
+    for name, layer in model.named_modules():
+        if not any(one.requires_grad for one in layer.parameters(recurse=False)):
+            continue
+        errors = [one for one in ModuleValidator.validate(layer) if type(one) is not IllegalModuleConfigurationError]
+        if errors or any(True for _ in layer.buffers()):
+            raise _error(
+                f"the layer {name or 'model'!r} ({type(layer).__name__}) has running statistics, other buffers or no"
+                " gradient for each record; use GroupNorm for BatchNorm, freeze the layer, or call"
+                " opacus.validators.ModuleValidator.fix(model) before you make the optimizer"
+            )
+
+
+def _batch_size_of(loader: Any) -> int:
+    """Opacus ignores the sampler, so it would also train on the rows that a sampler holds out."""
+    if not isinstance(loader, DataLoader) or loader.batch_size is None:
+        raise _error("the third argument is a DataLoader with a batch_size")
+    sampler, records = loader.sampler, loader.dataset
+    is_whole_pass = type(sampler) in (SequentialSampler, RandomSampler) and len(sampler) == len(records)  # type: ignore[arg-type]  # both are sized
+    if not is_whole_pass:
+        raise _error("the loader must read all of a Dataset with a length; replace its sampler or stream by a Subset")
+    return loader.batch_size
