@@ -88,7 +88,7 @@ def detail_lines(row: JobRow, folder: Path) -> Iterator[tuple[str, str]]:
     yield "state", row.state_line
     yield "time", "" if _time_of(row) == UNKNOWN else _time_of(row)
     if row.version is not None:
-        notes = row.version.unlearned_note + for_device(row.version.advice, folder)
+        notes = row.version.unlearned_note + row.version.privacy_note + for_device(row.version.advice, folder)
         yield "version", f"{row.version.outcome}: {row.version.facts}.{notes}"
     if row.metrics.has_further:
         yield from (("" if place else "metrics", line) for place, line in enumerate(row.metrics.in_words(MAX_SITES)))

@@ -302,9 +302,10 @@ class LearningFactory:
         partners = self._partners()
         scores = self._score_sharing(supervisor)
         final = FinalModel(supervisor, writer)
+        is_lone_script = swarm.task.name == SCRIPT_TASK and swarm.rounds.start_members == 1  # it expects no other site
         options = RoundOptions(
             start_members=swarm.rounds.start_members,
-            is_private=not Disclosure.for_swarm(swarm).data_may_steer,
+            is_private=not (Disclosure.for_swarm(swarm).data_may_steer or is_lone_script),
             expects_others=self._expects_others(),
         )
         return RoundLearning(

@@ -34,6 +34,7 @@ CHECK_MEMBERS = "Check the data, and look for a broken member with `murmuration 
 INDEPENDENT_RUN = "For an independent run, use jobs: `murmuration swarm new NEW_DIR --jobs`."
 
 HASH_DIGITS = 12  # that people see
+MAX_EPSILONS = 16  # in one sentence; the report has those of all sites
 
 
 class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,6 +47,7 @@ class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
     value: float | None = None  # the version's metric at this site
     is_present: bool = True  # False: it was offline or paused at the merge
     has_signed: bool = True  # its evaluation
+    epsilon: float | None = None  # that it has spent; None: the swarm has no noise, or the site has not signed
 
 
 class CommonFigure(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,6 +125,14 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
         return f" It has not learned from {listed(names)}." if names else ""
 
     @property
+    def privacy_note(self) -> str:
+        """A sentence with a leading space that has each site's spent ε, or else ""."""
+        if all(site.epsilon is None for site in self.sites):
+            return ""
+        spent = [f"{one.name} {'unknown' if one.epsilon is None else f'{one.epsilon:.3g}'}" for one in self.sites]
+        return f" Spent ε: {listed(spent, MAX_EPSILONS)}."
+
+    @property
     def attendance(self) -> str:
         """Its members in words, such as "3 members" or "2 of 3 members, 41 % of the rows"."""
         if self.members >= len(self.sites):
@@ -197,7 +207,7 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
             return self._of_next() + self.epochs_note
         if self.state == "fetching":
             return f"{newest.title} is agreed. This device is downloading and checking its model."
-        notes = newest.unlearned_note + self.epochs_note + self.default_note
+        notes = newest.unlearned_note + newest.privacy_note + self.epochs_note + self.default_note
         ready = f"{newest.outcome}{', after a rollback' * newest.is_rollback}: {newest.facts}.{notes}{newest.advice}"
         if self.state == "ready" and newest.flaw:
             return ready

@@ -380,7 +380,8 @@ class SavedVersions:
         ranked = overall.ranked if overall else None
         sites = []
         for one in sorted(version.contributors, key=lambda one: one.name):
-            measured = figures.get(one.peer, SiteFigures()).main
+            site = figures.get(one.peer, SiteFigures())
+            measured = site.main
             sites.append(
                 SiteRow(
                     peer=one.peer,
@@ -390,6 +391,7 @@ class SavedVersions:
                     value=measured.value if measured else None,
                     is_present=one.is_present,
                     has_signed=one.peer in figures,
+                    epsilon=site.privacy.epsilon if site.privacy else None,
                 )
             )
         return VersionRow(

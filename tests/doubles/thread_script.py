@@ -108,9 +108,10 @@ class ThreadProcess:
         self._thread.start()
         trio.lowlevel.spawn_system_task(self._drive)
 
-    def join(self, model, samples, evaluate=None, keep=(), **stated):
-        site = ScriptProcess(model, LoopState(keep, model=model))
-        return _Session(Script(model, samples, evaluate, has_parts=bool(keep), **stated), site, self)
+    def join(self, model, samples, evaluate=None, keep=(), private=None, **stated):
+        site = ScriptProcess(model, LoopState(keep, model=model, private=private))
+        script = Script(model, samples, evaluate, has_parts=bool(keep), **stated)
+        return _Session(script.with_private(private), site, self)
 
     def pause(self, duration_s):
         """Let virtual time pass in the script, or with None wait for a command."""

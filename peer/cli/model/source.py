@@ -70,7 +70,8 @@ class ModelSource(NamedTuple):
             return stored._replace(notes=(*saved.notes_on_newest_model(), *stored.notes))
         version, path = found
         stored = load_model(self.peer, self.swarm, GivenSnapshot(path, version.round, version))
-        return stored._replace(notes=(*saved.notes(version), *stored.notes))
+        spent = saved.row(version).privacy_note.strip()
+        return stored._replace(notes=(*saved.notes(version), *filter(None, [spent]), *stored.notes))
 
     def _load_other(self) -> StoredModel:
         from peer.learning.trainer_setup import round_of_secret_mean

@@ -153,7 +153,10 @@ class VersionPage:
         return f"on {overall.rows:,} held-out rows" if overall.rows else "in the mean of the sites' scripts"
 
     def _left_out(self) -> str:
-        if reason := Disclosure.for_swarm(self._swarm).why_hidden:
+        policy = Disclosure.for_swarm(self._swarm)
+        if policy.has_noisy_size:
+            return "The numbers of rows have noise. The report has no scores, because no noise would cover them."
+        if reason := policy.why_hidden:
             return f"This report has no sizes and no figures from the sites' own rows, because {reason}."
         return "" if self._overall else f"No site could measure it on at least {MIN_ROWS} rows."
 

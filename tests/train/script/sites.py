@@ -55,6 +55,7 @@ class Site:
             folder=folder,
             swarm_features=features_of(swarm),
             total_rounds=swarm.rounds.total,
+            privacy=swarm.privacy,
             train=TrainSettings(checkpoint_every_s=checkpoint_every_s),
         )
         self.trainer = new_trainer(
