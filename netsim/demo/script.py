@@ -315,7 +315,8 @@ def _conclude(results: ScriptResults, options: ScriptOptions, console: Console) 
         say(console, f"\nThis method has no common model, so the export is that of site {options.sites[0]}.")
     else:
         write_version_report(Path(founder), None, out / REPORT_FILE)
-        say(console, f"\n{version.outcome}: {version.facts}.{version.unlearned_note}{version.advice}")
+        notes = version.unlearned_note + version.privacy_note + version.advice
+        say(console, f"\n{version.outcome}: {version.facts}.{notes}")
         say(console, f"Report: {out / REPORT_FILE}")
     atomic_write(out / "results.json", msgspec.json.format(msgspec.json.encode(results)) + b"\n")
     say(console, f"Export: {out / EXPORT}\nResults: {out / 'results.json'}")
@@ -329,6 +330,7 @@ def real_commands(options: ScriptOptions) -> str:
     founder, *members = folders = [f"site-{site}" if site.isdecimal() else site for site in options.sites]
     new = ["murmuration", "swarm", "new", founder, "--start-members", str(len(folders))]
     new += ["--method", options.method] if options.method else []
+    new += ["--epsilon", f"{options.epsilon:g}"] if options.epsilon else []
     new += [word for setting in options.settings for word in ("--set", setting)]
     starts = [shlex.join([*new, "--run", "-y"]), *(f"murmuration join TICKET {folder} -y" for folder in members)]
     first, *others = map(with_script, starts, map(options.command_of, options.sites))

@@ -71,7 +71,9 @@ class PoolService:
         """Return the result of a call, as soon as there is one. Raises `TrainerError` or `StoreError`."""
         call, policy = request.call, self._board.policy
         if not policy.allows(Source.POOLED):
-            raise TrainerError(f"no value leaves this site, because {policy.why_hidden}; use constants instead")
+            raise TrainerError(
+                f"no value leaves this site, because {policy.why_hidden}; use public values as constants instead"
+            )
         stamp = await self._device.node.offload(input_stamp, call.function, request.value)
         self._note_input(request, stamp)
         if call.name not in self._files.results:

@@ -18,7 +18,7 @@ from peer.errors import ConfigError
 from peer.script.files import ScriptFiles, cancel_new_run, script_hash
 from peer.script.script import Script
 from peer.store.snapshots import checkpoint_space
-from peer.train.client.notices import EARLIER_PLAN, SCRIPT_FITTED, SPENT_BUDGET, NoticeHook
+from peer.train.client.notices import EARLIER_PLAN, NO_GUARANTEE, SCRIPT_FITTED, SPENT_BUDGET, NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.models.watch import named
 
@@ -117,6 +117,8 @@ def guard_of(config: TrainConfig, script: Script, space: ParamSpace, on_notice: 
     private = script.private
     if private is not None:
         private.on_spent = partial(on_notice, SPENT_BUDGET)
+    if private is not None and not config.privacy.epsilon:
+        on_notice(NO_GUARANTEE, "The script calls make_private, but this swarm's messages have no guarantee.")
     if not config.privacy.epsilon or script.only_measures(config):
         return None
     try:

@@ -76,7 +76,6 @@ def poisson_sample(num_records: int, rate: float) -> list[int]:
 
 def _seed_secretly() -> None:
     """With a known seed, one more record would shift the dropout and the augmentation of all later ones."""
-    seed = budget.fresh_seed()
-    torch.manual_seed(int.from_bytes(seed[:7]))
-    np.random.seed(list(seed))  # noqa: NPY002  the script may use the global generator
-    random.seed(seed)
+    random.seed(budget.fresh_seed())
+    torch.manual_seed(random.getrandbits(63))
+    np.random.seed(random.getrandbits(32))  # noqa: NPY002  the script may use the global generator

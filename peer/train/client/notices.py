@@ -105,6 +105,7 @@ SPENT_BUDGET = Topic(
     "Steps that a stop or a crash has undone also pay. If the loop has more epochs than make_private, correct that in "
     "a new job or swarm.",
 )
+NO_GUARANTEE = Topic("no guarantee", "For real records, use a new swarm or job with --epsilon.")
 EARLIER_PLAN = Topic("privacy plan", "To train with the new settings, use a new job or swarm.")
 SMALL_DISK = Topic("small disk", "Make room on it, or lower store.keep in peer.toml.")
 SWINGS = Topic("swing", SCRIPT_FLAWS["swings"].remedy)
