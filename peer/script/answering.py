@@ -30,6 +30,7 @@ from peer.script.local_buffers import ConstantBuffers
 from peer.script.observer import interpreter
 from peer.script.position.place import Guidance
 from peer.script.position.way_back import UnkeptRates, WayBack
+from peer.script.private.guard import UnsafeScriptError
 from peer.script.process import (
     RankCommand,
     ScriptProcess,
@@ -184,9 +185,8 @@ class AnsweringSession(ScriptSession):
             raise TrainerError(NO_EVALUATE)
         if not config.disclosure.allows(Source.HELD_OUT_SCORE):
             why = config.disclosure.why_hidden
-            raise TrainerError(
-                f"swarm.score is not available, because {why}; use a fixed schedule and number of epochs"
-            )
+            kind = UnsafeScriptError if config.privacy.epsilon else TrainerError
+            raise kind(f"swarm.score is not available, because {why}; use a fixed schedule and number of epochs")
         if not traits_of(config.protocol).mixes_in_rounds:
             raise TrainerError(f"swarm.score needs the protocol 'rounds', but this swarm has {config.protocol!r}")
 

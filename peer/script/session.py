@@ -227,6 +227,8 @@ class ScriptSession:
         """Continue after the block with the final model, unless it has failed."""
         if error is None:
             self.finish()
+        if self._state.private is not None:
+            self._state.private.remove_hooks()
         return isinstance(error, RoundsOver)
 
 

@@ -90,6 +90,9 @@ class StandInTrainer(ScriptTrainer):
     def _space(self, config: TrainConfig) -> ParamSpace:  # noqa: ARG002  the interface
         return ParamSpace(self._given.segments, self._given.base)
 
+    def _new_guard(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> None:
+        """A stand-in takes no step."""
+
     def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:
         torch.set_num_threads(config.train.threads)
         loop = _EndedLoop(self._script, space, config.batch_size, on_notice, self._given.privacy)

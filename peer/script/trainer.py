@@ -51,7 +51,7 @@ from peer.script.parts.statistics_watch import StatisticsWatch
 from peer.script.parts.version_metrics import VersionMetrics
 from peer.script.plan import ScriptFacts, plan_of
 from peer.script.pretrained import pretrained_of
-from peer.script.private.guard import guard_of
+from peer.script.private.guard import PrivacyGuard, guard_of
 from peer.script.process import ScriptProcess
 from peer.script.round_length import RoundLength
 from peer.script.script import Script
@@ -133,6 +133,7 @@ class ScriptTrainer:
         self._script = script
         space = self._space(config)
         config = plan_of(config, ScriptFacts(space.width, script.is_client)).config
+        self._guard = self._new_guard(config, space, on_notice)
         setup = self._setup(config, space, on_notice)
         tune_process(space, is_ours=False)
         self._process = process = process or ScriptProcess(script.model, LoopState())
@@ -181,12 +182,14 @@ class ScriptTrainer:
             return without_buffers(model, space_of(model, config, thawing))
         return space_of(model, config, thawing, is_script=True)
 
+    def _new_guard(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> PrivacyGuard | None:
+        return guard_of(config, self._script, space, on_notice)
+
     def _setup(self, config: TrainConfig, space: ParamSpace, on_notice: NoticeHook) -> Setup:
         model = self._script.model
         space = with_huge_tensors(model, config, space)
         check_same_model(config, self._script, space)
-        guard = guard_of(config, self._script, space, on_notice)
-        loop = ScriptLoop(self._script, space, config.batch_size, on_notice, guard)
+        loop = ScriptLoop(self._script, space, config.batch_size, on_notice, self._guard)
         params = config.task.params
         if params.get("start") and not params.get("flower"):  # an app loads it itself
             path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))
@@ -288,7 +291,7 @@ class ScriptTrainer:
         shapes = {name: tuple(one.shape) for name, one in chain(model.named_parameters(), model.named_buffers())}
         has_steps = self._loop.num_steps > 0 or self._loop.has_local_model
         is_intact = all(shapes.get(one.name) == one.shape for one in space.segments)
-        return has_steps and is_intact and (self._loop.guard is None or self._loop.guard.is_proven)
+        return has_steps and is_intact and (self._guard is None or self._guard.is_proven)
 
     def needs_model(self, request: AnyRequest) -> bool:
         """Return whether `request` may read or write the script's model. With pieces, most requests do neither."""

@@ -16,10 +16,20 @@ from torch import Tensor
 from aggregation.param_space import ParamSpace
 from peer.errors import ConfigError
 from peer.script.files import ScriptFiles, cancel_new_run, script_hash
+from peer.script.local_buffers import local_buffers
 from peer.script.script import Script
 from peer.store.snapshots import checkpoint_space
-from peer.train.client.notices import EARLIER_PLAN, NO_GUARANTEE, SCRIPT_FITTED, SPENT_BUDGET, NoticeHook
+from peer.train.client.notices import (
+    EARLIER_PLAN,
+    EARLIER_SCHEDULER,
+    NO_GUARANTEE,
+    SCRIPT_FITTED,
+    SPENT_BUDGET,
+    UNCOMPARED_BUFFERS,
+    NoticeHook,
+)
 from peer.train.client.settings import TrainConfig
+from peer.train.models.layout import unwrapped
 from peer.train.models.watch import named
 
 if TYPE_CHECKING:
@@ -31,6 +41,7 @@ NO_CALL = (
     "this swarm gives each record a guarantee (--epsilon), so the script needs this line before `join`: model,"
     " optimizer, loader = murmuration.make_private(model, optimizer, loader, epochs=N, max_grad_norm=1.0)"
 )
+NO_CLIENT = "a client of Flower cannot train with --epsilon; use a loop with murmuration.make_private and `join`"
 NO_BUDGET = (
     "this site has no privacy budget left, so it cannot begin a run; start the earlier script, add --measure-only to"
     " get the versions, or train in a new job or swarm, whose ε adds to the spent one"
@@ -83,6 +94,7 @@ class PrivacyGuard:
                 "swarm.step follows no step of the optimizer of make_private; call its step() on each batch"
             )
         self._check(before)
+        del self._proven[:-1]  # a score without noise could choose an earlier one
 
     def check(self) -> None:
         """Call this before the trainer takes the model's weights."""
@@ -100,7 +112,7 @@ class PrivacyGuard:
         self._before_step = self._checksums()
 
     def _note_end_of_step(self) -> None:
-        if self._before_step in reversed(self._proven):
+        if self._before_step in self._proven:
             self._proven.append(self._checksums())
 
     def _checksums(self) -> Checksums:
@@ -122,23 +134,33 @@ def guard_of(config: TrainConfig, script: Script, space: ParamSpace, on_notice: 
     if not config.privacy.epsilon or script.only_measures(config):
         return None
     try:
-        private = _with_budget(config, private)
+        private = _with_budget(config, script)
         guard = PrivacyGuard(private, script, space)
     except ConfigError:
         cancel_new_run(config.folder)
         raise
+    _give_notices(private, script, space, on_notice)
+    return guard
+
+
+def _give_notices(private: PrivateSteps, script: Script, space: ParamSpace, on_notice: NoticeHook) -> None:
     plan = private.plan
     steps = f"{plan.max_steps:,} steps on about {private.batch_size:,} of {plan.count:,} records"
     on_notice(SCRIPT_FITTED, f"the privacy budget has {steps}, with the noise multiplier {plan.noise_multiplier:.3f}")
     if private.budget.is_plan_outdated:
         on_notice(EARLIER_PLAN, f"An earlier start has fixed {steps}, so other epochs, batches or data do not count.")
-    return guard
+    if private.has_earlier_scheduler:
+        says = "A scheduler is older than make_private. If it has a loader's length, members can read that exact size."
+        on_notice(EARLIER_SCHEDULER, says)
+    saved = unwrapped(script.model).state_dict().keys() if (local := local_buffers(script.model, space)) else ()
+    if names := [name for name, one in local.items() if one.is_floating_point() and name in saved]:
+        on_notice(UNCOMPARED_BUFFERS, f"No site sends or compares these buffers: {named(names)}.")
 
 
-def _with_budget(config: TrainConfig, private: PrivateSteps | None) -> PrivateSteps:
-    """Return `private`, if it pays from this device's budget and the run can continue or begin."""
-    if private is None:
-        raise ConfigError(NO_CALL)
+def _with_budget(config: TrainConfig, script: Script) -> PrivateSteps:
+    """Return the script's steps, if they pay from this device's budget and the run can continue or begin."""
+    if (private := script.private) is None:
+        raise ConfigError(NO_CLIENT if script.is_client else NO_CALL)
     budget = private.budget
     if budget.folder != config.folder.parent.absolute() or budget.privacy.epsilon > config.privacy.epsilon:
         raise ConfigError("make_private has not got this device's budget; let the launcher pass on MURMURATION_BUDGET")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -35,10 +35,11 @@ class Drawn(NamedTuple):
 class PrivateLoader:
     """Yields `length` batches of `loader.dataset`. Each has each record with the probability `sample_rate`."""
 
-    def __init__(self, loader: DataLoader[Any], sample_rate: float, length: int) -> None:
+    def __init__(self, loader: DataLoader[Any], sample_rate: float, length: int, on_batch: Callable[[], None]) -> None:
         self.dataset: Any = loader.dataset
         self.batch_size, self.collate_fn = loader.batch_size, loader.collate_fn
-        self.fresh: list[Drawn] = []  # of this pass, since the last step
+        self.fresh: list[Drawn] = []  # of the pass that has given the newest batch, since the last step
+        self._on_batch = on_batch
         self._sample_rate, self._length = sample_rate, length
         self._options = {name: getattr(loader, name) for name in KEPT_OPTIONS}
 
@@ -50,13 +51,15 @@ class PrivateLoader:
         batches = [
             sample or [0] for sample in samples
         ]  # many models fail on an empty batch, and members would see that
-        self.fresh.clear()
+        fresh: list[Drawn] = []
         _seed_secretly()  # the workers take their seeds from torch
         for sample, rows, batch in zip(
             samples, batches, DataLoader(self.dataset, batch_sampler=batches, **self._options), strict=True
         ):
             _seed_secretly()
-            self.fresh.append(Drawn(len(sample), len(rows)))
+            fresh.append(Drawn(len(sample), len(rows)))
+            self.fresh = fresh
+            self._on_batch()
             yield batch
 
 

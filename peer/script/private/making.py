@@ -12,7 +12,7 @@ from opacus.validators import ModuleValidator  # type: ignore[import-untyped]  #
 from opacus.validators.errors import IllegalModuleConfigurationError  # type: ignore[import-untyped]  # ditto
 from torch import nn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import ConcatDataset, DataLoader, RandomSampler, SequentialSampler, Subset
 
 from peer.config.swarm_file import MAX_EPSILON, MIN_EPSILON, PrivacySettings
 from peer.errors import TrainerError
@@ -91,6 +91,8 @@ def _check_model(model: object, optimizer: object) -> None:
         raise _error("only one process can train privately; start the script without torchrun")
     if any(hasattr(one, "grad_sample") for one in model.parameters()):
         raise _error("the model already has the hooks of Opacus; remove PrivacyEngine, or the earlier call")
+    if any(state.get("step", 0) or "momentum_buffer" in state for state in optimizer.state.values()):
+        raise _error("the optimizer has the state of earlier steps without noise; pass a new one")
     for name, layer in model.named_modules():
         if not any(one.requires_grad for one in layer.parameters(recurse=False)):
             continue
@@ -111,4 +113,16 @@ def _batch_size_of(loader: Any) -> int:
     is_whole_pass = type(sampler) in (SequentialSampler, RandomSampler) and len(sampler) == len(records)  # type: ignore[arg-type]  # both are sized
     if not is_whole_pass:
         raise _error("the loader must read all of a Dataset with a length; replace its sampler or stream by a Subset")
+    if isinstance(records, Subset | ConcatDataset) and len(set(origins := _origins(records))) < len(origins):
+        raise _error("the Dataset repeats records, so their ε would add up; list each record once")
     return loader.batch_size
+
+
+def _origins(records: Any) -> list[tuple[int, int]]:
+    """Return the id of each item's innermost Dataset, and its place there."""
+    if isinstance(records, ConcatDataset):
+        return [origin for part in records.datasets for origin in _origins(part)]
+    if isinstance(records, Subset):
+        inner = _origins(records.dataset)
+        return [inner[place] for place in records.indices]
+    return [(id(records), place) for place in range(len(records))]

@@ -15,7 +15,9 @@ from typing import Any
 
 import torch
 from opacus import GradSampleModule  # type: ignore[import-untyped]  # it has no stubs
+from opacus.layers.dp_rnn import DPRNNBase  # type: ignore[import-untyped]  # ditto
 from torch import Tensor, nn
+from torch.nn.utils.rnn import PackedSequence
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader
@@ -51,7 +53,8 @@ class PrivateSteps:
     ) -> None:
         self.model, self.optimizer, self.budget = model, optimizer, privacy_budget
         self.plan = plan = privacy_budget.plan or NO_PLAN
-        self.loader = PrivateLoader(loader, plan.sample_rate, round(1 / (plan.sample_rate or 1)))
+        self.loader = PrivateLoader(loader, plan.sample_rate, round(1 / (plan.sample_rate or 1)), self._clear)
+        self.has_earlier_scheduler = any("initial_lr" in group for group in optimizer.param_groups)
         self.is_overdrawn = False  # the last step had no budget
         self.on_spent: Callable[[str], None] = warnings.warn
         self.on_step: Callable[[], None] = lambda: None
@@ -59,7 +62,12 @@ class PrivateSteps:
         self._has_named_end = False
         self._num_steps = 0  # of this process
         self._batch_norms = {name: layer for name, layer in model.named_modules() if isinstance(layer, BATCH_NORMS)}
+        counting = [one for one in _on_heap(BATCH_NORMS) if _has_count(one)]
+        self._outer_norms = {one: int(one.num_batches_tracked) for one in counting}
         self._hooks = GradSampleModule(model, loss_reduction=loss_reduction)
+        for layer in model.modules():
+            if isinstance(layer, DPRNNBase):
+                layer.register_forward_pre_hook(_check_order)
         warnings.filterwarnings("ignore", "Full backward hook is firing")  # Opacus needs no gradient of an input
         optimizer.register_step_pre_hook(self._before_step)
 
@@ -84,6 +92,15 @@ class PrivateSteps:
         """Note that we have skipped the drawn batches, because the loop resumes behind them."""
         self.loader.fresh.clear()
 
+    def remove_hooks(self) -> None:
+        """Let the last lines train or pickle the model. The hooks would keep the gradients of each batch."""
+        self._hooks.to_standard_module()
+
+    def _clear(self) -> None:
+        """A frozen parameter could otherwise keep a gradient without noise."""
+        self._hooks.set_grad_sample_to_none()
+        self.optimizer.zero_grad(set_to_none=True)
+
     @torch.no_grad()
     def _before_step(self, _optimizer: Optimizer, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> None:
         if any(map(callable, (*arguments[1:], *named.values()))):
@@ -94,8 +111,7 @@ class PrivateSteps:
         drawn = self._drawn()
         gradients = {one: self._gradients_of(one, drawn) for one in self.parameters if one.requires_grad}
         self.forget_batches()
-        self._hooks.zero_grad(set_to_none=True)
-        self.optimizer.zero_grad(set_to_none=True)  # a frozen parameter may have an old gradient without noise
+        self._clear()
         self._num_steps += 1
         self.on_step()
         self.is_overdrawn = not (self.may_step() and self.budget.pay(1, begins_round=False))
@@ -120,7 +136,7 @@ class PrivateSteps:
         found = getattr(parameter, "grad_sample", None)
         if isinstance(found, Tensor) and len(found) == drawn.num_rows:
             return found.reshape(drawn.num_rows, -1)[: drawn.num_records].float()
-        names = {one: name for name, one in self.model.named_parameters()}
+        names: dict[Tensor, str] = {one: name for name, one in self.model.named_parameters()}
         if parameter not in names:
             raise UnsafeScriptError("the optimizer has a parameter outside the model; put it into the model")
         if found is None:
@@ -142,13 +158,31 @@ class PrivateSteps:
                     f"the layer {name!r} ({type(layer).__name__}) computes statistics across records; use GroupNorm or"
                     " LayerNorm, or freeze the layer and keep it in evaluation mode"
                 )
+        if any(one.training and int(one.num_batches_tracked) != seen for one, seen in self._outer_norms.items()):
+            raise UnsafeScriptError("a BatchNorm outside the model mixes the records; call eval() on its module")
 
     def _check_steering(self) -> None:
-        """Search the heap for objects by which losses steer the steps, because they leave no mark in the optimizer."""
-        for one in gc.get_objects():
-            if issubclass(type(one), ReduceLROnPlateau) and getattr(one, "optimizer", None) is self.optimizer:
+        """Reject objects by which losses steer the steps. They leave no mark in the optimizer."""
+        for one in _on_heap((ReduceLROnPlateau, torch.amp.GradScaler)):
+            if isinstance(one, torch.amp.GradScaler) and one.is_enabled():
+                raise UnsafeScriptError("GradScaler follows gradients without noise; use bfloat16 without a scaler")
+            if getattr(one, "optimizer", None) is self.optimizer:
                 raise UnsafeScriptError(
                     "ReduceLROnPlateau follows a score without noise; use a fixed schedule, such as CosineAnnealingLR"
                 )
-            if issubclass(type(one), torch.amp.GradScaler) and one.is_enabled():
-                raise UnsafeScriptError("GradScaler follows gradients without noise; use bfloat16 without a scaler")
+
+
+def _on_heap(kinds: tuple[type, ...]) -> list[Any]:
+    return [one for one in gc.get_objects() if issubclass(type(one), kinds)]
+
+
+def _has_count(layer: nn.Module) -> bool:
+    count = getattr(layer, "num_batches_tracked", None)
+    return isinstance(count, Tensor) and not count.is_meta
+
+
+def _check_order(_layer: nn.Module, inputs: tuple[Any, ...]) -> None:
+    """Opacus would clip a record's gradient in this layer together with another record's in the other layers."""
+    is_reordered = any(isinstance(one, PackedSequence) and one.sorted_indices is not None for one in inputs)
+    if is_reordered and torch.is_grad_enabled():
+        raise UnsafeScriptError("a packed sequence reorders the records; sort them by length in collate_fn instead")

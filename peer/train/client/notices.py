@@ -106,6 +106,10 @@ SPENT_BUDGET = Topic(
     "a new job or swarm.",
 )
 NO_GUARANTEE = Topic("no guarantee", "For real records, use a new swarm or job with --epsilon.")
+EARLIER_SCHEDULER = Topic("scheduler", "Make it after that call, with the length of the loader that the call returns.")
+UNCOMPARED_BUFFERS = Topic(
+    "local buffers", "Ignore this if they are public constants. Give random ones a seed, and fit none to the records."
+)
 EARLIER_PLAN = Topic("privacy plan", "To train with the new settings, use a new job or swarm.")
 SMALL_DISK = Topic("small disk", "Make room on it, or lower store.keep in peer.toml.")
 SWINGS = Topic("swing", SCRIPT_FLAWS["swings"].remedy)

@@ -34,7 +34,8 @@ def clipped_sums(parts: Sequence[Tensor], clip: float) -> list[Tensor]:
     norm_U = torch.stack([part.norm(dim=1).to(device) for part in parts]).norm(dim=0)
     is_finite_U = norm_U.isfinite()
     factor_U: Tensor = clip / norm_U[is_finite_U].clamp_min(clip)
-    return [factor_U.to(part) @ part[is_finite_U.to(part.device)] for part in parts]
+    with torch.autocast(device.type, enabled=False):  # a rounded sum could differ by more than `clip`
+        return [factor_U.to(part) @ part[is_finite_U.to(part.device)] for part in parts]
 
 
 def clipped_sum(gradients_UD: Tensor, clip: float) -> Tensor:

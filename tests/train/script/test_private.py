@@ -2,7 +2,9 @@
 
 import copy
 import itertools
+import pickle
 import random
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -11,15 +13,17 @@ import safetensors.torch
 import torch
 import torch.nn.functional as F  # noqa: N812
 from msgspec.structs import replace
+from opacus.layers import DPLSTM
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
+from torch.utils.data import ConcatDataset, DataLoader, Subset, SubsetRandomSampler, TensorDataset
 
 import murmuration
 from peer.config.features import features_of
 from peer.errors import ConfigError, TrainerError
 from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.script import joining
+from peer.script.flower.steps import ClientTrainer
 from peer.script.private import making
 from peer.script.private.loader import poisson_sample
 from peer.script.private.making import private_steps
@@ -28,6 +32,7 @@ from peer.script.state import LoopState
 from peer.script.watches import LoopWatch
 from peer.store.privacy_ledger import PrivacyLedger, close_ledger
 from peer.stored.records import recognised
+from peer.train.client.notices import EARLIER_SCHEDULER, NO_GUARANTEE, SCRIPT_FITTED, UNCOMPARED_BUFFERS
 from peer.train.client.requests import Mix, Train
 from peer.train.client.script_budget import BUDGET_VARIABLE, budget_variables
 from tests.train.private.sites import seed_noise
@@ -254,13 +259,13 @@ def test_alone_it_needs_an_epsilon_and_its_loop_ends_with_the_budget(loop):
     with pytest.warns(UserWarning, match="budget has ended"):
         train()
     assert swarm.steps == 2 * len(loader)
+    pickle.dumps(model)  # the hooks are gone
 
 
 def test_a_run_cannot_begin_without_a_budget(tmp_path):
-    budget_in(tmp_path, SWARM)
-    (tmp_path / "incarnation").touch()
+    place = budget_in(tmp_path, SWARM)
     close_ledger(tmp_path)
-    private = private_steps(*parts_of(), budget_in(tmp_path / "x", SWARM)._replace(folder=tmp_path), **OPTIONS)
+    private = private_steps(*parts_of(), place, **OPTIONS)
     with pytest.raises(ConfigError, match="no privacy budget left"):
         site_of(tmp_path, private)
 
@@ -293,7 +298,7 @@ def test_no_buffer_and_no_exact_count_leaves_and_the_export_has_the_buffers(tmp_
 def test_the_swarm_weighs_sites_and_shares_no_squares():
     features = features_of(replace(SWARM, method=replace(SWARM.method, squares_every=1)))
     assert features.rows
-    assert not (features.squares or features.squares_every or features.hops or features.pieces)
+    assert not any((features.squares, features.squares_every, features.hops, features.pieces))
 
 
 @pytest.mark.parametrize(
@@ -311,6 +316,8 @@ def test_a_swarm_without_a_guarantee_is_rejected(request_, words):
 
 # Unsafe scripts -------------------------------------------------------------------------------------------------------
 
+OUTER_NORM = nn.BatchNorm1d(4).requires_grad_(False)
+
 
 def twice(private, batch):
     step(private, batch)
@@ -324,6 +331,10 @@ def other_batch(private, _batch):
 def accumulating(private, batch):
     F.cross_entropy(private.model(batch[0]), batch[1]).backward()
     return step(private, batch)
+
+
+def with_outer_statistics(private, batch):
+    return step(private, (OUTER_NORM(batch[0]), batch[1]))
 
 
 def with_closure(private, batch):
@@ -362,6 +373,7 @@ def fitting_a_buffer(private, batch):
         (twice, "no new batches … exactly one step"),
         (other_batch, "head.weight … one row for each record"),
         (accumulating, "backward() once"),
+        (with_outer_statistics, "BatchNorm outside … eval()"),
         (with_closure, "closure … without one"),
         (with_plateau, "ReduceLROnPlateau … fixed schedule"),
         (with_scaler, "GradScaler … bfloat16"),
@@ -385,11 +397,58 @@ def test_a_skipped_batch_is_rejected(tmp_path):
         step(private, next(batches))
 
 
-def test_a_look_at_an_earlier_pass_does_not_count(tmp_path):
+def test_other_passes_and_earlier_gradients_do_not_count(tmp_path):
     private = steps_of(tmp_path)
-    next(iter(private.loader))
-    step(private, next(iter(private.loader)))
-    assert PrivacyLedger.read(tmp_path).steps == 1
+    private.model(next(iter(private.loader))[0]).sum().backward()
+    for batch in private.loader:
+        step(private, batch)
+        list(private.loader)  # an evaluation
+    assert PrivacyLedger.read(tmp_path).steps == len(private.loader)
+
+
+def test_a_return_to_earlier_weights_is_rejected(tmp_path):
+    saved = []
+
+    def keeping_the_best(private, batch):
+        if len(saved) == 3:
+            private.model.load_state_dict(saved[1])
+        saved.append(copy.deepcopy(private.model.state_dict()))
+        return step(private, batch)
+
+    with pytest.raises(ConfigError, match="without noise"):
+        site_of(tmp_path, steps_of(tmp_path), keeping_the_best).train(Train(0))
+
+
+def test_unsorted_packed_sequences_are_rejected(tmp_path):
+    model = DPLSTM(4, 2, batch_first=True)
+    steps_of(tmp_path, parts_of(model))
+    pack = partial(nn.utils.rnn.pack_padded_sequence, torch.ones(2, 3, 4), batch_first=True)
+    model(pack([3, 2]))
+    with pytest.raises(ConfigError, match="collate_fn"):
+        model(pack([2, 3], enforce_sorted=False))
+
+
+def test_a_client_of_flower_is_rejected(tmp_path):
+    script = Script(nn.Linear(4, 2), 0, is_client=True)
+    with pytest.raises(ConfigError, match="client of Flower cannot"):
+        Site(tmp_path, SWARM, script, [], new_trainer=partial(ClientTrainer, client=None))
+
+
+def test_an_earlier_scheduler_and_saved_buffers_get_notices(tmp_path):
+    parts = parts_of(Scaled())
+    torch.optim.lr_scheduler.CosineAnnealingLR(parts.optimizer, len(parts.loader))
+    topics = {topic for topic, _ in site_of(tmp_path, steps_of(tmp_path, parts)).notices}
+    assert topics == {SCRIPT_FITTED, EARLIER_SCHEDULER, UNCOMPARED_BUFFERS}
+    assert {topic for topic, _ in site_of(tmp_path, steps_of(tmp_path)).notices} == {SCRIPT_FITTED}
+    ordinary = site_of(tmp_path, private_steps(*parts_of(), None, epsilon=3, **OPTIONS), swarm=new_swarm())
+    assert NO_GUARANTEE in dict(ordinary.notices)
+
+
+def stepped_optimizer():
+    model = nn.Linear(4, 2)
+    optimizer = torch.optim.Adam(model.parameters())
+    optimizer.state[model.bias]["step"] = torch.tensor(1.0)
+    return optimizer
 
 
 def test_frozen_statistics_need_evaluation_mode(tmp_path):
@@ -435,6 +494,9 @@ def test_a_second_optimizer_is_rejected(tmp_path):
         ({"model": nn.Sequential(nn.BatchNorm1d(4))}, "'0' (BatchNorm1d) … GroupNorm"),
         ({"model": nn.Sequential(nn.LSTM(4, 2))}, "LSTM … ModuleValidator.fix"),
         ({"loader": DataLoader(range(9), sampler=SubsetRandomSampler([1, 2]))}, "Subset"),
+        ({"loader": DataLoader(Subset(range(9), [1, 2, 1]))}, "each record once"),
+        ({"loader": DataLoader(ConcatDataset([range(9)] * 2))}, "each record once"),
+        ({"optimizer": stepped_optimizer()}, "pass a new one"),
         ({"loader": [1, 2]}, "DataLoader"),
         ({"epochs": 0}, "`epochs`"),
         ({"max_grad_norm": float("nan")}, "`max_grad_norm`"),
