@@ -65,11 +65,10 @@ class Site(script_worlds.Site):
         optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
         place, loader = budget_in(self.state, self.plan.swarm), DataLoader(TensorDataset(x, y), BATCH)
         private = private_steps(model, optimizer, loader, place, epochs=EPOCHS, max_grad_norm=1, loss_reduction="sum")
-        calls = itertools.count(1)
 
         def score(model):
-            """With extra records, it falls, so the site finds a flaw in the version."""
-            return float(-(model(x) - y).square().mean()) * (next(calls) if self.extra else 1)
+            """With extra records, it swings, so the site finds a flaw in the version."""
+            return float(-(model(x) - y).square().mean()) * (1 + self.epoch % 2 if self.extra else 1)
 
         stated = {"test": score, "private": private, "higher_is_better": True}
         with process.join(model, len(x), score, keep=[optimizer], **stated) as swarm:

@@ -316,8 +316,6 @@ def test_a_swarm_without_a_guarantee_is_rejected(request_, words):
 
 # Unsafe scripts -------------------------------------------------------------------------------------------------------
 
-OUTER_NORM = nn.BatchNorm1d(4).requires_grad_(False)
-
 
 def twice(private, batch):
     step(private, batch)
@@ -331,10 +329,6 @@ def other_batch(private, _batch):
 def accumulating(private, batch):
     F.cross_entropy(private.model(batch[0]), batch[1]).backward()
     return step(private, batch)
-
-
-def with_outer_statistics(private, batch):
-    return step(private, (OUTER_NORM(batch[0]), batch[1]))
 
 
 def with_closure(private, batch):
@@ -373,7 +367,6 @@ def fitting_a_buffer(private, batch):
         (twice, "no new batches … exactly one step"),
         (other_batch, "head.weight … one row for each record"),
         (accumulating, "backward() once"),
-        (with_outer_statistics, "BatchNorm outside … eval()"),
         (with_closure, "closure … without one"),
         (with_plateau, "ReduceLROnPlateau … fixed schedule"),
         (with_scaler, "GradScaler … bfloat16"),
@@ -387,6 +380,14 @@ def test_an_unsafe_step_writes_no_snapshot(tmp_path, take_step, words, batch_siz
     with pytest.raises(ConfigError) as raised:
         site.train(Train(0))
     assert mentions(str(raised.value), words)
+
+
+def test_statistics_outside_the_model_are_rejected(tmp_path):
+    backbone = nn.BatchNorm1d(4).requires_grad_(False)
+    private = steps_of(tmp_path)
+    inputs, targets = next(iter(private.loader))
+    with pytest.raises(ConfigError, match="BatchNorm outside"):
+        step(private, (backbone(inputs), targets))
 
 
 def test_a_skipped_batch_is_rejected(tmp_path):

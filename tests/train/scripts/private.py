@@ -33,4 +33,4 @@ with murmuration.join(model, samples=len(loader.dataset), keep=[optimizer]) as s
             if str(counter.stat().st_size + part) in habits:
                 os.kill(os.getpid(), signal.SIGKILL)
             swarm.step(loss)
-print(f"last loss {loss.item():.2f}")
+sys.stdout.write(f"last loss {loss.item():.2f}\n")
