@@ -174,7 +174,6 @@ def sent_bytes(monkeypatch, extra):
     return list(map(bytes, sent.values()))
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("value", [1e6, float("nan")])
 def test_one_record_changes_only_the_gradients(monkeypatch, value):
     """The record changes the count, the losses and the scores. Without its gradient, no byte may change."""
