@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
 
 import msgspec
 import trio
@@ -54,7 +55,8 @@ class HeldOutMetric:
         self._looks_at = -math.inf
         self._notes_at = -math.inf
         self._seen: trio.Event | None = None  # set if a document has changed since the last look
-        self.newest: CommonStatus | None = None
+        self._rank: Callable[[], RankingMetrics | None] = lambda: None  # for the documents of the last look
+        self.newest: CommonStatus | None = None  # without `ranked`
         self.gain: GainStatus | None = None
         self.num_apart = 0  # online members whose models are unlike the others', if they are too many for `newest`
         self.offered: Sequence[SoloModel] = ()  # the models to measure: this device's, then those with the most rounds
@@ -70,6 +72,10 @@ class HeldOutMetric:
     def shares_histograms(self) -> bool:
         """Whether all members can read histograms. Versions before 0.4.0 reject them, and cannot weigh sites."""
         return self._rule is not None
+
+    def with_ranking(self) -> CommonStatus | None:
+        """Return `newest` with the figures of the members' histograms. They are computed once for each look."""
+        return self.newest and msgspec.structs.replace(self.newest, ranked=self._rank())
 
     def look(self, round: int) -> None:
         """Add up the sums if an update is due. `round` is the number of rounds that this device has finished."""
@@ -89,6 +95,7 @@ class HeldOutMetric:
             self._notes_at = now + pause
             self._note_progress(round, _losses(sums, documents) or sums, weights)
         self.newest = self._described(sums, weights, online)
+        self._rank = cache(partial(_ranked, {peer: documents.get(peer, {}) for peer in sums}, weights))
         num_apart = sum(APART in entries for entries in online.values())
         self.num_apart = num_apart if num_apart >= MAX_APART * len(online) else 0
         own, *others = documents.values()
@@ -123,7 +130,6 @@ class HeldOutMetric:
         return msgspec.structs.replace(
             found,
             rounds_without_progress=self.progress.rounds_without,
-            ranked=None if weights is None else _ranked({peer: online[peer] for peer in sums}, weights),
             num_missing=len(missing),
             missing=tuple(missing[:MAX_NAMED]),
         )
@@ -140,7 +146,9 @@ def _losses(sums: SumsByMember, documents: Documents) -> SumsByMember:
     return losses if 2 * rows[0] > rows[1] else {}
 
 
-def _ranked(documents: Documents, weights: Weights) -> RankingMetrics | None:
+def _ranked(documents: Documents, weights: Weights | None) -> RankingMetrics | None:
+    if weights is None:
+        return None
     sites = {peer: histograms for peer, entries in documents.items() if (histograms := histograms_in(entries))}
     if not sites:
         return None

@@ -388,7 +388,7 @@ class StatusReporter:
             accuracy_own=progress.own_accuracy.value if progress.own_accuracy is not None else None,
             ranked=progress.own_accuracy.ranked if progress.own_accuracy is not None else None,
             has_common_test=figures.has_common_test,
-            common=figures.common,
+            common=figures.common and self._common.with_ranking(),
             gain=None if members_apart else self._common.gain or site_gain,
             members_apart=int(members_apart),
             sites_count=how_sites_count(self._swarm),

@@ -303,7 +303,9 @@ async def test_the_figure_weighs_online_sites_as_the_mix_does_and_names_the_miss
         await trio.sleep(2 * MIN_PAUSE_S)
         metric = HeldOutMetric(settings, devices["starting"].state, devices["starting"].membership)
         metric.look(1)
-        found = metric.newest
+        assert metric.newest.ranked is None, "a look computes no ranking"
+        found = metric.with_ranking()
+        assert metric.with_ranking().ranked is found.ranked
         assert found.value == pytest.approx(0.9 * large_share + 0.5 * (1 - large_share))
         assert (found.members, found.rows, found.missing) == (2, 1020, ("starting",))
         assert found.effective_rows == round(1 / (large_share**2 / 1000 + (1 - large_share) ** 2 / 20))
