@@ -45,7 +45,7 @@ class FinalModel:
         """Have the trainer write a model, and offer it as the final one."""
         core = exchange.core
         written = await self._writer.write(request, core.gossip_step, exchange.files)
-        exchange.publish_final(self._writer.sign(written, core.gossip_step, len(core.neighbours)))
+        exchange.publish_final(self._writer.sign(written, core.gossip_step, exchange.sites.degree(core.neighbours)))
         return written
 
     async def freeze(self, transfers: ModelTransfers, gossip_step: int) -> bytes:

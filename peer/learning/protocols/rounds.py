@@ -264,7 +264,7 @@ class RoundLearning:
         """Run a round that publishes nothing. A `Mix` request without slots does its local steps."""
         core = exchange.core
         site = self.sites.weighting(self.progress.samples, core.offered_rows())
-        mix = requests.Mix(core.gossip_step, core.gossip_step + 1, len(core.neighbours), site=site)
+        mix = requests.Mix(core.gossip_step, core.gossip_step + 1, self.sites.degree(core.neighbours), site=site)
         mixed = await self.supervisor.retry_until_done(mix)
         self._readiness.note_work(has_steps=True)
         exchange.rest()
