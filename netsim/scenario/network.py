@@ -1,4 +1,4 @@
-"""Decides whether a scenario's graph is an overlay or the physical network, and how it moves."""
+"""Decides whether a scenario's graph is an overlay or the physical network, and how it moves and splits."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import NamedTuple
 
+from netsim.events import registry as events
 from netsim.scenario.reading import HOPS, graph_moves, warn_once
 from netsim.scenario.scenario_file import Scenario, TopologySettings
 from peer.config.protocols import UNDECLARED, traits_of
@@ -57,6 +58,15 @@ def needs_routes(scenario: Scenario) -> bool:
     stays_on_edges = is_static and scenario.world.membership == "directory"
     leaves_edges = bool(_beyond_graph(scenario)) or scenario.stop.version or not stays_on_edges
     return is_physical(scenario) and (graph_moves(scenario) or leaves_edges)
+
+
+def may_split(scenario: Scenario) -> bool:
+    """Return whether two online peers can lose their path to each other. Events of other packages can do anything."""
+    names = [entry.event.name for entry in scenario.timeline]
+    if any(name == "partition" or not events.is_builtin(name) for name in names):
+        return True
+    changes = names or scenario.churn is not None or scenario.battery.who is not None or graph_moves(scenario)
+    return bool(changes) and is_physical(scenario)
 
 
 def _beyond_graph(scenario: Scenario) -> str:

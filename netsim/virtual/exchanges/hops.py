@@ -68,6 +68,7 @@ class HopPeer(RoundPeer):
             rows=protocol.rows,
             meter=None if protocol.pace is None else self._meter,
             lead=self._lead,
+            members=self._members,
         )
 
     def receive(self, sender: int, message: Message) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Set
 from functools import partial
 
 from aggregation.sites import lead_in_rows
+from netsim.scenario.network import may_split
 from netsim.virtual.exchanges.merges import SimGroupMerge, SimSecretMerge
 from netsim.virtual.exchanges.shell import ModelProvider, Peer, Peers, transfer_model
 from netsim.virtual.model_interface import ReceivedSlot, Version, name_of, version_of
@@ -63,6 +64,7 @@ class RoundPeer(Peer[ExchangeCore]):
         "_held",
         "_interval_s",
         "_is_training",
+        "_may_split",
         "_overlaps",
         "_own",
         "_partnering",
@@ -97,6 +99,7 @@ class RoundPeer(Peer[ExchangeCore]):
         self._config = config
         self._interval_s = interval_s
         self._overlaps = overlaps
+        self._may_split = may_split(self.world.scenario)
         self._seq = 0
         self._began_at = self._trained_at = self._reported_at = 0.0
         self._ahead_at: float | None = None  # the end of local steps that started before mixing
@@ -122,12 +125,23 @@ class RoundPeer(Peer[ExchangeCore]):
             is_authentic=self._is_authentic,
             rng=self.rng,
             lead=self._lead,
+            members=self._members,
         )
 
-    def _lead(self, others: Set[PeerId], mates: Set[PeerId]) -> float:
+    def _members(self) -> Set[PeerId] | None:
+        """Return the other members that a daemon would know. The directory also lists those without a path."""
         world = self.world
+        if not self._may_split or len(world.names) > world.scenario.limits.max_members:  # n sides of n peers
+            return None
+        others = set(world.directory.view(self.index)) - {self.name}
+        if world.scenario.world.membership == "gossip":
+            return others
+        return {name for name in others if world.wire.can_reach(self.index, world.index_of[name])}
+
+    def _lead(self, others: Set[PeerId], mates: Set[PeerId]) -> float:
+        world, own_side = self.world, {self.name, *mates}
         theirs, ours = (
-            [world.learning.samples(world.index_of[name]) for name in side] for side in (others, {self.name, *mates})
+            [world.learning.samples(world.index_of[name]) for name in side] for side in (others - own_side, own_side)
         )
         return lead_in_rows(rule_by_rows(world.scenario), theirs, ours)
 
@@ -359,6 +373,9 @@ class RoundPeer(Peer[ExchangeCore]):
         """Go on with the next hop or round, or publish the final model."""
         world = self.world
         core.mixed()
+        if self._may_split:
+            for name, side in core.attendance.sides_to_pass_on(core.linked(), core.gossip_step):
+                self.send(world.index_of[name], side)
         self._gossip_step = core.gossip_step
         self.round = core.round
         self._trained_at = now  # for `late_by`, if the run stops before the next exchange begins
@@ -491,7 +508,10 @@ class RoundPeer(Peer[ExchangeCore]):
             self.protocol.peers[to].transfer_broke(self.index, model.request_id)
 
     def link_up(self, other: int) -> None:
-        """Also fail a request to an earlier process of `other`, if the round would wait until its timeout."""
+        """Announce the local side. Fail a request to an earlier process of `other`, if the round would wait for it."""
+        core = self.core if self._may_split else None
+        if core and (side := core.attendance.side_for(self.world.names[other], self.name, core.gossip_step)):
+            self.send(other, side)
         super().link_up(other)
         if other in self._requests and self.core is not None and self.core.reports_work:
             request_id, life = self._requests[other]
@@ -580,7 +600,7 @@ def config_of(world: WorldAccess, protocol: Rounds) -> ExchangeConfig:
         deadline_s=scenario.rounds.deadline_s,
         max_wait_s=scenario.rounds.max_wait_s,
         max_age_rounds=scenario.rounds.max_age_rounds,
-        weighs_sides=scenario.rounds.max_wait_s > 0,  # the C code must give the same results for all other rounds
+        weighs_sides=scenario.rounds.max_wait_s > 0 or may_split(scenario),  # the C code runs neither
         is_robust=not is_trusting(scenario.method),
         in_step=mixes_in_step(scenario.method),
         request_timeout_s=timing.request_timeout_s + timing.stall_s,

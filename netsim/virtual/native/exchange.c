@@ -83,7 +83,7 @@ typedef struct {
     uint64_t random;
     int64_t seq;
     uint64_t public, sent; /* digests of the public copy: in the checkpoint, and as last sent */
-    int32_t life, side, trained_round, steps, degree; /* `side`: of a partition */
+    int32_t life, trained_round, steps, degree;
     int32_t next_round, published, num_published, num_neighbours, num_linked, num_fresh, num_needed;
     int32_t num_wanted, num_queued, num_lined_up, num_timers_set, num_uploads;
     int8_t phase, is_there, is_training;
@@ -238,12 +238,8 @@ static void copy_arrived(world *w, replica *r) {
 
 /* The wire ------------------------------------------------------------------------------------------------------------- */
 
-static int is_lost(world *w, int32_t from, int32_t to) {
-    return (w->loss > 0 && drawn(&w->random) < w->loss) || w->peers[from].side != w->peers[to].side;
-}
-
-static int can_hear(const world *w, int32_t from, int32_t to) {
-    return w->peers[to].is_there && w->peers[from].side == w->peers[to].side;
+static int is_lost(world *w) {
+    return w->loss > 0 && drawn(&w->random) < w->loss;
 }
 
 static void send(world *w, const message *m) {
@@ -258,7 +254,7 @@ static void send(world *w, const message *m) {
     }
     w->num_messages++;
     w->bytes_out[from] += w->sizes[m->kind];
-    if (is_lost(w, from, w->edges[m->edge].neighbour)) {
+    if (is_lost(w)) {
         w->num_lost++;
         release(w, m->snapshot);
         return;
@@ -272,7 +268,7 @@ static void begin_upload(world *w, int32_t i, const message *m) {
     edge *f = w->edges + m->edge;
     p->num_uploads++, f->num_uploads++;
     w->num_messages++;
-    int lost = is_lost(w, i, f->neighbour);
+    int lost = is_lost(w);
     w->num_lost += lost;
     double at = w->now + (lost ? w->silence_s : w->latency_s[m->edge]);
     plan_event(w, (event){at, 0, m->id, lost ? BROKEN : MODEL, f->opposite, m->snapshot, p->life, lacks_bytes(w, f->opposite)});
@@ -743,7 +739,7 @@ static void transfer_broke(world *w, int32_t i, int32_t e, int64_t id) {
 
 static void end_transfer(world *w, const event *z) {
     int32_t i = owner(w, z->on), from = w->edges[z->on].neighbour;
-    int has_come = z->kind == MODEL && can_hear(w, from, i);
+    int has_come = z->kind == MODEL && w->peers[i].is_there;
     if (has_come) w->bytes_out[from] += z->size, w->bytes_in[i] += z->size;
     else w->num_broken++;
     end_upload(w, w->edges[z->on].opposite, z->life);
@@ -758,7 +754,7 @@ static void end_transfer(world *w, const event *z) {
 
 static void hear(world *w, const event *z) {
     int32_t i = owner(w, z->on);
-    if (!can_hear(w, w->edges[z->on].neighbour, i)) {
+    if (!w->peers[i].is_there) {
         w->num_lost++;
         return;
     }
@@ -785,7 +781,7 @@ static void answer(world *w, int32_t e) {
     edge *a = w->edges + e, *b = w->edges + a->opposite;
     const peer *one = w->peers + b->neighbour, *other = w->peers + a->neighbour;
     a->dialed = b->dialed = 0;
-    if (!one->is_there || !other->is_there || one->side != other->side || a->stands || a->banned_until > w->now) return;
+    if (!one->is_there || !other->is_there || a->stands || a->banned_until > w->now) return;
     a->stands = b->stands = 1;
     a->breaks = b->breaks = 0;
     int32_t opposite = a->opposite;
@@ -999,16 +995,6 @@ void ban(world *w, int32_t i, int32_t other, double until) {
         if (w->edges[e].neighbour != other) continue;
         w->edges[e].banned_until = w->edges[w->edges[e].opposite].banned_until = until;
         if (w->edges[e].stands) part(w, e, 0.0);
-    }
-}
-
-void partition(world *w, const int32_t *sides) { /* all 0: it is over */
-    for (int32_t i = 0; i < w->num_peers; i++) w->peers[i].side = sides[i];
-    for (int32_t i = 0; i < w->num_peers; i++) {
-        EACH_EDGE(e, i) {
-            int32_t other = w->edges[e].neighbour;
-            if (w->edges[e].stands && i < other && sides[i] != sides[other]) part(w, e, w->silence_s);
-        }
     }
 }
 

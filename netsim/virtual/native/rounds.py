@@ -19,8 +19,7 @@ import numpy.typing as npt
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.store import Delivery
-from netsim.events import registry as happenings
-from netsim.scenario.reading import graph_moves
+from netsim.scenario.network import may_split
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.exchanges.rounds import INITIAL, SIGNATURE, config_of
 from netsim.virtual.model_interface import name_of
@@ -57,19 +56,18 @@ def why_not(world: WorldAccess, protocol: Rounds) -> str:
     topology, links, graph = scenario.topology, scenario.links, world.directory.whole
     algorithm = algorithms.build(scenario.method.algorithm.name, scenario.method.algorithm.params)
     reasons = {
+        "the network can split": may_split(scenario),
         "peers attack": scenario.attack.attack is not None,
         "peers have batteries": scenario.battery.who is not None,
         "access links are limited": world.population.is_limited,
         "links have jitter": scenario.links.jitter_s is not None,
         "peers are behind NATs": world.population.has_nats,
         "membership is simulated, too": scenario.world.membership != "directory",
-        "peers freeze, or events come from another package": any(
-            one.event.name == "freeze" or not happenings.is_builtin(one.event.name) for one in scenario.timeline
-        ),
+        "peers freeze": any(one.event.name == "freeze" for one in scenario.timeline),
         "the number of local steps changes": scenario.method.step_count is not None,
         "sites count by their sizes": scenario.method.site_weights != "off",
         "rounds wait for slow peers": scenario.rounds.max_wait_s > 0,
-        "messages are routed, or the graph moves": world.wire.routes is not None or graph_moves(scenario),
+        "messages are routed": world.wire.routes is not None,
         "a budget ends the run": has_work_limit(scenario),
         "local steps go on while models travel": protocol.config.overlap > 0,
         "partners are drawn in each round": topology.sampler.name != "static",
@@ -130,11 +128,6 @@ class NativeWire(Wire):
 
     def ban(self, one: int, other: int, duration_s: float) -> None:
         self._rounds.call("ban", one, other, _double(self._queue.now + duration_s))
-
-    def partition(self, sides: Sequence[int] | None) -> None:
-        super().partition(sides)
-        whole = np.array(sides or [0] * self._num_endpoints, np.int32)
-        self._rounds.call("partition", _pointer(whole.ctypes.data))
 
 
 class NativeRounds:

@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection, Mapping, Set
 from statistics import median_low
 from typing import NamedTuple
 
-from peer.core.messages import PeerId, Side
+from peer.core.messages import MAX_MISSING, PeerId, Side
 from peer.core.rounds.snapshots import MAX_CATCH_UP_STEP, ExchangeConfig
 
 Lead = Callable[[Set[PeerId], Set[PeerId]], float]
@@ -38,6 +38,10 @@ Members = Callable[[], Set[PeerId] | None]
 def lead_in_sites(others: Set[PeerId], mates: Set[PeerId]) -> float:
     """The `Lead` if all sites count the same."""
     return len(others) - len(mates) - 1
+
+
+def _side(gossip_step: int, sites: Set[PeerId]) -> Side:
+    return Side(gossip_step, tuple(sorted(sites)[:MAX_MISSING]))
 
 
 class CatchUp(NamedTuple):
@@ -64,6 +68,7 @@ class Attendance:
         self._first_step = first_step  # of the local trainer
         self._met: set[PeerId] = set()  # since then
         self._sides: dict[PeerId, Side] = {}
+        self._passed_on: CatchUp | None = None
 
     def note_mix(self, gossip_step: int, met: Set[PeerId], absent: Set[PeerId], members: Set[PeerId] | None) -> None:
         """Record a mix that had the models of `met`, and lacked those of `absent`.
@@ -88,6 +93,19 @@ class Attendance:
 
     def note_side(self, peer: PeerId, side: Side) -> None:
         self._sides[peer] = side
+
+    def side_for(self, peer: PeerId, own_id: PeerId, gossip_step: int) -> Side | None:
+        """Return the announcement for a newly linked peer, or None if that is no stranger."""
+        return _side(gossip_step, self.mates | {own_id}) if self.has_mixed and peer not in self.mates else None
+
+    def sides_to_pass_on(self, linked: Set[PeerId], gossip_step: int) -> list[tuple[PeerId, Side]]:
+        """Return the announcements for the linked mates, once after each mix that has taken another side's number."""
+        last, passed_on = self.last_catch_up, self._passed_on
+        self._passed_on = last
+        if last is None or last is passed_on or not last.mates or not last.others:
+            return []
+        side = _side(gossip_step, last.others)
+        return [(peer, side) for peer in sorted(last.mates & linked)]
 
     def link_down(self, peer: PeerId, *, is_neighbour: bool) -> None:
         self._sides.pop(peer, None)

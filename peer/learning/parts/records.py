@@ -82,6 +82,7 @@ class RoundLog(Observer):
             round=number,
             **({"gossip_step": step} if gossip_steps > 1 else {}),
             next_round=ready.next_gossip_step // gossip_steps,
+            **({"model_replaced": True} if ready.catches_up else {}),
             loss=round(written.loss, 4) if math.isfinite(written.loss) else None,  # NaN if training diverged
             accuracy_local=round(written.accuracy, 4),
             accuracy_mixed=round(mixed.accuracy, 4),

@@ -22,7 +22,6 @@ import trio
 from aggregation.sites import Weighting
 from peer.core.interface import Misbehaved
 from peer.core.messages import (
-    MAX_MISSING,
     FileHeader,
     FileRefused,
     FileRequest,
@@ -37,7 +36,6 @@ from peer.core.messages import (
     SumOffer,
     Working,
 )
-from peer.core.rounds.attendance import CatchUp
 from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.influence import MixShare, mix_shares
 from peer.core.rounds.snapshots import CheckModel, ExchangeEvent, ModelDropped, RoundReady
@@ -95,7 +93,6 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self.reported_at = -math.inf  # the time of the last `report_work`
         self.admitted = trio.Event()  # set and replaced when another member may have begun a round
         self._started: dict[PeerId, int] = {}  # the incarnation of each linked peer that has sent an offer
-        self._passed_on: CatchUp | None = None
         self._refused: Manifest | None = None  # the snapshot that the last check rejected
         # The core limits these queues to one check for each neighbour, and to one gossip step.
         self._checks_in, self._checks = trio.open_memory_channel[CheckModel](4096)
@@ -157,10 +154,8 @@ class RoundExchange(CoreShell[ExchangeCore]):
         """End the gossip step or the hop, whose snapshots the trainer has mixed."""
         self.core.mixed()
         self.files.note_mixed()
-        if (catch_up := self.core.attendance.last_catch_up) is not self._passed_on and catch_up is not None:
-            self._passed_on = catch_up
-            for peer in sorted(self.core.linked() & (catch_up.mates or frozenset())):
-                self._announce(peer, catch_up.others)
+        for peer, side in self.core.attendance.sides_to_pass_on(self.core.linked(), self.core.gossip_step):
+            self._announce(peer, side)
         self.node.flush()
 
     def publish_final(self, manifest: Manifest) -> None:
@@ -204,15 +199,13 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self.core.set_starting(peers, now)
 
     def link_up(self, peer: PeerId, now: float) -> None:
-        attendance = self.core.attendance
-        if attendance.has_mixed and peer not in attendance.mates:
-            self._announce(peer, attendance.mates | {self.node.membership.own_id})
+        if side := self.core.attendance.side_for(peer, self.node.membership.own_id, self.core.gossip_step):
+            self._announce(peer, side)
         super().link_up(peer, now)
 
-    def _announce(self, peer: PeerId, sites: Set[PeerId]) -> None:
-        """Name the sites that have trained up to the present round."""
-        if sites and self.sites.knows(peer, KNOWS_SIDES):
-            self.node.links.send(peer, Side(self.core.gossip_step, tuple(sorted(sites)[:MAX_MISSING])))
+    def _announce(self, peer: PeerId, side: Side) -> None:
+        if self.sites.knows(peer, KNOWS_SIDES):
+            self.node.links.send(peer, side)
 
     def link_down(self, peer: PeerId, now: float) -> None:
         self._started.pop(peer, None)

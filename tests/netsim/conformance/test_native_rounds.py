@@ -68,7 +68,6 @@ FOR = st.sampled_from([0.0, 0.2, 3.0, 15.0])
 EVENTS = st.one_of(
     table(name=st.sampled_from(["crash", "leave"]), who=SOME, for_s=FOR, over_s=st.sampled_from([0.0, 3.0])),
     table(name="join", who=SOME, over_s=2.0),
-    table(name="partition", shares=[0.5, 0.5], for_s=st.sampled_from([1.0, 8.0])),
     table(name="slow-down", who=SOME, factor=6.0, for_s=FOR),
     table(name="link-loss", share=0.5, for_s=5.0),
     table(name="data-loss", who=SOME),
@@ -165,6 +164,9 @@ def test_the_models_are_the_same_to_the_bit(backend, algorithm):
     [
         ({}, ""),
         ({"timeline": [event(1.0, name="crash", who={"name": "random", "share": 0.1})]}, ""),
+        ({"timeline": [event(1.0, name="partition")]}, "the network can split"),
+        ({"topology": {"network": "physical"}}, ""),
+        ({"topology": {"network": "physical"}, "timeline": [event(1.0, name="hub-loss")]}, "the network can split"),
         ({"topology": {"upkeep": "overlay"}}, "the graph changes with its members"),
         ({"links": {"up_bytes_s": constant(1e6)}}, "access links are limited"),
         ({"links": {"jitter_s": constant(0.01)}}, "links have jitter"),
