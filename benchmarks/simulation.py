@@ -50,11 +50,14 @@ OTHERS: dict[str, Callable[[str], dict[str, Any]]] = {
 }
 """For each other library, the function that measures it in a given interpreter."""
 CRASH = {"name": "crash", "who": {"name": "random", "share": 0.1}, "for_s": 5.0}
+TIMELINES: dict[str, list[dict[str, Any]]] = {
+    "calm": [],
+    "disturbed": [{"at_round": 2, "event": CRASH}],
+    "split": [{"at_round": 2, "event": {"name": "partition", "for_s": 10.0}}],
+}
 
 
-def scenario(
-    nodes: int, rounds: int, *, backend: str = "auto", is_calm: bool = True, recipe: str = "d-psgd"
-) -> Scenario:
+def scenario(nodes: int, rounds: int, *, backend: str = "auto", case: str = "calm", recipe: str = "d-psgd") -> Scenario:
     """Return the scenario for this number of nodes."""
     new = draft_settings(DEFAULT, ComponentSpec("file"))
     method = as_tables(new)["method"] if recipe == NEW else {}
@@ -70,13 +73,13 @@ def scenario(
             "rounds": {"total": rounds, "quorum": 1.0, **pace},
             "measure": {"every_s": 1e9},
             "world": {"backend": backend},
-            "timeline": [] if is_calm else [{"at_round": 2, "event": CRASH}],
+            "timeline": TIMELINES[case],
         },
         "benchmark",
     )
 
 
-def measure(nodes: int, rounds: int, backend: str, is_calm: bool, recipe: str = "d-psgd") -> dict[str, Any]:
+def measure(nodes: int, rounds: int, backend: str, case: str, recipe: str = "d-psgd") -> dict[str, Any]:
     """Run it once; returns what was measured."""
     import torch
 
@@ -87,7 +90,7 @@ def measure(nodes: int, rounds: int, backend: str, is_calm: bool, recipe: str = 
     from netsim.virtual.world import World
 
     def made(nodes: int, rounds: int) -> World:
-        one = scenario(nodes, rounds, backend=backend, is_calm=is_calm, recipe=recipe)
+        one = scenario(nodes, rounds, backend=backend, case=case, recipe=recipe)
         return World(one, 1, lambda world: learning_of(world, 1), make_exchange=build_fast_protocol)
 
     torch.set_num_threads(1)
@@ -105,11 +108,12 @@ def measure(nodes: int, rounds: int, backend: str, is_calm: bool, recipe: str = 
     node_rounds, kept_bytes = world.counters["node_rounds"], getattr(world.learning, "state_bytes", math.nan)
     return {
         "recipe": recipe,
+        "backend": backend,
         "nodes": nodes,
         "rounds": rounds,
         "models": "native" if isinstance(cast("object", world.learning), NativeModels) else "torch",
         "exchange": "cores" if why_slow(world.scenario.protocol, world) else "native",
-        "is_calm": is_calm,
+        "case": case,
         "node_rounds_per_s": node_rounds / wall_s,
         "node_rounds_per_cpu_s": node_rounds / cpu_s,
         "cpu_us_per_node_round": 1e6 * cpu_s / node_rounds,
@@ -126,11 +130,11 @@ def _child(queue: Any, *arguments: Any) -> None:
     queue.put(measure(*arguments))
 
 
-def measure_apart(nodes: int, rounds: int, backend: str, is_calm: bool, recipe: str) -> dict[str, Any]:
+def measure_apart(nodes: int, rounds: int, backend: str, case: str, recipe: str) -> dict[str, Any]:
     """Measure in a fresh process."""
     context = multiprocessing.get_context("spawn")
     queue = context.Queue()
-    process = context.Process(target=_child, args=(queue, nodes, rounds, backend, is_calm, recipe))
+    process = context.Process(target=_child, args=(queue, nodes, rounds, backend, case, recipe))
     process.start()
     row: dict[str, Any] = queue.get()
     process.join()
@@ -150,14 +154,16 @@ def main(arguments: list[str] | None = None) -> None:
     pythons = {library: python for library in OTHERS if (python := getattr(options, library))}
     theirs = {library: [OTHERS[library](python)] for library, python in pythons.items()}
     rows = [
-        measure_apart(nodes, options.rounds or ROUNDS.get(nodes, 10), backend, is_calm, recipe)
+        measure_apart(nodes, options.rounds or ROUNDS.get(nodes, 10), backend, case, recipe)
         for backend in options.backends
-        for is_calm in (True, False)
+        for case in TIMELINES
         for nodes in options.nodes
         for recipe in options.recipes
     ]
     for place, row in enumerate(rows):
         first = rows[place - place % len(options.recipes)]
+        calm = next(one for one in rows if all(one[key] == row[key] for key in ("backend", "nodes", "recipe")))
+        row["time_of_calm"] = row["cpu_us_per_node_round"] / calm["cpu_us_per_node_round"]
         row["time_of_first"] = row["cpu_us_per_node_round"] / first["cpu_us_per_node_round"]
     for library, python in pythons.items():
         theirs[library].append(OTHERS[library](python))
@@ -172,17 +178,19 @@ def show(rows: list[dict[str, Any]], theirs: dict[str, list[dict[str, Any]]], co
     """Print the table."""
     table = Table(title="Virtual world: digits, 64-64-10, 10 batches of 8, 4 neighbours")
     others = [f"times {library}" for library in theirs]
-    for heading in ("recipe", "nodes", "", "exchange", "models", "CPU µs each", "of first", "memory / kept", *others):
+    times = "CPU µs each", "of first", "of calm"
+    for heading in ("recipe", "nodes", "", "exchange", "models", *times, "memory / kept", *others):
         table.add_column(heading, justify="right")
     for row in rows:
         table.add_row(
             row["recipe"],
             str(row["nodes"]),
-            "calm" if row["is_calm"] else "disturbed",
+            row["case"],
             row["exchange"],
             row["models"],
             f"{row['cpu_us_per_node_round']:.0f}",
             f"{row.get('time_of_first', 1.0):.1f}",
+            f"{row.get('time_of_calm', 1.0):.1f}",
             f"{row['memory_ratio']:.2f}",
             *(f"{row[f'times_{library}']:.1f}" for library in theirs),
         )
