@@ -30,7 +30,7 @@ def _listed(peers: Iterable[int]) -> dict[str, Any]:
     return {"name": "listed", "peers": [f"peer-{peer:04}" for peer in peers]}
 
 
-def _scenario(**tables: Any) -> Scenario:
+def _scenario(membership: str = "directory", **tables: Any) -> Scenario:
     whole = {
         "name": "reunion",
         "recipe": "dfedsam-mgs",
@@ -39,20 +39,20 @@ def _scenario(**tables: Any) -> Scenario:
         "topology": {"family": {"name": "ring"}},
         "method": {"local_steps": 10},
         "rounds": {"total": 0, "quorum": 1.0, "deadline_s": 16.0},
-        "world": {"spread": 0.0, "step_s": {"name": "constant", "value": 0.05}},
+        "world": {"spread": 0.0, "step_s": {"name": "constant", "value": 0.05}, "membership": membership},
         "measure": {"every_s": END_S},
         "stop": {"time_s": END_S},
     }
     return scenario_of(whole | tables, "reunion")
 
 
-def reunion(**tables: Any) -> Scenario:
+def reunion(membership: str = "directory") -> Scenario:
     order = ring_order()
     timeline = [
         {"at_s": at_s, "event": {"name": "partition", "for_s": CUT_S, "who": _listed(order[one] for one in places)}}
         for at_s, places in zip((FIRST_S, SECOND_S), CUT_OFF, strict=True)
     ]
-    return _scenario(timeline=timeline, **tables)
+    return _scenario(membership, timeline=timeline)
 
 
 class _Mixes(Ledger):

@@ -67,18 +67,21 @@ class Attendance:
         self._lead = lead
         self._first_step = first_step  # of the local trainer
         self._met: set[PeerId] = set()  # since then
+        self._mixed: frozenset[PeerId] = frozenset()  # the peers whose models the last mix has had
         self._sides: dict[PeerId, Side] = {}
         self._passed_on: CatchUp | None = None
 
     def note_mix(self, gossip_step: int, met: Set[PeerId], absent: Set[PeerId], members: Set[PeerId] | None) -> None:
         """Record a mix that had the models of `met`, and lacked those of `absent`.
 
-        Distant `members` become mates only if no neighbour is missing.
+        Distant `members` become mates only if no neighbour is missing, and no side that is ahead has named them.
         """
         if gossip_step < self._first_step:
             return
         if members is not None:
-            self.mates = self.mates & members if absent else set(members)
+            ahead = {site for side in self._sides.values() if side.round > gossip_step for site in side.sites}
+            self.mates = self.mates & members if absent else set(members) - (ahead - self.mates)
+        self._mixed = frozenset(met)
         self.mates = (self.mates | met) - absent
         self._met |= self.mates
         self._sides = {peer: side for peer, side in self._sides.items() if peer not in met or side.round > gossip_step}
@@ -92,7 +95,10 @@ class Attendance:
         self.has_mixed = False
 
     def note_side(self, peer: PeerId, side: Side) -> None:
+        """Record an announcement. A distant member may have counted as a mate only because it was online again."""
         self._sides[peer] = side
+        strangers = {peer} if peer in side.sites else set(side.sites)  # its own side may wrongly include local mates
+        self.mates -= strangers - self._mixed
 
     def side_for(self, peer: PeerId, own_id: PeerId, gossip_step: int) -> Side | None:
         """Return the announcement for a newly linked peer, or None if that is no stranger."""

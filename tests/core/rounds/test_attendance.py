@@ -141,3 +141,21 @@ def test_distant_members_become_mates_only_if_no_neighbour_is_missing():
     assert attendance.mates == {"b"}
     attendance.note_mix(OWN_STEP + 1, {"b", "c"}, set(), set("bcd"))
     assert attendance.mates == set("bcd")
+
+
+@pytest.mark.parametrize("is_announced_first", [True, False])
+def test_a_distant_stranger_is_no_mate_because_it_is_online_again(is_announced_first):
+    attendance = after_mixing_with("b")
+    if is_announced_first:
+        attendance.note_side("y", Side(LATEST, ("x", "y", "z")))
+    attendance.note_mix(OWN_STEP - 1, {"b"}, set(), {"b", "y"})
+    attendance.note_side("y", Side(LATEST, ("x", "y", "z")))
+    attendance.note_mix(OWN_STEP - 1, {"b"}, set(), {"b", "y"})
+    assert attendance.mates == {"b"}
+
+
+def test_a_device_far_from_the_cut_follows_the_side_that_a_mate_passes_on():
+    attendance = after_mixing_with("bc")
+    attendance.note_mix(OWN_STEP - 1, {"b", "c"}, set(), set("bcdxy"))
+    attendance.note_side("b", Side(LATEST, ("x", "y")))
+    assert catch_up(attendance, b=LATEST, c=OWN_STEP) == CatchUp(LATEST, True, frozenset("bcd"), frozenset("xy"))

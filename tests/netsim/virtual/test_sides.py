@@ -12,9 +12,10 @@ CRASH = [event(1.0, name="crash", who={"name": "random", "count": 2}, for_s=5.0)
 MINUTE = {"name": "exponential", "mean": 60.0}
 
 
-def test_a_lagging_side_drops_its_models_only_if_it_is_the_smaller_one():
+@pytest.mark.parametrize("membership", ["directory", "gossip"])
+def test_a_lagging_side_drops_its_models_only_if_it_is_the_smaller_one(membership):
     """Places 2 and 5 have one neighbour on each side, so only announcements and distant mates can decide."""
-    assert simulated_jumps(reunion()) == [[True], [True], [False], [], [], [False]]
+    assert simulated_jumps(reunion(membership)) == [[True, False], [True, False], [False], [], [], [False]]
 
 
 @pytest.mark.parametrize(
