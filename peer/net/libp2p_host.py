@@ -185,7 +185,7 @@ class Libp2pTransport:
                 await stream.reset()  # no fault, because version 0.2.0 does not know limited paths
                 return
             if not self.protocol_filter(stream.peer, protocol):
-                self._fault_log.note(NOT_A_MEMBER, stream.peer, protocol=protocol)
+                self.faults[NOT_A_MEMBER] += 1  # not logged, because a new member's request can overtake its link
                 await stream.reset()
                 return
             try:

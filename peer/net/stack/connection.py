@@ -22,8 +22,10 @@ from libp2p.peer.id import ID
 from libp2p.stream_muxer.exceptions import MuxedConnUnavailable
 from trio.lowlevel import ParkingLot, checkpoint
 
+from peer.core.messages import PeerId
 from peer.core.routing.addresses import address_group, websocket_of
-from peer.net.transport import RELAYED, Limits, Path
+from peer.core.routing.rate_limits import PeerTokenBuckets
+from peer.net.transport import OURS, RELAYED, Limits, Path
 
 if TYPE_CHECKING:
     from peer.net.stack.swarm import BoundedSwarm
@@ -308,12 +310,12 @@ WELL_KNOWN = frozenset(
         "/libp2p/circuit/relay/0.2.0/hop",
         "/libp2p/circuit/relay/0.2.0/stop",
         "/libp2p/dcutr",
-        "/murmuration/kad/1.0.0",
         "/rendezvous/1.0.0",
     }
 )
 """Protocols that a peer may try before it knows whether we serve them."""
 ASK_AGAIN_S = 30.0  # an honest peer waits this long before it tries the same protocol again
+OWN_ASKS, OWN_ASKS_PER_S = 64, 1.0  # attempts at protocols of Murmuration: at once, and in the long run
 MAX_STRIKES = 256  # an honest peer may try protocols that we lack, but not endlessly
 HANDLER_GRACE_S = 5.0  # for handlers to notice that their connection is gone
 
@@ -331,6 +333,7 @@ class Connection(SwarmConn):
         self._num_negotiating = 0
         self._num_strikes = 0
         self._asked_for: dict[str, float] = {}  # the last attempt at each `WELL_KNOWN` protocol
+        self._own_asks = PeerTokenBuckets(OWN_ASKS, OWN_ASKS_PER_S, max_peers=1)
 
     def strike(self, kind: str, **detail: object) -> None:
         """Count a protocol violation. The connection is closed after `MAX_STRIKES`."""
@@ -343,8 +346,11 @@ class Connection(SwarmConn):
         """Record an attempt at a protocol that we do not serve, and return whether it is harmless.
 
         Multistream-select exists to find out which protocols a peer serves, and that changes with its reachability.
+        A member retries our DHT and a job's protocols within seconds, because we may begin to serve them at any time.
         """
         now = trio.current_time()
+        if protocol.startswith(OURS):
+            return self._own_asks.take(PeerId(str(self.muxed_conn.peer_id)), now)
         last = self._asked_for.get(protocol, float("-inf"))
         if protocol in WELL_KNOWN:
             self._asked_for[protocol] = now

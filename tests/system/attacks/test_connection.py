@@ -5,7 +5,7 @@ import trio
 from libp2p.stream_muxer.exceptions import MuxedStreamError
 
 from peer.errors import NetError
-from peer.net.stack.connection import WELL_KNOWN
+from peer.net.stack.connection import OWN_ASKS, WELL_KNOWN
 from peer.net.stack.yamux_stream import DATA, HEADER, PING, SYN, WINDOW_UPDATE
 from tests.waiting import until
 
@@ -68,6 +68,21 @@ async def test_an_unknown_protocol_costs_the_stream(stage):
     stream = await stage.attacker.open_stream(stage.victim.peer_id, ECHO)
     await stream.send_all(b"the connection stays")
     assert await stream.receive_some(20) == b"the connection stays"
+
+
+async def test_a_member_may_retry_the_dht_and_a_job_but_not_endlessly(stage):
+    async def ask(protocol):
+        with pytest.raises(NetError):
+            await stage.attacker.open_stream(stage.victim.peer_id, protocol)
+
+    await stage.attacker.dial(stage.victim.address)
+    for _ in range(OWN_ASKS // 4):
+        await ask("/murmuration/kad/1.0.0")
+        await ask("/murmuration/job/0123/murmuration/link/1")
+    assert not stage.victim.transport.faults
+    while not stage.victim.transport.faults:
+        await ask("/murmuration/kad/1.0.0")
+    assert list(stage.victim.transport.faults) == ["unknown_protocol"]
 
 
 async def test_to_ask_for_a_protocol_of_libp2p_is_a_question_to_ask_on_and_on_is_a_fault(stage):
