@@ -244,7 +244,7 @@ def _show_progress(run: DemoRun, sites: Sequence[ScriptSite], statuses: Sequence
     table = Table(title=elapsed, caption=run.kill_one.note or None, title_justify="left", caption_justify="left")
     table.add_column("site", overflow="fold")
     table.add_column("state", min_width=10)
-    for name in ("round", "loss", "score", "sent"):
+    for name in ("round", "step", "loss", "score", "sent"):
         table.add_column(name, justify="right", min_width=7)
     for site, status in zip(sites, statuses, strict=True):
         if status is None:
@@ -253,9 +253,23 @@ def _show_progress(run: DemoRun, sites: Sequence[ScriptSite], statuses: Sequence
         state = Text(status.state, STATE_STYLES.get(status.state, ""))
         loss = "" if status.loss is None else f"{status.loss:.4g}"
         score = "" if status.accuracy_own is None else format_metric(status.metric, status.accuracy_own)
-        table.add_row(site.name, state, str(status.round), loss, score, bytes_(status.bytes_out))
-    rounds = [status.round for status in statuses if status is not None]
-    run.display.draw(table, f"{elapsed}: {len(rounds)} of {len(sites)} sites online, round {max(rounds, default=0)}")
+        table.add_row(site.name, state, str(status.round), _steps(status), loss, score, bytes_(status.bytes_out))
+    run.display.draw(table, f"{elapsed}: {progress_line([site.name for site in sites], statuses)}")
+
+
+def progress_line(names: Sequence[str], statuses: Sequence[Status | None]) -> str:
+    """Describe the sites for a pipe. The steps show progress during a long round."""
+    online = {name: status for name, status in zip(names, statuses, strict=True) if status is not None}
+    last_round = max((status.round for status in online.values()), default=0)
+    steps = [f"{name} at step {_steps(status)}" for name, status in online.items() if _steps(status)]
+    line = f"{len(online)} of {len(names)} sites online, round {last_round}"
+    return f"{line}; {', '.join(steps)}" if steps else line
+
+
+def _steps(status: Status) -> str:
+    """Return the local steps of the running round, or ""."""
+    done, planned = status.trainer.steps_done, status.trainer.steps_planned
+    return f"{done} of {planned}" if planned else ""
 
 
 def _warn(text: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,19 @@ if TYPE_CHECKING:
 
 UNKNOWN = "-"
 MIN_WIDTH = 160  # of `print_wide`
+PLAIN_WORDS = {
+    "disagreement": "model distance",
+    "due": "expected",
+    "mixed age": "model age",
+    "off": "not in effect",
+    "pointed": "announced",
+    "worth": "rating",
+}
+
+
+def for_reader(word: str) -> str:
+    """Return the plain form of a released label on a terminal. A pipe keeps the label, because scripts read it."""
+    return PLAIN_WORDS.get(word, word) if sys.stdout.isatty() else word
 
 
 def plain_table(

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import click
 
 from peer.cli.advice import for_device
-from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, print_wide, seconds, share
+from peer.cli.formatting import UNKNOWN, bytes_, for_reader, number, plain_table, print_wide, seconds, share
 from peer.cli.job_folders import record_of_resting_job, show_resting_job
 from peer.cli.status_view import piped_view, short_view, status_of, swarm_view_of, view
 from peer.cli.terminal import (
@@ -117,21 +117,23 @@ def peers(folder: Path, as_json: bool) -> None:
 
     A member's figure is measured on the common test set. Without one, it is measured on that member's held-out rows.
 
-    "worth" is the median score that a member's models get from its neighbours. A neighbour gives 1 to the best models
-    that it receives, and 0 to the worst. The column shows "-" unless the swarm sets method.contribution.
+    "rating" is the median score that a member's models get from its neighbours. A neighbour gives 1 to the best
+    models that it receives, and 0 to the worst. The column shows "-" unless the swarm sets method.contribution.
 
-    "due" is the weight that a member's models should have had in this device's recent mixes, and "weight" is the one
-    that they got. Both show "-" for members that are not neighbours.
+    "expected" is the weight that a member's models should have had in this device's recent mixes, and "weight" is the
+    one that they got. Both show "-" for members that are not neighbours.
 
     "change" is how far a member's recent models have moved in a round, as a multiple of the usual change. Above 5, its
     device or data is probably broken. Only a terminal and --json show it.
+
+    In a pipe, "rating" has the heading "worth", and "expected" has "due".
     """
     answer = PEERS.send_raw(peer_file_in(folder))
     if as_json:
         click.echo(answer)
         return
     found, now = PEERS.decode(answer), time.time()
-    figures = ("round", found.metric, "loss", "worth", *WEIGHTS)
+    figures = ("round", found.metric, "loss", *map(for_reader, ("worth", *WEIGHTS)))
     headings: tuple[str, ...] = (*PLACE, *figures, "can", "address")
     rows = [_peer_cells(row, found.metric, now) for row in found.peers]
     if sys.stdout.isatty() and any(row.change is not None for row in found.peers):
@@ -209,7 +211,12 @@ def screen(view: View, folder: Path = Path()) -> RenderableType:
 
 
 def _members(view: View) -> Table:
-    headings = ("device", "state", "path", *(("round", view.metric, *WEIGHTS) if view.jobs is None else ()))
+    headings = (
+        "device",
+        "state",
+        "path",
+        *(("round", view.metric, *map(for_reader, WEIGHTS)) if view.jobs is None else ()),
+    )
     rows = (
         (
             row.name or short_id(row.peer),

@@ -20,7 +20,8 @@ import msgspec
 
 from aggregation.features import Feature
 from peer.cli.advice import for_device
-from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, seconds, share
+from peer.cli.formatting import UNKNOWN, bytes_, for_reader, number, plain_table, seconds, share
+from peer.config.features import SCRIPT_HAS_ENDED
 from peer.control.calls import HISTORY, STATUS, VIEW, Call, Empty
 from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
 from peer.core.messages import HARMLESS_FAULTS
@@ -53,7 +54,7 @@ if TYPE_CHECKING:
     from peer.status.history import Point
 
 LABEL_WIDTH = 12
-NEARLY_ALL = 0.9  # of its due weight
+NEARLY_ALL = 0.9  # of its expected weight
 MAX_NAMES = 8  # of neighbours in the short view
 OF_TRAINING = ("round", "loss", "disagreement", "mixed age", "neighbours", "sites count", "trainer", "saved", "labels")
 """The rows that a site of jobs lacks, because each job has its own."""
@@ -221,8 +222,8 @@ def _weights(status: Status, swarm: SwarmView | None) -> str:
 
 
 def weight_text(due: float, got: float) -> str:
-    """Return the weight that a member got. The due weight follows if it is much larger."""
-    return share(got) + (f" (due {share(due)})" if got < NEARLY_ALL * due else "")
+    """Return the weight that a member got. The expected weight follows if it is much larger."""
+    return share(got) + (f" ({for_reader('due')} {share(due)})" if got < NEARLY_ALL * due else "")
 
 
 def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
@@ -312,7 +313,9 @@ def view(status: Status, swarm: SwarmView | None = None, folder: Path = Path()) 
     facts.add_column(overflow="fold")
     for name, value in _rows(status):
         if value:
-            facts.add_row(Text(escape_unprintable(name)), Text(escape_unprintable(for_device(value, folder))))
+            facts.add_row(
+                Text(escape_unprintable(for_reader(name))), Text(escape_unprintable(for_device(value, folder)))
+            )
     return Group(facts, *_links(status, swarm), *_gain(status))
 
 
@@ -322,11 +325,11 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
 
     parts: list[RenderableType] = []
     if status.neighbours:
-        headings = ("neighbour", "link", "round", "lag", "age", "due", "weight", "mixed last")
+        headings = ("neighbour", "link", "round", "lag", "age", for_reader("due"), "weight", "mixed last")
         names = _names(swarm)
         weights = {row.peer: row for row in status.weights}
         rows = (_neighbour(row, names.get(row.peer, ""), weights.get(row.peer)) for row in status.neighbours)
-        parts += [Text(), plain_table(headings, rows, right=("round", "lag", "age", "due", "weight"))]
+        parts += [Text(), plain_table(headings, rows, right=headings[2:-1])]
     if status.addresses:
         parts += [
             Text(),
@@ -337,6 +340,27 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
 
 def _with_value(feature: Feature) -> str:
     return feature.name if feature.asked is True else f"{feature.name} {feature.asked:g}"
+
+
+def _feature_rows(features: Sequence[Feature]) -> list[tuple[str, str]]:
+    """A finished script is shown with the features that it has trained with."""
+    unused = [feature for feature in features if not feature and feature.why_off != SCRIPT_HAS_ENDED]
+    return [
+        ("in effect", ", ".join(_with_value(feature) for feature in features if feature not in unused)),
+        *(("off", f"{feature.name}, because {feature.why_off}") for feature in unused),
+    ]
+
+
+def _disagreement(value: float | None) -> str:
+    unit = " from the neighbours' models, relative to this model's norm"
+    return number(value) + (unit if value is not None and sys.stdout.isatty() else "")
+
+
+def _mixed_age(status: Status) -> str:
+    mean, most = seconds(status.mixed_age_mean_s), seconds(status.mixed_age_max_s)
+    if not sys.stdout.isatty():
+        return f"{mean} mean, {most} most"
+    return "" if mean == UNKNOWN else f"the neighbours' models were {mean} old in the last mix, and {most} at most"
 
 
 def _rows(status: Status) -> list[tuple[str, str]]:
@@ -357,13 +381,12 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("all members", _common(status)),
         ("loss", number(status.loss)),
         ("learning rate", "" if status.learning_rate is None else number(status.learning_rate)),
-        ("disagreement", number(status.disagreement)),
-        ("mixed age", f"{seconds(status.mixed_age_mean_s)} mean, {seconds(status.mixed_age_max_s)} most"),
+        ("disagreement", _disagreement(status.disagreement)),
+        ("mixed age", _mixed_age(status)),
         ("neighbours", f"{status.num_neighbours_linked} of {status.num_neighbours} linked"),
         ("round time", round_time_line(status, {})),
         ("sites count", "" if status.state == "relay" else status.sites_count),
-        ("in effect", ", ".join(_with_value(feature) for feature in status.features if feature)),
-        *(("off", f"{feature.name}, because {feature.why_off}") for feature in status.features if not feature),
+        *_feature_rows(status.features),
         ("settings", "; ".join(status.turned_off)),
         ("swarm size", f"{status.num_members} members, {status.num_links} links"),
         ("shared state", _shared(status.shared)),

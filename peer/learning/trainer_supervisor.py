@@ -74,7 +74,7 @@ class LearningProgress:
     num_failures: int = 0  # crashes since `reset_backoff`
     last_error: str = ""
     round_s: float = 0.0  # duration of the last round
-    round_time: RoundTime | None = None  # of the last exchange of the protocol `rounds`
+    round_time: RoundTime | None = None  # of the last exchange after local steps, under the protocol `rounds`
     ahead_s: float = 0.0  # of the next round's local steps that have run during this exchange
     round_began: float = -math.inf
     rest_s: float = 0.0  # from the start of this round to the start of the next, while the model does not improve

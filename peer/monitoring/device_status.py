@@ -537,6 +537,9 @@ class StatusReporter:
         device = progress.opened.device if progress.opened is not None else ""
         if not isinstance(executor, ProcessExecutor):
             return TrainerStatus(state="ready", device=device, last_error=progress.last_error)
+        beat = executor.progress
+        is_in_steps = beat is not None and beat.stage == "training" and progress.state == "training"
+        steps_done, steps_planned = (beat.done, beat.total) if beat and is_in_steps else (0, 0)
         return TrainerStatus(
             state="backoff" if progress.wait.reason is Wait.TRAINER_RESTART else executor.state,
             pid=executor.pid,
@@ -545,6 +548,8 @@ class StatusReporter:
             failures=progress.num_failures,
             last_error=progress.last_error,
             resident_bytes=executor.resident_bytes(),
+            steps_done=steps_done,
+            steps_planned=steps_planned,
         )
 
     def _faults(self) -> Counter[str]:

@@ -103,7 +103,7 @@ def _problem(cause: WeightLossCause, names: str, swarm: SwarmFile) -> str:
         WeightLossCause.TOO_FEW: f"too few models arrive for the mixer {swarm.method.mixer.name!r}",
         WeightLossCause.REJECTED: f"the mixer {swarm.method.mixer.name!r} rejects them as unlike the others",
     }
-    return f"The models of {names} get less than half of their due weight, because {reasons[cause]}."
+    return f"The models of {names} get less than half of their expected weight, because {reasons[cause]}."
 
 
 def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:

@@ -74,6 +74,8 @@ class TrainerStatus(msgspec.Struct, frozen=True, kw_only=True):
     failures: int = 0  # in a row, since its last success
     last_error: str = ""
     resident_bytes: int | None = None
+    steps_done: int = 0  # of the local steps that are running
+    steps_planned: int = 0  # 0: unknown, or no steps are running
 
 
 class Notice(msgspec.Struct, frozen=True, kw_only=True):
@@ -213,7 +215,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     features: tuple[Feature, ...] = ()  # that the swarm has asked for, as the trainer reports them
     weights: tuple[WeightRow, ...] = ()  # of this device and its recent neighbours, the largest due first
     rounds_without_mix: int = 0  # in a row, although this device had neighbours
-    round_time: RoundTime | None = None  # of the last round; None: the protocol has no common rounds, or none yet
+    round_time: RoundTime | None = None  # of the last round with steps; None: no common rounds, or none yet
     loss: float | None = None
     learning_rate: float | None = None  # of the local steps that gave `loss`; None: a script sets it
     data: DataStatus | None = None  # None: the trainer has not loaded any
@@ -257,11 +259,14 @@ def round_time_line(status: Status, names: Mapping[str, str]) -> str:
     """Describe where the time of the last round went. `names` has the members' names by peer id."""
     if (time := status.round_time) is None:
         return ""
-    line = f"{time.training_s:.1f} s training, {time.transfer_s:.1f} s transfer, {time.waiting_s:.1f} s waiting"
+    digits = 3 if time.training_s < 0.1 else 1
+    parts = {"training": time.training_s, "transfer": time.transfer_s, "waiting": time.waiting_s}
+    line = ", ".join(f"{part_s:.{digits}f} s {name}" for name, part_s in parts.items())
     if time.waited_for and time.longest_wait_s >= MIN_NAMED_WAIT_S:
         line += f", longest for {names.get(time.waited_for) or short_id(time.waited_for)}"
     others = {"mixing": time.mixing_s, "checkpoints": time.saving_s}
-    return ", ".join([line, *(f"{part_s:.1f} s {name}" for name, part_s in others.items() if round(part_s, 1))])
+    shown = (f"{part_s:.{digits}f} s {name}" for name, part_s in others.items() if round(part_s, digits))
+    return ", ".join([line, *shown])
 
 
 def version_line(status: Status) -> str:

@@ -17,6 +17,7 @@ from aggregation.features import Feature
 from peer.cli.formatting import bytes_, seconds
 from peer.cli.main import exit_code_of
 from peer.cli.status_view import SwarmView, decode, short_view, view
+from peer.config.features import SCRIPT_HAS_ENDED
 from peer.control.client import NoAnswerError
 from peer.core.rounds.round_time import RoundTime
 from peer.core.routing.reachability import ReachStatus
@@ -63,6 +64,38 @@ def test_status_and_page_show_where_the_time_of_a_round_goes() -> None:
         view_of(status, [PeerRow(peer=PEER, name="south", state="alive", since_s=0.0)], (), None, (), 0.0).round_time
         == f"{line}south"
     )
+
+
+def test_a_short_round_shows_its_milliseconds() -> None:
+    status = a_status(round_time=RoundTime(0.021, 0.004, 0.002))
+    assert "0.021 s training, 0.002 s transfer, 0.004 s waiting" in shown(status)
+
+
+def test_a_finished_script_shows_the_features_of_its_training() -> None:
+    text = shown(a_status(features=(Feature("momentum", 0.5, SCRIPT_HAS_ENDED),)))
+    assert "in effect  momentum 0.5" in text
+    assert SCRIPT_HAS_ENDED not in text
+
+
+def test_a_terminal_has_plain_words_and_a_pipe_the_released_ones(
+    device: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status = a_status(disagreement=0.01, mixed_age_mean_s=0.2, features=(Feature("hops", True, "it is small"),))
+    members = PeerList(peers=(PeerRow(peer=PEER, state="here", since_s=0.0),))
+    answers = {"/status": status, "/view": swarm_of(status), "/peers": members}
+    monkeypatch.setattr("peer.control.client.http_get", lambda _socket, path: msgspec.json.encode(answers[path]))
+    monkeypatch.setenv("COLUMNS", "200")
+
+    def words() -> set[str]:
+        assert exit_code_of(["status", str(device), "--all"]) == exit_code_of(["peers", str(device)]) == 0
+        return set(re.split(r"\s{2,}|\n", Text.from_ansi(capsys.readouterr().out).plain))
+
+    released = {"disagreement", "mixed age", "off", "due", "worth"}
+    assert released <= words()
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    on_terminal = words()
+    assert {"model distance", "model age", "not in effect", "expected", "rating"} <= on_terminal
+    assert not released & on_terminal
 
 
 def test_json_is_the_document_as_it_came(device: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from peer.cli.formatting import UNKNOWN, bytes_, plain_table, print_wide, seconds
+from peer.cli.formatting import UNKNOWN, bytes_, for_reader, plain_table, print_wide, seconds
 from peer.cli.job_folders import is_site
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.terminal import command_for, echo_json, folder_argument, json_option, peer_file_in
@@ -81,6 +81,10 @@ def _version_cells(row: VersionRow) -> tuple[str, ...]:
     )
 
 
+def _pins(row: ModelRow) -> str:
+    return ", ".join(map(for_reader, row.pins))
+
+
 def _model_cells(row: ModelRow) -> tuple[str, ...]:
     return (
         row.cid,
@@ -91,14 +95,14 @@ def _model_cells(row: ModelRow) -> tuple[str, ...]:
         bytes_(row.size_bytes),
         str(row.num_tensors or UNKNOWN),
         UNKNOWN if row.providers is None else str(row.providers),
-        ", ".join(row.pins) or UNKNOWN,
+        _pins(row) or UNKNOWN,
     )
 
 
 def _usage_cells(row: ModelRow) -> tuple[str, ...]:
     last_used = f"{seconds(max(0.0, time.time() - row.used_s))} ago"
     place = row.path if row.in_place else "store"
-    return row.cid, bytes_(row.size_bytes), str(row.uses), last_used, ", ".join(row.pins) or UNKNOWN, place
+    return row.cid, bytes_(row.size_bytes), str(row.uses), last_used, _pins(row) or UNKNOWN, place
 
 
 def _print_files(found: ModelList, headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -172,7 +176,7 @@ def pin(cid: str, folder: Path, reason: str | None) -> None:
     """Never delete the file CID automatically."""
     with content_of(peer_file_in(folder)) as content:
         row = content.pin(CidRequest(cid=cid, reason=reason))
-    click.echo(f"{row.cid}: pinned for {', '.join(row.pins)}")
+    click.echo(f"{row.cid}: pinned for {_pins(row)}")
 
 
 @store.command()
@@ -183,7 +187,7 @@ def unpin(cid: str, folder: Path, reason: str | None) -> None:
     """Allow the file CID to be deleted when space is needed, and stop offering it."""
     with content_of(peer_file_in(folder)) as content:
         row = content.unpin(CidRequest(cid=cid, reason=reason))
-    click.echo(f"{row.cid}: {'pinned for ' + ', '.join(row.pins) if row.pins else 'not pinned'}")
+    click.echo(f"{row.cid}: {'pinned for ' + _pins(row) if row.pins else 'not pinned'}")
 
 
 @click.command()

@@ -170,6 +170,7 @@ class RoundLearning:
             await self._round_without_exchange(exchange)
             return
         began = trio.current_time()
+        before = self.progress.trained or self.progress.opened
         written = await self._train(exchange)
         degree = self._publish(exchange, written, isolation)
         ready = hop = await self._gather(exchange)
@@ -179,7 +180,8 @@ class RoundLearning:
             hop = await self._gather(exchange)
             ready = ready.followed_by(hop)
             mixed = _followed_by(mixed, await self._mix(exchange, hop, degree))
-        self.progress.round_time = self._time.with_saving(mixed.saving_s).completed(trio.current_time() - began)
+        if before is None or written.steps != before.steps:  # a closing round would hide the time of the training
+            self.progress.round_time = self._time.with_saving(mixed.saving_s).completed(trio.current_time() - began)
         self._report(exchange, ready, mixed, written)
 
     async def _wait(self, exchange: RoundExchange) -> None:

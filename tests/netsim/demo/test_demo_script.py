@@ -15,7 +15,7 @@ from rich.console import Console
 
 from netsim.demo import kill_one, script_site
 from netsim.demo.run import MARKER
-from netsim.demo.script import ScriptOptions, local_swarm, plan_script, real_commands
+from netsim.demo.script import ScriptOptions, local_swarm, plan_script, progress_line, real_commands
 from netsim.demo.script_site import IDLE_S, ScriptSite
 from netsim.demo.shared_files import shared_files
 from netsim.local_swarm import LocalDaemon
@@ -23,6 +23,7 @@ from peer.cli.main import EXIT_CONFIG, exit_code_of
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.node.layouts import TOPIC
 from peer.script.files import ScriptEndRecord, ScriptFiles
+from peer.status.device import TrainerStatus
 from peer.train.client.liveness import ResourceUsage
 from tests.control.a_status import a_status
 from tests.wording import mentions
@@ -107,6 +108,12 @@ def logged(site: ScriptSite, *events: dict[str, Any] | str) -> list[str]:
 @pytest.fixture
 def site(tmp_path: Path) -> ScriptSite:
     return ScriptSite("north", LocalDaemon(0, tmp_path, ""))
+
+
+def test_a_long_round_shows_the_steps_of_each_site() -> None:
+    busy = a_status(round=0, trainer=TrainerStatus(steps_done=12, steps_planned=200))
+    line = progress_line(["north", "south", "west"], [busy, a_status(round=0), None])
+    assert line == "2 of 3 sites online, round 0; north at step 12 of 200"
 
 
 def test_output_is_shown_once_and_as_plain_text(site: ScriptSite) -> None:

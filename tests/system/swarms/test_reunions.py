@@ -144,3 +144,12 @@ def test_a_new_run_skips_nothing_although_the_last_one_was_stopped_in_the_middle
 
     result = played(plan_of(1, TWO, []), begin_again)
     assert [(site.missed_epochs, site.repeated_epochs) for site in result.sites] == [(0, 0), (0, 0)]
+
+
+def test_closing_rounds_keep_the_time_of_the_last_round_with_steps():
+    async def during(sites):
+        progress = lambda: sites[0].learning and sites[0].learning.progress  # noqa: E731
+        await script_worlds.until(lambda: progress() and progress().state == "done", sites)
+        assert progress().round_time.training_s > 0
+
+    played(plan_of(1, TWO, []), during)
