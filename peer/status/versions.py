@@ -216,7 +216,7 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
     def _of_next(self) -> str:
         version = f"Version {self.next_number}"
         if self.state == "agreeing" and self.is_stuck:
-            return f"{version} is delayed, because a step keeps failing on this device. `murmuration doctor` shows the cause."
+            return f"{version} is late, because a step keeps failing here. `murmuration doctor` shows the cause."
         if self.state == "agreeing":
             awaited = f" It waits for {', '.join(self.awaited)}." if self.awaited else ""
             return f"{version} is being merged and evaluated.{awaited}"
