@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import tomllib
 from collections.abc import Iterable, Iterator
@@ -97,6 +98,17 @@ def test_the_team_s_file_learns(tmp_path: Path) -> None:
     trainer = Trainer(config)
     trainer.open()
     assert trainer.train(0).accuracy > 0.85
+
+
+def test_the_loop_of_the_readme_is_that_of_its_example() -> None:
+    (loop,) = blocks("README.md", "python")
+    example = ast.parse(text_of("examples/jobs/train.py"))
+    assert ast.unparse(ast.parse(loop)) == ast.unparse(example.body[-1])
+
+
+def test_only_the_page_on_upgrades_names_editions() -> None:
+    pages = [page for page in (*USER_PAGES, *DETAILS) if not page.endswith("upgrades.md")]
+    assert [page for page in pages if re.search(r"[Ee]dition \d", text_of(page))] == []
 
 
 def test_the_scenario_can_be_run(tmp_path: Path) -> None:

@@ -110,6 +110,7 @@ nav:
       - commands.md
       - api.md
       - reference/settings.md
+      - reference/script-rules.md
       - reference/scenario.md
       - reference/results.md
       - reference/metrics.md

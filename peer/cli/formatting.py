@@ -21,6 +21,7 @@ PLAIN_WORDS = {
     "mixed age": "model age",
     "off": "not in effect",
     "pointed": "announced",
+    "rows": "samples",
     "worth": "rating",
 }
 

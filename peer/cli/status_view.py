@@ -218,7 +218,11 @@ def _weights(status: Status, swarm: SwarmView | None) -> str:
     names = _names(swarm) | {status.peer: "this device"}
     rows = sorted(status.weights, key=lambda row: not row.left_out)
     weights = [f"{names.get(row.peer) or short_id(row.peer)} {weight_text(row.due, row.got)}" for row in rows]
-    return f"{listed(weights, MAX_NAMES)}; sites count {status.sites_count}"
+    return f"{listed(weights, MAX_NAMES)}; sites count {_sites_count(status)}"
+
+
+def _sites_count(status: Status) -> str:
+    return status.sites_count.replace("rows", for_reader("rows"))
 
 
 def weight_text(due: float, got: float) -> str:
@@ -385,7 +389,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("mixed age", _mixed_age(status)),
         ("neighbours", f"{status.num_neighbours_linked} of {status.num_neighbours} linked"),
         ("round time", round_time_line(status, {})),
-        ("sites count", "" if status.state == "relay" else status.sites_count),
+        ("sites count", "" if status.state == "relay" else _sites_count(status)),
         *_feature_rows(status.features),
         ("settings", "; ".join(status.turned_off)),
         ("swarm size", f"{status.num_members} members, {status.num_links} links"),

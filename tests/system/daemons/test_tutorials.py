@@ -4,6 +4,8 @@ import csv
 import os
 import re
 import runpy
+import shlex
+import shutil
 import signal
 import sys
 from pathlib import Path
@@ -13,7 +15,6 @@ import pytest
 import torch
 
 from netsim.results.run_folder import read_run
-from peer.cli.main import exit_code_of
 from peer.config.reading import read_peer_file
 from peer.control.calls import CHECKPOINT
 from tests.manual import ROOT, blocks, lines_of, text_of
@@ -80,29 +81,56 @@ def last_row(devices, world):
     return read_run(folder).totals[-1]
 
 
-@pytest.mark.usefixtures("forked_commands")
-def test_the_script_of_the_readme_learns_the_digits_of_both_sites(tmp_path, monkeypatch, capsys):
-    """Unlike the reader, the test has seeds."""
-    (script,) = blocks("README.md", "python")
-    (command,) = blocks("README.md", "shell")
-    monkeypatch.chdir(tmp_path)
-    for site in "01":  # a forked script gets no arguments
-        start = f"import sys, torch; sys.argv.append('{site}'); torch.manual_seed({site})\n"
-        (tmp_path / f"train{site}.py").write_text(start + script)
-    words = command.replace("-- python train.py {site}", "-- python train{site}.py").split()
-    assert words[0] == "murmuration"
-    assert exit_code_of(words[1:]) == 0
-    first, second = map(int, re.findall(r"\[[01]\] accuracy on all ten digits: (\d+)%", capsys.readouterr().out))
-    assert first == second > 85  # a site alone has half of the digits
+def project_commands():
+    lines = "".join(blocks("README.md", "shell")).splitlines()
+    return [words[1:] for line in lines if (words := shlex.split(line, comments=True))[0] == "murmuration"]
+
+
+@pytest.fixture
+def project(devices, monkeypatch):
+    shutil.copytree(ROOT / "examples/jobs", devices.folder, dirs_exist_ok=True)
+    monkeypatch.chdir(devices.folder)
+    runpy.run_path("make_data.py")
+
+
+@pytest.mark.usefixtures("project")
+def test_the_demo_of_the_readme_learns_all_digits_and_logs_no_fault(devices):
+    output = typed(devices, project_commands()[0])
+    assert float(re.search(r"Version 1 is ready: 3 members; accuracy ([\d.]+) %", output)[1]) > 85
+    logs = [path.read_text() for path in devices.folder.glob("demo-output/peers/*/daemon.log")]
+    assert len(logs) == 3
+    assert [line for log in logs for line in log.splitlines() if "network_fault" in line] == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("project")
+def test_the_jobs_of_the_readme_give_its_table(devices):
+    _demo, _rehearsal, new, invite, south, west, *commands = project_commands()
+    devices.starts("north", *new, *LISTEN)
+    devices.until(lambda: devices.status("north"))
+    for join in (south, west):
+        devices.starts(join[2], "join", devices.does(*invite).stdout.strip(), *join[2:], *LISTEN)
+    devices.until(lambda: devices.status("north").num_members == 3)
+    output = ""
+    for words in commands:
+        if words[:2] == ["job", "approve"]:  # it fails until the jobs have arrived
+            devices.until(lambda words=words: devices.does(*words, "-y").returncode == 0)
+        else:
+            output += typed(devices, words)
+    assert_shown("README.md", output)
+    assert (devices.folder / "model" / "README.md").exists()
 
 
 @pytest.mark.slow
 def test_the_script_of_the_guide_gives_a_version(devices, monkeypatch):
-    """The next test types the commands for real sites."""
+    """The script gets the guide's pooled values. The next test types the commands for real sites."""
     page = "docs/guides/script.md"
     save_files(page, devices.folder)
     monkeypatch.chdir(devices.folder)
     runpy.run_path("make_data.py")
+    (pooling,) = (block for block in blocks(page, "python") if "pooled_mean_std" in block)
+    script = Path("train.py")
+    script.write_text(script.read_text().replace("train_set = ", f"{pooling}train_set = "))
     demo = [sys.executable if word == "python" else word for word in commands_of(page)[0]]
     output = typed(devices, demo)
     assert float(re.search(r"Version 1 is ready: 2 members; accuracy ([\d.]+) %", output)[1]) > 90
