@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 from libp2p.abc import IMuxedConn, INetConn, INetStream, IRawConnection
-from libp2p.io.exceptions import ConnectionClosedError
+from libp2p.io.exceptions import ConnectionClosedError, IncompleteReadError
 from libp2p.network.config import ConnectionConfig, RetryConfig
 from libp2p.network.exceptions import SwarmException
 from libp2p.network.stream.net_stream import NetStream
@@ -39,7 +39,7 @@ from peer.net.stack.connection import Connection, MuxedConnection
 from peer.net.stack.quic import Quic, QuicEndpoint
 from peer.net.stack.quic_tls import is_quic
 from peer.net.stack.tcp import Tcp, TcpConnection, TcpListener
-from peer.net.stack.upgrader import Upgrader
+from peer.net.stack.upgrader import HungUpError, Upgrader
 from peer.net.transport import CLEANUP_S, FaultLog, Limits, Path, is_better, leads_to
 
 if TYPE_CHECKING:
@@ -210,7 +210,10 @@ class BoundedSwarm(Swarm):
         except trio.TooSlowError:
             self.faults.note("handshake", culprit, error="stalled")
         except (SecurityUpgradeFailure, MuxerUpgradeFailure, ConnectionClosedError) as error:
-            self.faults.note("handshake", culprit, error=str(error))
+            if isinstance(error.__cause__ or error, HungUpError | ConnectionClosedError | IncompleteReadError):
+                self.faults.counts["handshake"] += 1  # not logged, because a dialer drops all but its fastest path
+            else:
+                self.faults.note("handshake", culprit, error=str(error))
         except SwarmException:
             pass  # refused and counted by `_admit`
         finally:

@@ -51,6 +51,10 @@ class NegotiationError(Exception):
     """The remote broke the negotiation, ended it, or speaks none of the protocols."""
 
 
+class HungUpError(NegotiationError):
+    """The remote has closed the channel."""
+
+
 class ByteChannel(Protocol):
     """A raw connection, a secured connection or a muxed stream."""
 
@@ -135,7 +139,7 @@ async def _read_exactly(channel: ByteChannel, size: int) -> bytes:
     while len(data) < size:
         more = await channel.read(size - len(data))
         if not more:
-            raise NegotiationError("ended by the remote")
+            raise HungUpError("ended by the remote")
         data += more
     return data
 

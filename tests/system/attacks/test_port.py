@@ -5,6 +5,7 @@ import os
 import psutil
 import pytest
 import trio
+from structlog.testing import capture_logs
 
 from tests.waiting import until
 
@@ -78,11 +79,13 @@ async def test_a_length_of_eight_gigabytes_allocates_nothing(stage, connect):
     assert stage.victim.faults == {"handshake": 1}
 
 
-async def test_a_connection_that_says_goodbye_at_once_is_counted_as_a_handshake_that_failed(stage, connect):
-    with stage.one_fault("handshake"):
+async def test_a_connection_that_says_goodbye_at_once_is_counted_but_not_logged(stage, connect):
+    with capture_logs() as logs:
         socket = await connect()
         await socket.aclose()
         await stage.counted("handshake")
+    assert stage.victim.faults == {"handshake": 1}
+    assert [entry for entry in logs if "kind" in entry] == []
 
 
 async def test_a_flood_of_silent_connections_does_not_keep_others_out(stage, connect):
