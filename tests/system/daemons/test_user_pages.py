@@ -102,6 +102,10 @@ class Reader:
             case ["evaluate", name, *_] if name in self.devices.processes:
                 self.devices.until(lambda: self.devices.status(name).saved.round)
                 self._does(*words)
+            case ["doctor", _]:  # an earlier page has banned a member, and the finished swarm makes no further version
+                report = self.devices.does(*words).stdout
+                assert "daemon:" in report, report
+                assert set(re.findall(r"PROBLEM (.+?):", report)) <= {"banned sites"}, report
             case ["invite", *_]:
                 self.printed["TICKET"] = self._does(*words).strip()
             case ["id", _]:
