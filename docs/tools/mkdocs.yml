@@ -78,6 +78,7 @@ nav:
           - training/scripts.md
           - training/metrics.md
           - training/pooled-values.md
+          - training/private-scripts.md
           - training/runs.md
           - training/jobs.md
           - training/python-files.md
