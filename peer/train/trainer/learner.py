@@ -309,7 +309,8 @@ class Learner:
         if self.method.algorithm.embeds:
             class_sums = ClassSums(self.model, self.space, oracle)
         if not isinstance(oracle, LocalOracle):
-            return TrainingData(oracle, public, class_sums, DataStatus(samples=oracle.num_samples), split=None)
+            status = DataStatus(samples=oracle.num_samples, is_noisy=bool(self.config.privacy.epsilon))
+            return TrainingData(oracle, public, class_sums, status, split=None)
         split = oracle.split.of_version(version)
         summary = before.next(oracle, stamps, version)
         notices = data_notices(oracle, summary, files, edition_of(self.config))

@@ -289,6 +289,7 @@ def test_no_buffer_and_no_exact_count_leaves_and_the_export_has_the_buffers(tmp_
     private = steps_of(tmp_path, parts_of(Scaled()))
     site = site_of(tmp_path, private)
     assert (site.opened.width, site.opened.samples) == (10, private.plan.count)
+    assert site.opened.data.is_noisy
     assert site.train(Train(0)).steps == len(private.loader)
     layout = site.trainer.layout
     assert list(safetensors.torch.load(layout.losses)) == ["mean"]
