@@ -422,7 +422,8 @@ def _quality(status: Status) -> str:
 
 
 def _measured_on(status: Status) -> str:
-    if not status.has_common_test and status.data is not None and status.data.is_noisy:
+    is_measured = status.has_common_test or status.accuracy_own is not None  # by a private script, for its own site
+    if not is_measured and status.data is not None and status.data.is_noisy:
         return "nothing, because ε covers no results on local data; `murmuration evaluate` takes a file"
     if not status.has_common_test:
         return "data held out on this device"

@@ -63,7 +63,7 @@ def private_steps(
     elif epsilon is not None:
         privacy = PrivacySettings(epsilon=epsilon)
     else:
-        raise _error("no swarm with --epsilon has started this script; pass a value of its own, such as epsilon=3")
+        raise _error("no swarm with --epsilon has started this script; pass an ε, such as epsilon=3")
     records: Any = loader.dataset
     budget = PrivacyBudget(privacy, place.folder if place else None, len(records), batch_size, int(epochs))
     return PrivateSteps(model, optimizer, loader, budget, clip=float(max_grad_norm), loss_reduction=loss_reduction)
