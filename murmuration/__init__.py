@@ -215,9 +215,9 @@ def make_private(
     from peer.errors import need
 
     need("opacus")
-    from peer.script.private import making
+    from peer.script import making_private
 
-    return making.make_private(
+    return making_private.make_private(
         model,
         optimizer,
         loader,

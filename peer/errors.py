@@ -43,6 +43,13 @@ class ConfigError(MurmurationError):
     """A setting or a file of the operator cannot be used. The message is one line that includes the remedy."""
 
 
+class UnsafeScriptError(ConfigError):
+    """A script would reveal records without noise. A restart would not help."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"privacy: {reason}")
+
+
 class UnknownSettingError(ConfigError):
     """This release does not know a setting, a choice, a component or a parameter."""
 

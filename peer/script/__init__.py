@@ -6,7 +6,7 @@
     plan               a pure function from the settings and these facts to the features of a round
     position/, state   the place in the loop, the schedulers, loaders and frozen layers there, and their saved state
     pooling/           `all_gather` and its helpers, which reach `peer/pooling/` in the daemon by a second socket
-    private/           `make_private`: secret batches, noisy gradients, and the guard of the weights
+    private/           `make_private`: secret batches and noisy gradients; `privacy_guard` checks their weights
     stand_in           mixes from the checkpoint when the script's process has ended
 
 Read `lifecycle.py` and `answering.py` first.

@@ -24,13 +24,12 @@ from torch import Tensor
 from peer.config.protocols import traits_of
 from peer.core.run.position import Position, Restart
 from peer.core.sources import Source
-from peer.errors import ConfigError, StoreError, TrainerError
+from peer.errors import ConfigError, StoreError, TrainerError, UnsafeScriptError
 from peer.script.lifecycle import NO_STEP, Event, Lifecycle, Phase
 from peer.script.local_buffers import ConstantBuffers
 from peer.script.observer import interpreter
 from peer.script.position.place import Guidance
 from peer.script.position.way_back import UnkeptRates, WayBack
-from peer.script.private.guard import UnsafeScriptError
 from peer.script.process import (
     RankCommand,
     ScriptProcess,

@@ -11,11 +11,11 @@ import socket
 import time
 from collections.abc import Callable
 
+from peer.errors import UnsafeScriptError
 from peer.script.answering import AnsweringSession
 from peer.script.last_model import LastModel
 from peer.script.lifecycle import NEXT, NO_STEP, Event, Phase
 from peer.script.observer import interpreter
-from peer.script.private.guard import UnsafeScriptError
 from peer.script.process import ScriptProcess
 from peer.script.script import Script
 from peer.script.trainer import ScriptTrainer

@@ -21,7 +21,7 @@ from aggregation.store import Store
 from peer.errors import TrainerError
 from peer.evaluation.metrics import HELD_OUT, EvaluationResult
 from peer.script.metrics import Function, Metrics, metrics_in
-from peer.script.private.guard import PrivacyGuard
+from peer.script.privacy_guard import PrivacyGuard
 from peer.script.process import swapped
 from peer.script.scores import ScoreDirection
 from peer.script.script import Script

@@ -19,11 +19,10 @@ from torch import Tensor, nn
 from aggregation.steps.sam import SAM
 from aggregation.store import ITERATE, Store
 from peer.core.messages import Plateau
-from peer.errors import ConfigError, TrainerError
+from peer.errors import ConfigError, TrainerError, UnsafeScriptError
 from peer.script.following import Following
 from peer.script.loop import ScriptLoop
 from peer.script.plan import ScriptFacts, ScriptPlan, plan_of
-from peer.script.private.guard import UnsafeScriptError
 from peer.script.process import RankCommand, ScriptProcess
 from peer.script.reach import ScriptReach
 from peer.script.round_length import RoundLength

@@ -51,7 +51,7 @@ from peer.script.parts.statistics_watch import StatisticsWatch
 from peer.script.parts.version_metrics import VersionMetrics
 from peer.script.plan import ScriptFacts, plan_of
 from peer.script.pretrained import pretrained_of
-from peer.script.private.guard import PrivacyGuard, guard_of
+from peer.script.privacy_guard import PrivacyGuard, guard_of
 from peer.script.process import ScriptProcess
 from peer.script.round_length import RoundLength
 from peer.script.script import Script

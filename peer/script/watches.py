@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 from torch.fx import GraphModule
 
+from peer.errors import UnsafeScriptError
 from peer.script.master_weights import MasterWeights
 from peer.script.moving_average import MovingAverage, is_copy_of, is_named_average, weights_in
 from peer.script.observer.interpreter import running_variables
 from peer.script.observer.optimizers import live_optimizers
-from peer.script.private.guard import UnsafeScriptError
 from peer.script.state import LoopState
 from peer.train.client.notices import LATE_QUANTIZERS, LOCAL_AVERAGE, SECOND_ITERATE, UNMIXED, NoticeHook, Topic
 from peer.train.failures import Attempt

@@ -29,7 +29,7 @@ def check(**tables):
 @pytest.mark.parametrize(
     ("tables", "complaint"),
     [
-        ({"task": ComponentSpec("script")}, r"noise .*script"),
+        ({"task": ComponentSpec("script")}, r"a script .*noise"),
         (
             {"protocol": ComponentSpec("pairs"), "method": MethodSettings(algorithm=ComponentSpec("ad-psgd"))},
             "protocol 'pairs' sends",

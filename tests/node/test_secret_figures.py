@@ -24,7 +24,7 @@ def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told:
         content=SimpleNamespace(newest_public=None),
         current=SimpleNamespace(
             learning=SimpleNamespace(progress=progress),
-            swarm=SimpleNamespace(protocol=protocol, privacy=PrivacySettings()),
+            swarm=SimpleNamespace(task=ComponentSpec("table"), protocol=protocol, privacy=PrivacySettings()),
         ),
     )
     facts = Daemon._report(daemon)  # type: ignore[arg-type]  # all that it reads

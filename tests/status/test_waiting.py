@@ -31,7 +31,7 @@ def test_a_trainer_that_waits_for_its_restart_is_in_backoff(monkeypatch):
     monkeypatch.setitem(SENTENCES, Wait.TRAINER_RESTART, "other words")
 
     class Stopped(ProcessExecutor):
-        state, pid, num_starts = "stopped", None, 1
+        state, pid, num_starts, progress = "stopped", None, 1, None
 
         def __init__(self):
             pass

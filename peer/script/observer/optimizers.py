@@ -147,7 +147,22 @@ def live_optimizers() -> list[Optimizer]:
 
 def live_plateaus() -> list[ReduceLROnPlateau]:
     """Search the heap for these schedulers, because they leave no mark in their optimizer."""
-    return [one for one in gc.get_objects() if issubclass(type(one), ReduceLROnPlateau)]
+    return live_objects(ReduceLROnPlateau)
+
+
+def live_objects(*kinds: type) -> list[Any]:
+    """Search the heap for the objects of these classes."""
+    return [one for one in gc.get_objects() if issubclass(type(one), kinds)]
+
+
+def before_steps(optimizer: Optimizer, call: Callable[[Sequence[object]], None]) -> None:
+    """Let `call` see the arguments of each step of `optimizer`, before that step."""
+    optimizer.register_step_pre_hook(lambda _, arguments, named: call((*arguments[1:], *named.values())))
+
+
+def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> None:
+    """Run `call` after each step of `optimizer`."""
+    optimizer.register_step_post_hook(lambda *_: call())
 
 
 def wrap_closures(wrapped: Callable[[Optimizer, Closure], Closure]) -> RemovableHandle:
@@ -206,11 +221,11 @@ def _has_replaced(later: Optimizer, earlier: Optimizer) -> bool:
 
 
 def _search() -> list[Optimizer]:
-    found = [one for one in gc.get_objects() if issubclass(type(one), Optimizer)]
+    found: list[Optimizer] = live_objects(Optimizer)
     if not found and gc.get_freeze_count():  # `gc.freeze` hides objects from the search
         gc.collect()  # frozen garbage would never be freed
         gc.unfreeze()
-        found = [one for one in gc.get_objects() if issubclass(type(one), Optimizer)]
+        found = live_objects(Optimizer)
         gc.freeze()
     return found
 

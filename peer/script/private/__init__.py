@@ -1,9 +1,7 @@
-"""Differential privacy for each record of a training script, by DP-SGD. Imports torch.
+"""DP-SGD for a training script, with the budget and the clipping of `peer.train.private`. Imports torch and Opacus.
 
-    making    `murmuration.make_private`: it checks the script's objects and opens the budget; read it first
+    steps     the noisy gradient that the script's own optimizer gets; read it first
     loader    the secret batches
-    steps     the noisy gradient that the script's own optimizer gets
-    guard     rejects weights that anything but those steps has changed, before they leave the site
 
-Only `making` and `steps` import Opacus. The budget and the clipping are those of `peer.train.private`.
+`peer.script.making_private` builds both, and `peer.script.privacy_guard` lets only their weights leave the site.
 """

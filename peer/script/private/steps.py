@@ -7,10 +7,9 @@ n is the noisy count. Opacus computes each g_i in the backward pass.
 
 from __future__ import annotations
 
-import gc
 import math
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -23,7 +22,9 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 from aggregation.privacy import normal
-from peer.script.private.guard import UnsafeScriptError
+from peer.errors import UnsafeScriptError
+from peer.script.observer.batches import before_calls
+from peer.script.observer.optimizers import before_steps, live_objects
 from peer.script.private.loader import Drawn, PrivateLoader
 from peer.store.privacy_ledger import NoisePlan
 from peer.train.private import budget
@@ -62,14 +63,14 @@ class PrivateSteps:
         self._has_named_end = False
         self._num_steps = 0  # of this process
         self._batch_norms = {name: layer for name, layer in model.named_modules() if isinstance(layer, BATCH_NORMS)}
-        counting = [one for one in _on_heap(BATCH_NORMS) if _has_count(one)]
+        counting = [one for one in live_objects(*BATCH_NORMS) if _has_count(one)]
         self._outer_norms = {one: int(one.num_batches_tracked) for one in counting}
         self._hooks = GradSampleModule(model, loss_reduction=loss_reduction)
         for layer in model.modules():
             if isinstance(layer, DPRNNBase):
-                layer.register_forward_pre_hook(_check_order)
+                before_calls(layer, _check_order)
         warnings.filterwarnings("ignore", "Full backward hook is firing")  # Opacus needs no gradient of an input
-        optimizer.register_step_pre_hook(self._before_step)
+        before_steps(optimizer, self._before_step)
 
     @property
     def batch_size(self) -> int:
@@ -102,8 +103,8 @@ class PrivateSteps:
         self.optimizer.zero_grad(set_to_none=True)
 
     @torch.no_grad()
-    def _before_step(self, _optimizer: Optimizer, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> None:
-        if any(map(callable, (*arguments[1:], *named.values()))):
+    def _before_step(self, arguments: Sequence[object]) -> None:
+        if any(map(callable, arguments)):
             raise UnsafeScriptError("a closure computes gradients without noise; call optimizer.step() without one")
         self._check_layers()
         if not self._num_steps % len(self.loader):
@@ -163,17 +164,13 @@ class PrivateSteps:
 
     def _check_steering(self) -> None:
         """Reject objects by which losses steer the steps. They leave no mark in the optimizer."""
-        for one in _on_heap((ReduceLROnPlateau, torch.amp.GradScaler)):
+        for one in live_objects(ReduceLROnPlateau, torch.amp.GradScaler):
             if isinstance(one, torch.amp.GradScaler) and one.is_enabled():
                 raise UnsafeScriptError("GradScaler follows gradients without noise; use bfloat16 without a scaler")
             if getattr(one, "optimizer", None) is self.optimizer:
                 raise UnsafeScriptError(
                     "ReduceLROnPlateau follows a score without noise; use a fixed schedule, such as CosineAnnealingLR"
                 )
-
-
-def _on_heap(kinds: tuple[type, ...]) -> list[Any]:
-    return [one for one in gc.get_objects() if issubclass(type(one), kinds)]
 
 
 def _has_count(layer: nn.Module) -> bool:

@@ -72,7 +72,7 @@ def test_the_column_of_persons_is_no_input(heart: Says) -> None:
         ((*NEW, "--method", "modest"), "--epsilon excludes --method modest"),
         ((*NEW, "--site-weights", "rows"), "leave them out"),
         (("swarm", "new", "ada", "--epsilon", "3", "-y"), "not 'digits-mlp'"),
-        (("swarm", "new", "ada", "--epsilon", "3", "--task", "script", "-y"), "not 'script'"),
+        (("swarm", "new", "ada", "--epsilon", "3", "--task", "script", "--person", "id", "-y"), "needs a table"),
         ((*FOUND, "--epsilon", "3", "--person", "id"), "only a table"),
         ((*FOUND, "--person", "id"), "need --epsilon"),
     ],

@@ -22,8 +22,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from peer.config.swarm_file import MembershipSettings
 from peer.node import member_search
+from peer.script.making_private import private_steps
 from peer.script.private import steps
-from peer.script.private.making import private_steps
 from peer.store.privacy_ledger import NoisePlan, PrivacyLedger
 from peer.train.private import budget
 from tests.doubles import memory_transport

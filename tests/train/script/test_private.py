@@ -22,11 +22,10 @@ import murmuration
 from peer.config.features import features_of
 from peer.errors import ConfigError, TrainerError
 from peer.planning.plan import SwarmRequest, plan_swarm
-from peer.script import joining
+from peer.script import joining, making_private
 from peer.script.flower.steps import ClientTrainer
-from peer.script.private import making
+from peer.script.making_private import private_steps
 from peer.script.private.loader import poisson_sample
-from peer.script.private.making import private_steps
 from peer.script.script import Script
 from peer.script.state import LoopState
 from peer.script.watches import LoopWatch
@@ -51,7 +50,7 @@ def _repeatable(monkeypatch):
     monkeypatch.setattr("peer.train.private.budget.get_noise_multiplier", lambda **_: 4.0)  # its search takes a second
     calls = []
     monkeypatch.setattr(joining, "private_calls", calls)
-    monkeypatch.setattr(making, "private_calls", calls)
+    monkeypatch.setattr(making_private, "private_calls", calls)
     state = random.getstate()
     yield
     random.setstate(state)
@@ -226,10 +225,10 @@ def test_the_daemons_budget_reaches_the_call_and_the_stricter_epsilon_counts(tmp
     config = site_of(tmp_path, steps_of(tmp_path)).trainer.learner.config
     assert not budget_variables(replace(config, privacy=new_swarm().privacy))
     for own, expected in ((None, 3), (8, 3), (1, 1)):
-        making.private_calls.clear()
+        making_private.private_calls.clear()
         monkeypatch.setenv(BUDGET_VARIABLE, budget_variables(config)[BUDGET_VARIABLE])
         murmuration.make_private(*parts_of(), epochs=2, max_grad_norm=1, epsilon=own)
-        (private,) = making.private_calls
+        (private,) = making_private.private_calls
         assert (private.budget.privacy.epsilon, private.budget.folder) == (expected, tmp_path)
     with pytest.raises(TrainerError, match="call it once"):
         murmuration.make_private(*parts_of(), epochs=2, max_grad_norm=1, epsilon=3)
@@ -241,7 +240,7 @@ def test_alone_it_needs_an_epsilon_and_its_loop_ends_with_the_budget(loop):
         murmuration.make_private(*parts_of(), epochs=2, max_grad_norm=1)
     with pytest.warns(UserWarning, match="no guarantee for a swarm's messages"):
         model, _, loader = murmuration.make_private(*parts_of(), epochs=2, max_grad_norm=1, epsilon=8)
-    (private,) = making.private_calls
+    (private,) = making_private.private_calls
     with pytest.warns(UserWarning, match="training alone"):
         swarm = murmuration.join(model, 200)
     endless = (batch for _ in itertools.count() for batch in loader)

@@ -14,9 +14,10 @@ import torch
 from torch import Tensor
 
 from aggregation.param_space import ParamSpace
-from peer.errors import ConfigError
+from peer.errors import ConfigError, UnsafeScriptError
 from peer.script.files import ScriptFiles, cancel_new_run, script_hash
 from peer.script.local_buffers import local_buffers
+from peer.script.observer.optimizers import after_steps
 from peer.script.script import Script
 from peer.store.snapshots import checkpoint_space
 from peer.train.client.notices import (
@@ -48,13 +49,6 @@ NO_BUDGET = (
 )
 
 
-class UnsafeScriptError(ConfigError):
-    """A script would reveal records without noise. A restart would not help."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"privacy: {reason}")
-
-
 class PrivacyGuard:
     """Watches the `private` steps of a model that exchanges `space`. Methods raise `UnsafeScriptError`."""
 
@@ -72,7 +66,7 @@ class PrivacyGuard:
                 f"the optimizer of make_private lacks {named(outside)}; add these parameters to it, or freeze them"
             )
         private.on_step = self._note_start_of_step
-        private.optimizer.register_step_post_hook(lambda *_: self._note_end_of_step())
+        after_steps(private.optimizer, self._note_end_of_step)
 
     @property
     def is_proven(self) -> bool:
