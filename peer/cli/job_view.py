@@ -92,7 +92,7 @@ def detail_lines(row: JobRow, folder: Path) -> Iterator[tuple[str, str]]:
         yield "version", f"{row.version.outcome}: {row.version.facts}.{notes}"
     if row.metrics.has_further:
         yield from (("" if place else "metrics", line) for place, line in enumerate(row.metrics.in_words(MAX_SITES)))
-    yield "sites", f"{len(row.sites)}; it needs {'all' if row.min_sites == len(row.sites) else row.min_sites}"
+    yield "sites", f"{len(row.sites)}; {'all' if row.min_sites == len(row.sites) else row.min_sites} must take part"
     width = max((len(site.name) for site in row.sites), default=0)
     for site in row.sites:
         first, *more = _site_lines(site)

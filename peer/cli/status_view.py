@@ -196,7 +196,7 @@ def _jobs(status: Status) -> str:
 
 def _members_online(status: Status) -> str:
     if status.num_members > 1:
-        return f"{status.num_members} online, with this device"
+        return f"{status.num_members} online, including this device"
     return f"no other member is connected: {why_alone(status.reach)}"
 
 

@@ -151,12 +151,13 @@ def _script_usage(form: str, task: ScriptWeights) -> list[str]:
     arrays = ["The arrays of a Flower client are called `array_000`, `array_001`, and so on.", ""] if is_client else []
     return [
         f"`{FILES[form]}` has the weights that the members exchanged, as float32.{frozen}",
-        "Build `model` as the training script does, then:",
+        "Build `model` as the training script does, then run this in the export's folder:",
         "",
         "```python",
         f"import {library}",
         "",
-        f'model.load_state_dict({library}.{reader}("{FILES[form]}"), strict=False)',
+        f'keys = model.load_state_dict({library}.{reader}("{FILES[form]}"), strict=False)',
+        'assert not keys.unexpected_keys, "`model` has other names than the trained model"',
         "model.eval()",
         "```",
         "",
@@ -208,7 +209,7 @@ def _in_words(found: EvaluationResult) -> str:
     return found.in_words()
 
 
-NOT_MEASURED = "- not measured during the export; see `murmuration report`, or the `version.html` of a rehearsal"
+NOT_MEASURED = "- the version's report has any scores: `murmuration report`, or `version.html` in a rehearsal"
 THRESHOLD = """
 `label` is the likeliest class, which is seldom a rare one.
 To find more cases of a rare class, compare its probability with a threshold of your choice.

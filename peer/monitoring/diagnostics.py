@@ -399,7 +399,7 @@ def why_alone(reach: ReachStatus | None) -> str:
         return "joining the public network"
     if reach.public_network == "off" and reach.wants_relays and not reach.relays and reach.verdict == "private":
         return "devices outside this network cannot reach this one; `murmuration doctor` shows the remedies"
-    return "start or invite one. If one is running, `murmuration doctor` shows the cause"
+    return "start or invite one. If one has run for a minute, `murmuration doctor` shows the cause"
 
 
 def relaying(case: Evidence) -> Finding | None:

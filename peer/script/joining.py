@@ -117,7 +117,7 @@ def _private_steps_of(model: Modules) -> PrivateSteps | None:
 
 def _warn_of_training_alone() -> None:
     if not _sessions:
-        warnings.warn(f"training alone; in a swarm: murmuration run DIR -- python {sys.argv[0]}", stacklevel=4)
+        warnings.warn(f"training alone; in a swarm: murmuration run DIR -- python {sys.argv[0]} ...", stacklevel=4)
     elif isinstance(first := _sessions[0], LeaderSession):
         first.notice(LATER_JOIN, SECOND_JOIN)
 

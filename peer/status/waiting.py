@@ -67,7 +67,7 @@ SENTENCES = {
     Wait.MERGE: "all others, for the last exchange{}",
     Wait.NEWS: "new data or a new member",
     Wait.VERSION_TO_MEASURE: "a new version, because this site only measures",
-    Wait.JOB: "a job that can run here",
+    Wait.JOB: "the next approved job",
 }
 """The words after "waits for". The detail replaces `{}`."""
 

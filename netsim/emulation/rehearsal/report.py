@@ -65,7 +65,12 @@ def _conclusion(results: Results) -> str:
     if unknown := [one for one in results.runs if any(site.score is None for site in one.sites)]:
         return f"In the run {results.title_of(unknown[0])}, the export has no score from some sites."
     change = distance_text(results.metric, distance)
-    return f"The largest change of the export's {results.metric} is {change}, in the run {results.title_of(run)}."
+    at_sites = [(one, name, run) for run in results.runs for name, one in results.changes_of(run).items() if one]
+    mean = f"The largest change of the export's {results.metric} is {change}, in the run {results.title_of(run)}."
+    if not at_sites:
+        return mean
+    largest, name, run = max(at_sites, key=lambda found: abs(found[0]))
+    return f"{mean} At one site, it is {distance_text(results.metric, largest)}: {name}, in {results.title_of(run)}."
 
 
 def _section(number: int, run: RunResult, results: Results) -> str:

@@ -112,13 +112,17 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     def undisturbed(self, seed: int) -> RunResult | None:
         return next((run for run in self.runs if (run.variant, run.seed) == (UNDISTURBED, seed)), None)
 
-    def distance_of(self, run: RunResult) -> float | None:
-        """Return the mean over the sites of their figure minus the undisturbed one. None: a figure is missing."""
+    def changes_of(self, run: RunResult) -> dict[str, float | None]:
+        """Return each site's figure minus the undisturbed one. None: a figure is missing."""
         calm = self.undisturbed(run.seed)
         if calm is None or calm is run:
-            return None
-        pairs = zip(map(run.figure_of, run.sites), map(calm.figure_of, calm.sites), strict=True)
-        return mean_of([None if own is None or other is None else own - other for own, other in pairs])
+            return {}
+        pairs = zip(run.sites, map(run.figure_of, run.sites), map(calm.figure_of, calm.sites), strict=True)
+        return {site.name: None if own is None or other is None else own - other for site, own, other in pairs}
+
+    def distance_of(self, run: RunResult) -> float | None:
+        """Return the mean of `changes_of`."""
+        return mean_of(list(self.changes_of(run).values()))
 
 
 class Table(NamedTuple):

@@ -102,7 +102,7 @@ def _difference(name: str, old: CodeFile, new: CodeFile) -> Iterator[str]:
 
 def _leaving(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]:
     swarm = job.swarm
-    yield "leaves", "to the job's sites and its submitter:"
+    yield "sends", "at most these, to the job's sites and its submitter:"
     yield from (("", f"- {one}") for one in disclosures_of(job, is_solo=site.own in job.solo))
     if columns := columns_of(swarm):
         yield "", f"These come from the columns {', '.join(columns)}."

@@ -343,7 +343,7 @@ def _confirm(site: Site, job: Job, code: Code, sites: Sequence[SiteRow], *, asks
         sorted(one.name + " (external)" * one.only_measures + " (offline)" * (not one.is_online) for one in sites)
     )
     needs_all = job.min_sites == len(job.together or job.sites)
-    show_lines(iter([("sites", names + ("" if needs_all else f"; it needs {job.min_sites}"))]))
+    show_lines(iter([("sites", names + ("" if needs_all else f"; {job.min_sites} must take part"))]))
     show_lines(file_lines(code))
     if asks and not click.confirm("Submit this job?", default=True):
         raise ConfigError("nothing was sent")

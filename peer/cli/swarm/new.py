@@ -216,6 +216,8 @@ def _show_next_steps(call: Invocation, swarm: SwarmFile) -> None:
         invite = "invite" if is_brief() else "swarm ticket"  # programs may read the line of earlier versions
         click.echo(f"  {run_command(call.folder, peer_file_in(call.folder), swarm, call.script)}")
         click.echo(f"  murmuration {invite} {folder}    in another terminal, to invite a device")
+    elif swarm.jobs:
+        click.echo(f"  murmuration invite {folder}    a ticket for each further site")
     if swarm.jobs:
         click.echo(f"  murmuration job submit {folder} -- python train.py {{data}}    when the sites have joined")
     if call.origins and peer_file_in(call.origins[0]).jobs.site is None:

@@ -165,7 +165,7 @@ class VersionPage:
 
     def _about_tested_rows(self) -> str:
         if self._swarm.task.name == SCRIPT_TASK:
-            return "Each site's script has chosen its tested rows."
+            return "The tested rows are the validation set of each site's script."
         if any(site.has_unmatched_rows for site in self._figures.values()):
             return "The tested rows are held out."
         return "No site has trained on its tested rows."

@@ -86,6 +86,11 @@ def test_a_site_without_a_score_gives_no_distance_because_the_others_would_hide_
     assert mentions(" ".join(remarks_on(lost, both)), "no score from b")
 
 
+def test_the_conclusion_names_a_site_whose_loss_the_mean_hides():
+    late = run("late", site("a", 1.0), site("b", 0.6))
+    assert mentions(report_page(results(CALM, late)), "At one site, it is -20.0 points: b, in late")
+
+
 def test_other_versions_and_a_loop_that_began_again_are_remarked():
     odd = run("odd", site("a", 0.9), site("b", 0.8, version="cd", epochs=15))
     assert mentions(" ".join(remarks_on(odd, results(CALM, odd))), "different versions … b … 15.0 epochs … 10.0")
