@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from peer.script.copies import SavedWeights
 from peer.script.observer.optimizers import live_plateaus
 from peer.script.position.schedules import scheduler_of
+from peer.train.failures import Attempt
 
 LONGEST_S = 600.0  # of the undone steps; all other sites wait meanwhile, and a restart is probably faster
 
@@ -63,5 +64,7 @@ class UnkeptRates:
         return [group for one in self._optimizers() for group in one.param_groups if id(group) not in scheduled]
 
 
-def _groups_of(part: object) -> list[dict[str, Any]]:
-    return list(getattr(part, "param_groups", ()))
+def _groups_of(part: Any) -> list[dict[str, Any]]:
+    with Attempt():  # a kept object may return anything for an unknown attribute
+        return list(part.param_groups)
+    return []

@@ -5,6 +5,7 @@ import torch
 from torch import nn
 
 from peer.script.observer.state_dicts import state_dict_only_reads
+from peer.script.position.way_back import UnkeptRates
 
 
 class Counter:
@@ -50,3 +51,12 @@ def test_only_a_state_dict_without_further_calls_is_known_to_read():
 @pytest.mark.parametrize("method", [eval("lambda self: {}"), None], ids=["no source", "no function"])
 def test_an_unknown_state_dict_may_have_effects(method):
     assert not state_dict_only_reads(type("Part", (), {"state_dict": method})())
+
+
+class Attributes(dict):
+    __getattr__ = dict.get
+
+
+def test_a_kept_object_may_return_none_for_unknown_attributes():
+    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
+    assert not UnkeptRates(lambda: [optimizer], [optimizer, Attributes()]).have_changed()
