@@ -274,12 +274,19 @@ class TrainerSupervisor:
         return getattr(self.executor, "outcome", ScriptOutcome())
 
     async def release_script(self, has_judged: bool) -> None:
-        """Let a script's process end if the swarm's edition allows that, and log its output until then."""
+        """Let a script's process end if that is due, and log its output until then. Repeat it for an encore."""
         executor = self.executor
-        if isinstance(executor, ScriptExecutor) and executor.is_release_due(has_judged=has_judged):
+        if not isinstance(executor, ScriptExecutor):
+            return
+        if executor.is_release_due(has_judged=has_judged):
             await self.retry_until_done(partial(self._release, executor))
             self.reset_backoff()
-            await executor.over()
+        elif not has_judged:
+            return
+        await executor.over()
+        if executor.needs_encore:
+            await self.open_again()
+            await self.release_script(has_judged)
 
     async def _release(self, executor: ScriptExecutor) -> None:
         self._is_open = False  # as in a pause; the next call opens the stand-in

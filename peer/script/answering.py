@@ -81,6 +81,7 @@ class AnsweringSession(ScriptSession):
         self._failure = ""
         self._steps_in_main_thread = False
         self._lacks_exit_code = False
+        self._needs_encore = False
         self._config: TrainConfig | None = None
         self._saved: SavedLoop | None = None
         self._buffers: ConstantBuffers | None = None  # from the moment when the checkpoint is loaded
@@ -515,6 +516,7 @@ class AnsweringSession(ScriptSession):
             lacks_exit_code=self._lacks_exit_code,
             waypoint=self._saved.waypoint,
             pass_steps=self._state.cursor.place.pass_steps,
+            needs_encore=self._needs_encore,
         )
         self._channel.send(report)
 

@@ -155,7 +155,8 @@ class LeaderSession(AnsweringSession):
             failure = self._failure or self._interruption(is_exiting=True)
         is_stopped = self._life.phase is Phase.STOPPED or isinstance(command, protocol.Close)
         if code != 0 and not (failure or is_stopped or isinstance(error, OSError)):
-            self._request_encores()  # the script may read a variable of an empty loop
+            is_new = self._request_encores()  # the script may read a variable of an empty loop
+            self._needs_encore |= is_new and not is_in_loop and isinstance(error, Exception)
         if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
             failure = describe_error(error)
         elif is_in_loop and not (code or failure) and self._has_no_steps:
@@ -175,9 +176,12 @@ class LeaderSession(AnsweringSession):
             self._check_early_end()
         return failure
 
-    def _request_encores(self) -> None:
-        if self._saved and self._state.steps and not self._state.cursor.has_stepped:
-            self._saved.request_encores()
+    def _request_encores(self) -> bool:
+        """Return whether the next process gets encores that this one has lacked."""
+        if self._saved is None or not self._state.steps or self._state.cursor.has_stepped:
+            return False
+        self._saved.request_encores()
+        return self._saved.files.encores.exists() and not self._state.wants_encores
 
     def _continue_alone(self, *, can_evaluate: bool) -> bool:
         """Let the other ranks end. Return whether the site's model has the steps of the pending command."""

@@ -121,6 +121,7 @@ class ScriptReport(WorkerMessage, frozen=True, tag=True):
     lacks_exit_code: bool = False  # the script is ending, and has finished if the code is 0
     waypoint: int | None = None  # its steps
     pass_steps: int = 0  # as in `Place`
+    needs_encore: bool = False  # its last lines have failed after an empty loop, and the next start avoids that
 
 
 class PositionReport(WorkerMessage, frozen=True, tag=True):

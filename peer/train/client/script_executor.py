@@ -120,10 +120,15 @@ class ScriptExecutor(ProcessExecutor):
         return self._report.attempt
 
     @property
+    def needs_encore(self) -> bool:
+        """Whether the script must start again, because its last lines may have lacked a variable of its loop."""
+        return self._report.needs_encore
+
+    @property
     def outcome(self) -> ScriptOutcome:
         report = self._report
         awaits_exit_code = self._script is not None
-        failure = report.failure if report.end.has_failed else ""
+        failure = report.failure if report.end.has_failed and not report.needs_encore else ""
         return ScriptOutcome(report.end.has_exited and not awaits_exit_code, failure)
 
     @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 import math
 import os
+import random
 import stat
 import sys
 from contextlib import aclosing
@@ -12,7 +13,9 @@ import psutil
 import pytest
 import trio
 
+from peer.core.timers import Backoff
 from peer.errors import TrainerError
+from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Mix, Train
@@ -199,8 +202,9 @@ async def test_a_warning_signal_after_an_exhausted_loop_needs_no_with():
     ("last_line", "failures", "loops"),
     [
         ("open('results/loss', 'w')", ["FileNotFoundError", "FileNotFoundError", ""], 1),
-        ("open('results/loss', 'w'), step", ["FileNotFoundError", "FileNotFoundError", "NameError", ""], 2),
-        ("open('results/loss', 'w'), 1 / len(steps)", ["FileNotFoundError", "FileNotFoundError", "Zero", ""], 2),
+        ("open('results/loss', 'w'), step", ["FileNotFoundError", "FileNotFoundError", ""], 2),
+        ("open('results/loss', 'w'), 1 / len(steps)", ["FileNotFoundError", "FileNotFoundError", ""], 2),
+        ("open('results/loss', 'w'), 1 / 0", ["FileNotFoundError", "FileNotFoundError", "Zero"], 2),
         ("open('results/loss', 'w'), steps or exit(3)", ["FileNotFoundError", "FileNotFoundError", "code 3", ""], 2),
     ],
 )
@@ -213,7 +217,7 @@ async def test_an_ended_loop_runs_again_only_if_its_last_lines_need_that(last_li
         settings = config(Path("state").absolute(), edition=2)
         async with aclosing(ScriptExecutor(settings, ["python", "train.py"])) as device:
             await train(device, until=3 + start)
-            await finish(device)
+            await TrainerSupervisor(device, restart=Backoff(1.0, 1.0), rng=random.Random(1)).release_script(True)
             assert failure in device.outcome.failure
             assert device.outcome.has_finished == (not failure)
     assert len(Path("loops").read_text()) == loops
