@@ -6,7 +6,7 @@ at which it was made.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -20,8 +20,9 @@ from peer.script.restoring import update_group
 PLAIN = (int, float, str, Tensor, type(None))  # other values may refuse to be saved
 
 Group = dict[str, Any]
-Numbers = dict[tuple[int, int, str], float]
-"""The numbers of all groups, such as their rates. A key has the places of an optimizer and its group, and a name."""
+Key = tuple[int, int, str]  # the places of an optimizer and its group, and a name
+Numbers = dict[Key, float]
+"""The numbers of all groups, such as their rates."""
 
 
 class Hyperparameters(NamedTuple):
@@ -30,6 +31,7 @@ class Hyperparameters(NamedTuple):
     trainable: dict[str, bool]  # `requires_grad`, by name
     groups: list[list[Group]]  # of each optimizer; "params" has names
     schedulers: list[Any]  # their states
+    replaced: tuple[Key, ...] = ()  # the tensors in groups that the script replaces, instead of writing into them
 
     @property
     def numbers(self) -> Numbers:
@@ -57,15 +59,20 @@ class Recorder:
                 self._names.setdefault(other, str(len(self._names)))
         self._parameters = {name: parameter for parameter, name in self._names.items()}
         self._num_groups = [len(one.param_groups) for one in self._optimizers]  # at `join`
+        self._first_tensors: dict[Key, Tensor] = {}
+        self._replaced: set[Key] = set()
 
     def record(self, *, is_in_step: bool = False) -> Hyperparameters:
         """A record inside a step omits the frozen parameters, because a GAN may freeze them only for that moment."""
         flags = ((name, one.requires_grad) for name, one in self._parameters.items())
         trainable = {name: flag for name, flag in flags if flag or not is_in_step}
         groups = [[self._described(group) for group in one.param_groups] for one in self._optimizers]
-        return Hyperparameters(trainable, groups, [copied(self._state_of(one)) for one in self._schedulers])
+        self._note_replaced()
+        states = [copied(self._state_of(one)) for one in self._schedulers]
+        return Hyperparameters(trainable, groups, states, tuple(sorted(self._replaced)))
 
     def numbers(self) -> Numbers:
+        self._note_replaced()
         return _numbers_of([one.param_groups for one in self._optimizers])
 
     def restore(self, record: Hyperparameters) -> None:
@@ -80,6 +87,11 @@ class Recorder:
 
     def restore_groups(self, record: Hyperparameters) -> None:
         """Give the optimizers the groups that their saved states need. Raises `ValueError` if that is impossible."""
+        self._note_replaced()
+        self._replaced.update(record.replaced)
+        for key, group in self._entries():
+            if key in self._replaced and isinstance(tensor := group[key[2]], Tensor):
+                group[key[2]] = tensor.detach().clone()  # it may be the script's base rate, or a part of its schedule
         for optimizer, num_first, described in zip(self._optimizers, self._num_groups, record.groups, strict=True):
             groups = [self._resolved(group) for group in described]
             while len(optimizer.param_groups) > len(groups):
@@ -106,6 +118,18 @@ class Recorder:
                 parameter.grad.detach().zero_()
             else:
                 parameter.grad = None
+
+    def _entries(self) -> Iterator[tuple[Key, Group]]:
+        for number, optimizer in enumerate(self._optimizers):
+            for place, group in enumerate(optimizer.param_groups):
+                yield from (((number, place, name), group) for name in group if isinstance(name, str))
+
+    def _note_replaced(self) -> None:
+        for key, group in self._entries():
+            if isinstance(value := group[key[2]], Tensor):
+                self._first_tensors.setdefault(key, value)
+            if self._first_tensors.get(key, value) is not value:
+                self._replaced.add(key)
 
     def _state_of(self, scheduler: LRScheduler) -> Any:
         """If only its owner is kept, the script has not promised that its whole state can be saved."""

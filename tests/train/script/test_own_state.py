@@ -215,3 +215,23 @@ def test_an_optimizer_is_found_after_the_script_has_frozen_the_collector():
         assert gc.get_freeze_count()
     finally:
         gc.unfreeze()
+
+
+@pytest.mark.parametrize("is_restart", [True, False])
+@pytest.mark.parametrize("rate_at", [lambda rates, step: rates[0] / 2**step, lambda rates, step: rates[step]])
+def test_a_saved_rate_is_not_written_into_a_tensor_that_the_script_only_reads(rate_at, is_restart):
+    def start():
+        model, rates = nn.Linear(1, 1), torch.tensor([8.0, 4.0, 2.0])
+        optimizer = torch.optim.SGD(model.parameters(), lr=rates[0])
+        return rates, optimizer.param_groups[0], LoopState([optimizer], model=model)
+
+    rates, group, state = start()
+    saved = []
+    for step in state.cursor.numbers(3):
+        group["lr"] = rate_at(rates, step)
+        state.cursor.step()
+        saved.append(state.dump())
+    if is_restart:
+        rates, group, state = start()
+    state.load(saved[1])
+    assert (float(group["lr"]), rates.tolist()) == (4.0, [8.0, 4.0, 2.0])
