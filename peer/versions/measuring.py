@@ -22,6 +22,8 @@ from peer.versions.metrics import MetricsKeeper
 from peer.versions.posts import CURVE, POSITION, SITE, START
 from peer.versions.retries import Retries
 
+NO_TRAINING = "no training"  # the topic of a notice
+
 log = structlog.get_logger()
 
 
@@ -55,6 +57,7 @@ class MeasuringSite:
 
     async def _step(self) -> None:
         progress = self._supervisor.progress
+        self._check_that_a_site_trains()
         if (version := self._metrics.due) is not None and self._is_final(version):
             progress.wait_for(Wait.VERSION_MODEL, f"{'the ' * (not version.number)}{version.title}")
             await self._load(version)
@@ -62,6 +65,15 @@ class MeasuringSite:
             await self._supervisor.release_script(has_judged=True)
         if self._supervisor.is_free:
             progress.wait_for(Wait.VERSION_TO_MEASURE)
+
+    def _check_that_a_site_trains(self) -> None:
+        survey = self._board.survey()
+        have_joined = len(survey.without_samples) >= self._board.settings.present.rounds.start_members
+        if have_joined and not survey.learners and survey.current is None:
+            says = "No site trains, because each script has joined with samples=0."
+            self._node.notices.say(NO_TRAINING, says, "To train, pass the number of samples, or an estimate of it.")
+        else:
+            self._node.notices.end(NO_TRAINING)
 
     def _is_final(self, version: Version) -> bool:
         """The sites replace a provisional version if they still train."""
