@@ -1,6 +1,7 @@
 """Keeps a script's weights at its site, unless only private steps have led to them. Imports torch.
 
 The weights at the start of a round are *proven*. So are those after a private step from proven weights.
+After `swarm.step`, only the newest ones stay proven.
 """
 
 from __future__ import annotations

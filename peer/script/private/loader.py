@@ -33,7 +33,7 @@ class Drawn(NamedTuple):
 
 
 class PrivateLoader:
-    """Yields `length` batches of `loader.dataset`. Each has each record with the probability `sample_rate`."""
+    """Yields `length` batches of `loader.dataset`. A record is in a batch with the chance `sample_rate`."""
 
     def __init__(self, loader: DataLoader[Any], sample_rate: float, length: int, on_batch: Callable[[], None]) -> None:
         self.dataset: Any = loader.dataset
@@ -48,14 +48,12 @@ class PrivateLoader:
 
     def __iter__(self) -> Iterator[Any]:
         samples = [poisson_sample(len(self.dataset), self._sample_rate) for _ in range(self._length)]
-        batches = [
-            sample or [0] for sample in samples
-        ]  # many models fail on an empty batch, and members would see that
+        # Many models fail on an empty batch, and members would see that.
+        batches = [sample or [0] for sample in samples]
+        loader = DataLoader(self.dataset, batch_sampler=batches, **self._options)
         fresh: list[Drawn] = []
         _seed_secretly()  # the workers take their seeds from torch
-        for sample, rows, batch in zip(
-            samples, batches, DataLoader(self.dataset, batch_sampler=batches, **self._options), strict=True
-        ):
+        for sample, rows, batch in zip(samples, batches, loader, strict=True):
             _seed_secretly()
             fresh.append(Drawn(len(sample), len(rows)))
             self.fresh = fresh
