@@ -6,7 +6,7 @@
 Task: digits, perceptron 64-64-10, one local epoch of 10 batches of 8, 4-regular graph, SGD. A node-round is one local
 epoch and one mixing event of one node, with all messages of the exchange: offer, request, answer, on links with
 latencies. Nothing is evaluated in the timed part, neither here nor there; a small run warms up both. Each size runs
-twice: calm, and disturbed, where a tenth of the peers crashes in the second round and comes back. Each run has a
+three times: calm, with a partition, and with a tenth of the peers crashing for a while. Each run has a
 process of its own, so that its peak memory is its own; memory is compared with the bytes that all peers must keep
 (models, last snapshots, state of the method). Others are measured before and after ours, and the faster run counts.
 

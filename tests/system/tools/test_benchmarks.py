@@ -103,7 +103,7 @@ def test_membership():
 
 
 def test_simulation_beside_other_libraries():
-    row = simulation.measure(16, 2, "auto", True)
+    row = simulation.measure(16, 2, "auto", "disturbed")
     assert row["node_rounds_per_cpu_s"] > 0
     theirs = {"decentralizepy": [{"nodes": 8, "node_rounds_per_cpu_s": 50.0}]}
     simulation.show([{**row, "times_decentralizepy": 2.0}], theirs, Console(quiet=True))
