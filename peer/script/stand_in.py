@@ -127,7 +127,7 @@ class _AsScript(Part):
     def handlers(self) -> Handlers:
         return {
             AdvanceApp: lambda: AppState(has_ended=True),
-            MeasureVersion: lambda **_: MeasuredVersion(failure="ended"),
+            MeasureVersion: lambda _path: MeasuredVersion(failure="ended"),
         }
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:

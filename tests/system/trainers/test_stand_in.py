@@ -10,7 +10,7 @@ import trio
 from peer.train.client import script_executor
 from peer.train.client.outcome import ScriptOutcome
 from peer.train.client.requests import Mix, Save, Train
-from peer.train.client.version_requests import EvaluateModel, RestoreModel, WriteModel
+from peer.train.client.version_requests import EvaluateModel, MeasureVersion, RestoreModel, WriteModel
 from tests.system.trainers.test_script import Device, _fork, config  # noqa: F401  a fixture
 from tests.train.samples import slot_of
 from topology.registry import ComponentSpec
@@ -52,6 +52,7 @@ async def test_a_stand_in_mixes_as_the_script_would_and_keeps_its_local_tensors(
         assert mixed[0].sha256 == mixed[1].sha256
         assert math.isnan(mixed[0].accuracy)
         assert [(await figures_at(one)).script_flaw for one in (ended, serving)] == ["unjudged", ""]
+        assert (await ended.do(MeasureVersion((await ended.do(WriteModel())).path))).failure == "ended"
         await ended.do(Save())
         assert local_tensors(tmp_path / "ended") == before != {}
         await ended.aclose()  # as in a pause
