@@ -47,7 +47,14 @@ class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
     value: float | None = None  # the version's metric at this site
     is_present: bool = True  # False: it was offline or paused at the merge
     has_signed: bool = True  # its evaluation
-    epsilon: float | None = None  # that it has spent; None: the swarm has no noise, or the site has not signed
+    epsilon: float | None = None  # that it has spent; until it has signed, the swarm's ε, if there is one
+
+    @property
+    def spent(self) -> str:
+        """`epsilon` in words."""
+        if self.epsilon is None:
+            return "unknown"
+        return f"{self.epsilon:.3g}" if self.has_signed else f"at most {self.epsilon:.3g}"
 
 
 class CommonFigure(msgspec.Struct, frozen=True, kw_only=True):
@@ -129,7 +136,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
         """A sentence with a leading space that has each site's spent ε, or else ""."""
         if all(site.epsilon is None for site in self.sites):
             return ""
-        spent = [f"{one.name} {'unknown' if one.epsilon is None else f'{one.epsilon:.3g}'}" for one in self.sites]
+        spent = [f"{one.spent} at {one.name}" for one in self.sites]
         return f" Spent ε: {listed(spent, MAX_EPSILONS)}."
 
     @property

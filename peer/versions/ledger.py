@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 
 from peer.config.peer_file import PeerFile
+from peer.config.swarm_file import read_canonical
 from peer.core.marks import mark_of
 from peer.core.messages import Count, PeerId, decoded_in_threads
 from peer.core.run.outages import are_harmful, witnessed
@@ -378,6 +379,7 @@ class SavedVersions:
         median = median_site(list(figures.values())) if version.is_robust else None
         interval = overall and overall.interval
         ranked = overall.ranked if overall else None
+        most_epsilon = _epsilon_of_swarm(version)
         sites = []
         for one in sorted(version.contributors, key=lambda one: one.name):
             site = figures.get(one.peer, SiteFigures())
@@ -391,7 +393,7 @@ class SavedVersions:
                     value=measured.value if measured else None,
                     is_present=one.is_present,
                     has_signed=one.peer in figures,
-                    epsilon=site.privacy.epsilon if site.privacy else None,
+                    epsilon=site.privacy.epsilon if site.privacy else most_epsilon,
                 )
             )
         return VersionRow(
@@ -456,3 +458,11 @@ def figures_in(content: bytes) -> SiteFigures:
         return SiteFigures()
     sums = [one.sums for one in (figures.held_out, figures.common) if one and one.sums]
     return figures if all(map(is_possible, sums)) else SiteFigures()
+
+
+def _epsilon_of_swarm(version: Version) -> float | None:
+    """Return the ε that no site exceeds, or None if the swarm has none or this release cannot read its settings."""
+    try:
+        return read_canonical(version.settings).privacy.epsilon or None
+    except ConfigError:
+        return None

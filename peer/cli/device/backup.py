@@ -182,7 +182,7 @@ def _remarks_on_restore(found: Mapping[str, bytes], peer: PeerFile, swarm: Swarm
     if f"{STATE}{PAUSE_FILE}" in found:
         yield "This device was paused, and stays so; `murmuration resume` ends the pause."
     if swarm.privacy.epsilon:
-        yield "This device only mixes from now on, because a backup cannot know how much privacy budget is left."
+        yield "This device trains no further, because a backup cannot know how much privacy budget is left."
     if swarm.jobs and peer.train.max_epsilon:
         yield "This site declines all jobs from now on, because a backup cannot know how much privacy budget is left."
 

@@ -94,7 +94,7 @@ def settle_budget(peer: PeerFile, swarm: SwarmFile, *, is_copy: bool = False) ->
     if is_copy:
         close_ledger(peer.store.folder)
         click.echo(
-            "note    A copied device has no privacy budget, and only mixes. With other data, join in a new folder."
+            "note    A copied device has no privacy budget, and cannot train. With other data, join in a new folder."
         )
     else:
         open_ledger(peer.store.folder)

@@ -106,12 +106,15 @@ def with_huge_tensors(model: nn.Module, method: MethodSettings, space: ParamSpac
 
 def without_buffers(model: nn.Module, space: ParamSpace) -> ParamSpace:
     """Return the layout of the parameters in `space`."""
-    segments: list[Segment] = []
     parameters = dict(model.named_parameters())
-    for segment in space.segments:
-        if segment.name in parameters:
-            segments.append(replace(segment, offset=segments[-1].span.stop if segments else 0))
-    return ParamSpace(segments, space.base)
+    return _without_gaps([one for one in space.segments if one.name in parameters], space.base)
+
+
+def _without_gaps(segments: Sequence[Segment], base: bytes) -> ParamSpace:
+    moved: list[Segment] = []
+    for segment in segments:
+        moved.append(replace(segment, offset=moved[-1].span.stop if moved else 0))
+    return ParamSpace(moved, base)
 
 
 def _selected(
@@ -127,9 +130,8 @@ def _selected(
     for segment in space.segments:
         is_mask = segment.kind == "buffer" and _is_mask(model.get_buffer(written[segment.name]))
         if not is_mask and segment.name not in of_losses:
-            offset = segments[-1].span.stop if segments else 0
-            segments.append(replace(segment, name=written[segment.name], alias=segment.name, offset=offset))
-    return ParamSpace(segments, space.base)
+            segments.append(replace(segment, name=written[segment.name], alias=segment.name))
+    return _without_gaps(segments, space.base)
 
 
 def _is_mask(buffer: Tensor) -> bool:

@@ -161,7 +161,7 @@ class VersionPage:
         return "" if self._overall else f"No site could measure it on at least {MIN_ROWS} rows."
 
     def _epsilon(self) -> float | None:
-        return max((site.privacy.epsilon for site in self._figures.values() if site.privacy), default=None)
+        return max((site.epsilon for site in self._row.sites if site.epsilon is not None), default=None)
 
     def _about_tested_rows(self) -> str:
         if self._swarm.task.name == SCRIPT_TASK:
@@ -219,7 +219,7 @@ class VersionPage:
             format_metric(ACCURACY, site.share),
             _count(self._steps.get(PeerId(site.peer))),
             *_measured_cells(measured),
-            f"{figures.privacy.epsilon:.3g}" if figures.privacy else UNKNOWN,
+            UNKNOWN if site.epsilon is None else site.spent,
             "; ".join(filter(None, remarks)),
         ]
 

@@ -99,7 +99,7 @@ def test_named_methods_keep_their_parts(heart: Says, method: str, step: str, mix
 def test_no_command_gives_the_same_records_a_second_budget(heart: Says) -> None:
     heart(*NEW, "--public-schema")
     heart("backup", "ada", "file")
-    assert "only mixes" in heart("restore", "file", "restored")
+    assert "trains no further" in heart("restore", "file", "restored")
     assert PrivacyLedger.read(Path("restored/state")) is None
     assert "again" in heart("swarm", "new", "next", "--from", "ada", "-y", code=EXIT_CONFIG)
     assert "would add to the ε" in heart("move", "ada", code=EXIT_CONFIG)

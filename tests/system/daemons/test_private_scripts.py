@@ -49,7 +49,7 @@ def test_unsafe_scripts_and_a_run_without_a_budget_make_no_version(devices):
     run("30")
     ledger = PrivacyLedger.read(devices.folder / "north/state")
     assert (devices.folder / "steps-0").stat().st_size == ledger.steps == ledger.plan.max_steps
-    assert mentions(output_of(devices, "export", "north", "-o", "model"), "Spent ε: north")
+    assert mentions(output_of(devices, "export", "north", "-o", "model"), "Spent ε:  … at north")
     assert "Spent ε" in (devices.folder / "model/README.md").read_text()
     assert json.loads((devices.folder / "model/murmuration.json").read_text())["version"] == 1
 

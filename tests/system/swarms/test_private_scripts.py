@@ -144,6 +144,7 @@ def test_kills_and_a_cut_stay_within_the_stated_epsilon(seed):
         assert independent_epsilon(ledger.plan, site.num_steps) <= stated + 1e-9
         assert stated <= EPSILON
         assert "Spent ε: " in status.in_words()
+        assert status.in_words().count(" at most 3") == sum(not one.has_signed for one in status.current.sites)
         assert torch.allclose(site.last_model, torch.ones(1, 3), atol=0.5)
     assert any(site.num_lives > 1 for site, _, _ in found)
 
