@@ -112,7 +112,8 @@ def join(
     `evaluate` may also return a dictionary of numbers. Its first entry is the score, and that entry's name gives the
     direction. `test(model)` returns the same forms. It is called once for each version, and decides nothing.
 
-    With `samples=0`, this site only measures. `join` then waits for a version and loads it, and the loops are empty.
+    With `samples=0` beside a site with samples, this site only measures. `join` then waits for a version and loads
+    it, and the loops are empty.
 
     Call `step(loss)` after each optimizer step. A round is an epoch over `samples`, or an equal part of a long one.
     `batch_size` is the number of samples in a step, with all accumulated batches and all processes. By default it is

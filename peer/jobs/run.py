@@ -158,4 +158,5 @@ class JobRun:
         kind = partial(ScriptExecutor, script=command, folder=self._folder / CODE)
         executor = new_executor(kind, peer, self._swarm, identity, memory)
         executor.environment["PATH"] = search_path(python)
+        executor.give_role(only_measures=True)  # so `samples=0` means the same in a job together and in one alone
         return executor

@@ -25,7 +25,7 @@ from peer.config.protocols import traits_of
 from peer.core.run.position import Position, Restart
 from peer.core.sources import Source
 from peer.errors import ConfigError, StoreError, TrainerError, UnsafeScriptError
-from peer.script.lifecycle import NO_STEP, Event, Lifecycle, Phase
+from peer.script.lifecycle import NO_SAMPLES, NO_STEP, Event, Lifecycle, Phase
 from peer.script.local_buffers import ConstantBuffers
 from peer.script.observer import interpreter
 from peer.script.position.place import Guidance
@@ -81,6 +81,7 @@ class AnsweringSession(ScriptSession):
         self._steps_in_main_thread = False
         self._lacks_exit_code = False
         self._needs_encore = False
+        self._has_gone_back = False  # in this process
         self._config: TrainConfig | None = None
         self._saved: SavedLoop | None = None
         self._buffers: ConstantBuffers | None = None  # from the moment when the checkpoint is loaded
@@ -112,7 +113,7 @@ class AnsweringSession(ScriptSession):
             self._note(Event.SIGNAL_ENDS_LOOP, interruption)
         elif command is not None:
             if self._has_no_steps:
-                raise TrainerError(NO_STEP)
+                raise TrainerError(self._no_step)
             if self._has_skipped_whole_loop:
                 self._note_end_of_loop()
                 self._save()
@@ -204,6 +205,11 @@ class AnsweringSession(ScriptSession):
     def _has_no_steps(self) -> bool:
         """A loop over rounds may be over before a late site joins."""
         return not self._state.steps and not self._state.counts_rounds
+
+    @property
+    def _no_step(self) -> str:
+        """The error for `_has_no_steps`."""
+        return NO_STEP if self._script.samples or self._script.is_client else NO_SAMPLES
 
     @property
     def _has_skipped_whole_loop(self) -> bool:
@@ -445,6 +451,7 @@ class AnsweringSession(ScriptSession):
     def _arrive(self, saved: SavedLoop, command: protocol.RunRequest) -> None:
         if saved.load():  # the next process names the problem, if it has it too
             self._give_up()
+        self._has_gone_back = True
         if self._watch:
             self._watch.note_return()
         self._channel.send(protocol.ScriptReturn(has_arrived=True))
@@ -565,7 +572,7 @@ class AnsweringSession(ScriptSession):
         self._state.is_fitted = command.config.script_fit != "off"
         trainer = self._build_trainer(
             command.config,
-            self._script,
+            self._script.with_role(command.config, channel.ask_whether_to_measure),
             process=self._site,
             on_progress=channel.progress,
             on_notice=channel.notice,

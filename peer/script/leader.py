@@ -14,15 +14,17 @@ from collections.abc import Callable
 from peer.errors import UnsafeScriptError
 from peer.script.answering import AnsweringSession
 from peer.script.last_model import LastModel
-from peer.script.lifecycle import NEXT, NO_STEP, Event, Phase
+from peer.script.lifecycle import NEXT, Event, Phase
 from peer.script.observer import interpreter
 from peer.script.process import ScriptProcess
 from peer.script.script import Script
 from peer.script.trainer import ScriptTrainer
 from peer.train.client import protocol
+from peer.train.client.notices import FAILED_AFTER_RETURN
 from peer.train.failures import describe_error, describe_exit
 
 EXIT_WAIT_S = 60.0  # an exit handler waits this long for the version, because the wrapper's next lines wait too
+LONGER_LISTS = "The script has failed after it has repeated epochs. A list of results has these epochs twice."
 
 
 class LeaderSession(AnsweringSession):
@@ -157,10 +159,12 @@ class LeaderSession(AnsweringSession):
         if code != 0 and not (failure or is_stopped or isinstance(error, OSError)):
             is_new = self._request_encores()  # the script may read a variable of an empty loop
             self._needs_encore |= is_new and not is_in_loop and isinstance(error, Exception)
+        if isinstance(error, Exception) and self._has_gone_back:
+            self.notice(FAILED_AFTER_RETURN, LONGER_LISTS)
         if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
             failure = describe_error(error)
         elif is_in_loop and not (code or failure) and self._has_no_steps:
-            failure = NO_STEP
+            failure = self._no_step
         if not is_in_loop and failure and not self._failure and self._life.phase is not Phase.STOPPED:
             self._failure = failure[: protocol.MAX_TEXT]
             self._report()

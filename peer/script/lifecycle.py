@@ -8,6 +8,9 @@ from peer.train.client.outcome import ScriptEndRecord
 
 SIGNAL_EPOCHS = 2  # a loop that runs for longer after a signal has ignored it
 NO_STEP = "the script's loop has ended without a step: call swarm.step(loss) after optimizer.step()"
+NO_SAMPLES = (
+    f"{NO_STEP}. It has no samples, and neither has another site; to only measure, set train.measure_only in peer.toml"
+)
 
 
 class Phase(Enum):

@@ -45,8 +45,8 @@ NO_CALL = (
 )
 NO_CLIENT = "a client of Flower cannot train with --epsilon; use a loop with murmuration.make_private and `join`"
 NO_BUDGET = (
-    "this site has no privacy budget left, so it cannot begin a run; start the earlier script, add --measure-only to"
-    " get the versions, or train in a new job or swarm, whose ε adds to the spent one"
+    "this site has no privacy budget left, so it cannot begin a run; start the earlier script, set train.measure_only"
+    " in peer.toml to get the versions, or train in a new job or swarm, whose ε adds to the spent one"
 )
 
 
@@ -126,7 +126,7 @@ def guard_of(config: TrainConfig, script: Script, space: ParamSpace, on_notice: 
         private.on_spent = partial(on_notice, SPENT_BUDGET)
     if private is not None and not config.privacy.epsilon:
         on_notice(NO_GUARANTEE, "The script calls make_private, but this swarm's messages have no guarantee.")
-    if not config.privacy.epsilon or script.only_measures(config):
+    if not config.privacy.epsilon or script.only_measures:
         return None
     try:
         private = _with_budget(config, script)

@@ -37,6 +37,7 @@ class Script(NamedTuple):
     test: Callable[[nn.Module], object] | None = None  # like `evaluate`, but only for an agreed version
     test_metric: str = "metric"  # the name of its value
     private: PrivateSteps | None = None  # from `make_private`
+    only_measures: bool = False  # it takes no step; see `with_role`
 
     def with_private(self, private: PrivateSteps | None) -> Script:
         """Return the script with these steps. Its sizes then follow their noisy count, because members see them."""
@@ -52,9 +53,11 @@ class Script(NamedTuple):
         given: dict[Function, Callable[[nn.Module], object] | None] = {"evaluate": self.evaluate, "test": self.test}
         return {name: function for name, function in given.items() if function is not None}
 
-    def only_measures(self, config: TrainConfig) -> bool:
-        """Return whether this site takes no step. A client of Flower reports its samples only after its first round."""
-        return config.has_versions and (config.train.measure_only or not (self.samples or self.is_client))
+    def with_role(self, config: TrainConfig, ask_daemon: Callable[[], bool]) -> Script:
+        """Return the script with `only_measures`. Without samples, that depends on the other sites."""
+        lacks_samples = not (self.samples or self.is_client)  # a client of Flower reports them after its first round
+        only_measures = config.has_versions and (config.train.measure_only or (lacks_samples and ask_daemon()))
+        return self._replace(only_measures=only_measures)
 
     @property
     def trained(self) -> nn.Module:

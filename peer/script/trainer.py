@@ -269,7 +269,7 @@ class ScriptTrainer:
 
     @property
     def only_measures(self) -> bool:
-        return self._script.only_measures(self.learner.config)
+        return self._script.only_measures
 
     @property
     def last_score(self) -> float:

@@ -12,17 +12,18 @@ from typing import NoReturn
 import structlog
 
 from peer.core.layouts import NEW_SWARM
+from peer.core.sources import Source
 from peer.core.versions.log import Version
+from peer.core.versions.roles import Role, role_without_samples
 from peer.errors import ConfigError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.status.waiting import Wait
+from peer.train.client.script_executor import ScriptExecutor
 from peer.train.client.version_requests import MeasuredVersion, RestoreModel
 from peer.versions.merging import MemberParts
 from peer.versions.metrics import MetricsKeeper
 from peer.versions.posts import CURVE, POSITION, SITE, START
 from peer.versions.retries import Retries
-
-NO_TRAINING = "no training"  # the topic of a notice
 
 log = structlog.get_logger()
 
@@ -39,6 +40,22 @@ class MeasuringSite:
         self._supervisor = supervisor
         self._metrics = metrics
         self._retries = retries
+
+    async def give_role(self) -> None:
+        """Decide whether the script only measures, if it joins with `samples=0`."""
+        script, board = self._supervisor.executor, self._board
+        if not isinstance(script, ScriptExecutor):
+            return
+        await script.lacks_samples.wait()
+        board.note_change()
+        while script.role is None:
+            survey, needed = board.survey(), board.settings.present.rounds.start_members
+            role = role_without_samples(survey, board.own_id, needed, has_rows=board.policy.allows(Source.SIZE))
+            if role is Role.UNKNOWN:
+                self._supervisor.progress.wait_for(Wait.MEMBERS, "it has no samples, and measures if another one has")
+                await board.changed()
+            else:
+                script.give_role(only_measures=role is Role.MEASURES)
 
     async def run(self) -> NoReturn:
         """Measure until cancelled. Raises `ConfigError` if a version has another model than this site."""
@@ -57,7 +74,6 @@ class MeasuringSite:
 
     async def _step(self) -> None:
         progress = self._supervisor.progress
-        self._check_that_a_site_trains()
         if (version := self._metrics.due) is not None and self._is_final(version):
             progress.wait_for(Wait.VERSION_MODEL, f"{'the ' * (not version.number)}{version.title}")
             await self._load(version)
@@ -65,15 +81,6 @@ class MeasuringSite:
             await self._supervisor.release_script(has_judged=True)
         if self._supervisor.is_free:
             progress.wait_for(Wait.VERSION_TO_MEASURE)
-
-    def _check_that_a_site_trains(self) -> None:
-        survey = self._board.survey()
-        have_joined = len(survey.without_samples) >= self._board.settings.present.rounds.start_members
-        if have_joined and not survey.learners and survey.current is None:
-            says = "No site trains, because each script has joined with samples=0."
-            self._node.notices.say(NO_TRAINING, says, "To train, pass the number of samples, or an estimate of it.")
-        else:
-            self._node.notices.end(NO_TRAINING)
 
     def _is_final(self, version: Version) -> bool:
         """The sites replace a provisional version if they still train."""

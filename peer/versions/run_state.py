@@ -19,6 +19,7 @@ from peer.node.node import Node
 from peer.status.notices import Notices
 from peer.status.versions import VersionRow, VersionStatus
 from peer.status.waiting import Wait
+from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.completion import failing_members, names_of
 from peer.versions.posts import RUN, PostBoard
 
@@ -49,7 +50,6 @@ class RunReporter:
         self._num_counted = 0  # of the crashes under `supervisor`
         self._last_error = ""
         self._attempt = b""
-        self._was_expected = not node.only_measures  # it counts in `rounds.start_members`
         self._outdated = trio.Event()
 
     def follow(self, learning: LearningLoop) -> None:
@@ -81,6 +81,15 @@ class RunReporter:
         return status.resting if status else None
 
     @property
+    def _lacks_samples(self) -> bool:
+        """The earlier post stays until the script has joined."""
+        script = self.supervisor and self.supervisor.executor
+        if isinstance(script, ScriptExecutor) and script.lacks_samples.is_set():
+            return True
+        is_open = self.supervisor is not None and self.supervisor.progress.opened is not None
+        return not is_open and self._board.own_id in self._board.survey().lacking_samples
+
+    @property
     def script_failure(self) -> str:
         """A sentence if the script's last lines have failed, or else ""."""
         failure = self.supervisor.script_outcome.failure if self.supervisor else ""
@@ -104,7 +113,7 @@ class RunReporter:
             keeps_failing=self._keeps_failing and not self._node.only_measures,  # no member must wait or give up
             has_script_failed=bool(self.script_failure),
             only_measures=self._node.only_measures,
-            was_expected=self._node.only_measures and self._was_expected,
+            lacks_samples=self._lacks_samples,
         )
         if (current := survey.current) is not None:
             final = replace(post, generation=survey.log.generation, model=current.model)

@@ -160,6 +160,7 @@ class VersionedTraining:
 
     async def _prepare(self, nursery: trio.Nursery) -> None:
         """Return when the trainer has the current version, and there is something to learn."""
+        nursery.start_soon(self._measuring.give_role)
         opened = await self._learning.supervisor.open()
         if opened.only_measures or self._node.only_measures:
             await self._measuring.run()

@@ -39,7 +39,7 @@ class _Channel(DaemonChannel):
         self._process, self._waiting = process, deque()
         self._next_progress_at, self._stage = 0.0, ""
         self._in_command = self._is_hurried = False
-        self._polling = threading.Lock()
+        self._polling, self._role = threading.Lock(), None
 
     def _read(self):
         while not self._process.inbox:

@@ -140,7 +140,7 @@ class RunState(msgspec.Struct, frozen=True, array_like=True):
     keeps_failing: Annotated[bool, Source.PUBLIC] = False  # its trainer fails repeatedly, without progress
     has_script_failed: Annotated[bool, Source.PUBLIC] = False  # in the lines after its loop
     only_measures: Annotated[bool, Source.PUBLIC] = False
-    was_expected: Annotated[bool, Source.PUBLIC] = False  # to train, until its script has joined without samples
+    lacks_samples: Annotated[bool, Source.PUBLIC] = False  # it was expected to train, and its script has `samples=0`
 
 
 class ScriptRun(msgspec.Struct, frozen=True, array_like=True):

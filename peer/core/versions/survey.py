@@ -65,7 +65,12 @@ class Survey:
     @property
     def without_samples(self) -> frozenset[PeerId]:
         """Those of them that were expected to train. The first round counts them as present."""
-        return frozenset(peer for peer in self.measuring if (run := self.posts[peer].run) and run.was_expected)
+        return self.measuring & self.lacking_samples
+
+    @property
+    def lacking_samples(self) -> frozenset[PeerId]:
+        """The members whose scripts have joined with `samples=0`. They measure, train, or do not know that yet."""
+        return frozenset(peer for peer, posts in self.posts.items() if posts.run and posts.run.lacks_samples)
 
     @cached_property
     def participants(self) -> dict[PeerId, SiteState]:

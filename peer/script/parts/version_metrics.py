@@ -32,14 +32,13 @@ class VersionMetrics(Part):
         self._learner = trainer.learner
         self._loop = cast(ScriptSteps, trainer.steps).loop
         self._script = script
-        self._only_measures = script.only_measures(trainer.learner.config)
 
     def handlers(self) -> Handlers:
         return {MeasureVersion: self._measure}
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         has_metrics = self._loop.has_named_metrics or self._script.test is not None
-        return replace(opened, has_metrics=has_metrics, only_measures=self._only_measures)
+        return replace(opened, has_metrics=has_metrics, only_measures=self._script.only_measures)
 
     def _measure(self, path: Path) -> MeasuredVersion:
         loop, space = self._loop, self._learner.space
@@ -49,7 +48,7 @@ class VersionMetrics(Part):
         if not loop.functions and loop.has_exited:
             return MeasuredVersion(failure="ended")
         x = merged_model([path], space.width)
-        is_due = {"evaluate": loop.has_named_metrics or self._only_measures, "test": True}
+        is_due = {"evaluate": loop.has_named_metrics or self._script.only_measures, "test": True}
         with loop.statistics.averaged(), heartbeats(self._learner.heartbeat, "measuring"):
             found = {function: self._values(function, x) for function in loop.functions if is_due[function]}
         failures: list[Failure] = [function for function, values in found.items() if values is None]

@@ -47,6 +47,10 @@ LEFT_AFTER_RETURN = Topic(
     "early end",
     "Going back resets only the objects in `keep`. If a counter or an iterator has ended the loop, list it there.",
 )
+FAILED_AFTER_RETURN = Topic(
+    "repeated epochs",
+    "Store results by epoch, as in scores[epoch] = value. A swarm with rounds.repeats = 0 repeats no epoch.",
+)
 LATER_JOIN = Topic(
     "second join",
     "Pass all modules to one call, and train all phases inside its block. Each fold needs a swarm of its own.",

@@ -71,6 +71,12 @@ class ScoreAnswer(Command, frozen=True, tag=True):
     value: float
 
 
+class RoleAnswer(Command, frozen=True, tag=True):
+    """Answers a script's `RoleQuestion`."""
+
+    only_measures: bool
+
+
 class EndTraining(Command, frozen=True, tag=True):
     """All rounds are done, so no more local steps follow. It has no answer."""
 
@@ -87,7 +93,7 @@ class Close(Command, frozen=True, tag=True):
     is_urgent: bool = False  # it repeats an unanswered one, so a script must not wait for its next `swarm.step`
 
 
-AnyCommand = OpenTrainer | RunRequest | Hurry | ScoreAnswer | EndTraining | Release | Close
+AnyCommand = OpenTrainer | RunRequest | Hurry | ScoreAnswer | RoleAnswer | EndTraining | Release | Close
 
 
 class WorkerMessage(msgspec.Struct, frozen=True, tag=True):
@@ -152,6 +158,10 @@ class ScoreQuestion(WorkerMessage, frozen=True, tag=True):
     round: int | None
 
 
+class RoleQuestion(WorkerMessage, frozen=True, tag=True):
+    """The script has joined with `samples=0`. It opens its trainer when it knows whether it only measures."""
+
+
 class CommandDone(WorkerMessage, frozen=True, tag=True):
     """The answer to command `id`. `result` is encoded separately."""
 
@@ -169,7 +179,7 @@ class CommandFailed(WorkerMessage, frozen=True, tag=True):
     is_unfit: bool = False  # the operator has to correct a local file
 
 
-ScriptNews = ScriptReport | PositionReport | BufferReport | ScriptRestart | ScriptReturn | ScoreQuestion
+ScriptNews = ScriptReport | PositionReport | BufferReport | ScriptRestart | ScriptReturn | ScoreQuestion | RoleQuestion
 AnyReport = CommandProgress | WorkerNotice | ScriptNews | CommandDone | CommandFailed
 
 

@@ -62,6 +62,8 @@ class ScriptExecutor(ProcessExecutor):
         self.directions: Callable[[], Directions] = Directions
         self.score: Callable[[], SwarmScore] = SwarmScore
         self.on_score_question: Callable[[int | None], None] = lambda _: self.answer_score(math.nan)
+        self.lacks_samples = trio.Event()  # the script has joined with `samples=0`, and waits for `give_role`
+        self.role: protocol.RoleAnswer | None = None
         self.steps = 0  # of the loop after its newest round, also if a crash has undone some
         self.num_returns = 0  # how often the script has gone back
         self.constant_buffers: tuple[BufferChecksum, ...] | None = None
@@ -149,6 +151,15 @@ class ScriptExecutor(ProcessExecutor):
         """End the wait that `on_score_question` has reported."""
         if self._script is not None:
             self._script.send(protocol.ScoreAnswer(0, value))
+
+    def give_role(self, *, only_measures: bool) -> None:
+        """Decide whether a script without samples only measures. That also applies to its later starts."""
+        self.role = protocol.RoleAnswer(0, only_measures)
+        self._send_role()
+
+    def _send_role(self) -> None:
+        if self._script is not None and self.role is not None:
+            self._script.send(self.role)
 
     async def open(self) -> TrainerOpened:
         await self._complete_release()
@@ -272,6 +283,9 @@ class ScriptExecutor(ProcessExecutor):
             self.constant_buffers = news.constant
         elif isinstance(news, protocol.ScoreQuestion):
             self.on_score_question(news.round)
+        elif isinstance(news, protocol.RoleQuestion):
+            self.lacks_samples.set()
+            self._send_role()
         elif isinstance(news, protocol.ScriptRestart):
             self.is_restarting = True
             log.info("script_restarts")

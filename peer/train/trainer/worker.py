@@ -81,6 +81,7 @@ class DaemonChannel:
         self._waiting: deque[protocol.AnyCommand] = deque()
         self._is_hurried = self._must_close = False
         self._score: float | None = None
+        self._role: protocol.RoleAnswer | None = None
 
     def commands(self) -> Iterator[protocol.AnyCommand]:
         """Yield commands until the daemon closes its end."""
@@ -103,6 +104,8 @@ class DaemonChannel:
             self._is_hurried = True
         elif isinstance(command, protocol.ScoreAnswer):
             self._score = command.value
+        elif isinstance(command, protocol.RoleAnswer):
+            self._role = command
         elif isinstance(command, protocol.Close) and command.is_urgent:
             self._must_close = True
         else:
@@ -150,6 +153,15 @@ class DaemonChannel:
         self.send(protocol.ScoreQuestion(round))
         self._wait_until(lambda: self._score is not None or self.is_closing(), SCORE_WAIT_S)
         return self._score
+
+    def ask_whether_to_measure(self) -> bool:
+        """Return whether a script without samples only measures. Raises `InterruptedCommand`."""
+        self.send(protocol.RoleQuestion())
+        while self._role is None:
+            self.progress("joining")
+            self._pause(PROGRESS_INTERVAL_S)
+            self._poll()
+        return self._role.only_measures
 
     def send(self, report: protocol.WorkerMessage) -> None:
         with self._sending:

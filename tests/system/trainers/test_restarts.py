@@ -20,7 +20,7 @@ from peer.core.timers import Backoff
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.script.position import way_back
-from peer.train.client.notices import LEFT_AFTER_RETURN
+from peer.train.client.notices import FAILED_AFTER_RETURN, LEFT_AFTER_RETURN
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import SCRIPTS, Device, _fork  # noqa: F401  a fixture
 from tests.train.samples import slot_of
@@ -387,6 +387,14 @@ async def test_no_variable_ends_a_loop_silently_after_it_has_gone_back(tmp_path,
     lines, found = await gone_back(tmp_path, f"limited {limit}", None, 24, 0, monkeypatch, notices)
     assert (int(lines[-1].split()[1]), found) == (steps, num_starts)
     assert (LEFT_AFTER_RETURN in dict(notices)) == (steps < STEPS)
+    assert FAILED_AFTER_RETURN not in dict(notices)
+
+
+async def test_a_failure_after_going_back_names_the_repeated_epochs(tmp_path, monkeypatch):
+    notices = []
+    monkeypatch.setattr(Device, "last_line", Device.over)
+    await gone_back(tmp_path, "listed", None, 24, 0, monkeypatch, notices)
+    assert FAILED_AFTER_RETURN in dict(notices)
 
 
 @pytest.mark.slow

@@ -284,6 +284,19 @@ def limited(limit):
     return swarm, model, loss
 
 
+def listed():
+    """Its last lines need exactly one result for each step."""
+    model, losses = new_model(), []
+    optimizer = SGD(model.parameters(), 0.01)
+    with join(model, [optimizer]) as swarm:
+        for step in swarm.range(EPOCHS * BATCHES):
+            rows = torch.tensor([step % ROWS])
+            losses.append(backward(model, rows))
+            update(swarm, model, [optimizer], rows)
+            swarm.step(losses[-1])
+    return swarm, model, dict(zip(range(EPOCHS * BATCHES), losses, strict=True))[0]
+
+
 def leaving():
     """The script leaves its loop just when it should go back."""
     model = new_model()
