@@ -94,8 +94,8 @@ def results_page() -> str:
             "",
             "| file | content |",
             "|---|---|",
-            "| `run.json` | the scenario with all defaults, seed, peers with their due and real weights, graph before "
-            "and after, events, waits, counters, plug-ins, what ran in C |",
+            "| `run.json` | the scenario with all defaults, seed, peers with their expected and real weights, "
+            "graph before and after, events, waits, counters, plug-ins, what ran in C |",
             "| `totals.jsonl` | the swarm as a whole: a line for each measurement |",
             "| `peers.parquet` | each measured peer: a row for each measurement |",
             "| `graphs.jsonl` | the peers and edges that were added or removed: a line for each change |",

@@ -33,7 +33,7 @@ class WeightedPeer(NamedTuple):
 
 
 def members(record: RunRecord) -> list[WeightedPeer]:
-    """Return the members whose weights are known: those that were left out, then the others by their due weight."""
+    """Return the members whose weights are known: those that were left out, then the others by expected weight."""
     online = (record.peers[index] for index in record.alive_after)
     found = [WeightedPeer(peer, peer.weights) for peer in online if peer.weights is not None and peer.samples]
     return sorted(found, key=lambda one: (not one.weights.left_out, -one.weights.due))
@@ -64,7 +64,7 @@ def warnings(record: RunRecord) -> list[str]:
 
 def _left_out(left_out: Sequence[WeightedPeer], cause: WeightLossCause, record: RunRecord) -> str:
     names = listed([one.name for one in left_out])
-    problem = f"the models of {names} got less than half of their due weight, because {CAUSES[cause]}"
+    problem = f"the models of {names} got less than half of their expected weight, because {CAUSES[cause]}"
     if all(one.peer.is_byzantine for one in left_out):
         return problem
     return f"warning: {problem}; {_remedy(cause, record)}"

@@ -1,4 +1,4 @@
-"""Counts over a whole run how much of its due weight each peer's models get, as `peer.core.rounds.influence` does live.
+"""Counts over a run how much of its expected weight each peer gets, as `peer.core.rounds.influence` does live.
 
     due ──arrived in time──▶ offered to a mixing rule ──kept──▶ in the model
 
@@ -16,7 +16,7 @@ from peer.core.rounds.influence import MIN_PART, MIN_ROUNDS, WeightLossCause
 
 
 class ReceivedWeight(NamedTuple):
-    """The part of its due weight that a peer has got, 0..1. `left_out` is the cause if that is too little."""
+    """The part of its expected weight that a peer has got, 0..1. `left_out` is the cause if that is too little."""
 
     value: float
     left_out: WeightLossCause | None

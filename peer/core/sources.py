@@ -25,7 +25,7 @@ class Source(enum.Enum):
     SIZE = "number of records"
     STEPS = "number of local steps"
     SPEED = "time of a local step and of a transfer"
-    TRAINING_ERROR = "training error"
+    TRAINING_ERROR = "training loss"
     HELD_OUT_SCORE = "score on held-out records"
     HELD_OUT = "sums of errors and targets on held-out records"
     HELD_OUT_HISTOGRAMS = "held-out records by class and score"

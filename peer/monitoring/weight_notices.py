@@ -1,6 +1,6 @@
 """Warns the operator when the model learns from less data than it seems to, with the cause and a remedy.
 
-    left out     a member gets less than half of its due weight (`peer.core.rounds.influence`)
+    left out     a member gets less than half of its expected weight (`peer.core.rounds.influence`)
     no mix       nothing was mixed for ten rounds
     site sizes   sites differ much in size, and the swarm ignores that; shown to founders
 

@@ -264,8 +264,8 @@ def _weight_gauges(now: Status) -> Iterator[tuple[str, str, float | None]]:
     num_left_out = sum(bool(row.left_out) for row in now.weights)
     yield "weight_due_ratio", "Weight that was due to all neighbours' models in recent mixes.", due
     yield "weight_got_ratio", "Weight that all neighbours' models got in recent mixes.", got
-    yield "weight_least_ratio", "Smallest part of its due weight that a member got in recent mixes.", least
-    yield "members_left_out", "Members that got less than half of their due weight in recent mixes.", num_left_out
+    yield "weight_least_ratio", "Smallest part of its expected weight that a member got in recent mixes.", least
+    yield "members_left_out", "Members that got less than half of their expected weight in recent mixes.", num_left_out
     yield "rounds_without_mix", "Rounds in a row in which no model was mixed.", now.rounds_without_mix
 
 

@@ -66,7 +66,7 @@ from peer.versions.review import VersionReview
 MAX_APPROVED = 12  # models in one post
 MAX_DISTRUSTED = 100  # leaders in one post; this is more than a third of the voters
 MAX_NEIGHBOURS = 200  # in one offer
-REJECTED_PART = 0.1  # of its due weight; a neighbour with less is not in the local model
+REJECTED_PART = 0.1  # of its expected weight; a neighbour with less is not in the local model
 SOURCE_PATIENCE = 1 / 3  # of a step's patience; then any member that has the candidates will do
 
 

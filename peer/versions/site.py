@@ -31,7 +31,7 @@ CURVE_PAUSE_S, CURVES_PER_S = 4.0, 5.0  # of one member and of all, because the 
 RETURN_GROWTH = 1.5  # if the online sites grow by this factor, this device was cut off from them
 MAX_VERDICTS, MAX_LEFT_OUT = 100, 32  # in one post
 PUBLISHED_CAUSES = (WeightLossCause.REJECTED, WeightLossCause.LATE)  # which the other site cannot see itself
-RETURNED_PART = 0.75  # of its due weight; more than `MIN_PART`, so that the post rarely changes
+RETURNED_PART = 0.75  # of its expected weight; more than `MIN_PART`, so that the post rarely changes
 SETTLING_BLOCKS = 2  # until the others have learned from a site that has reconnected
 
 

@@ -20,6 +20,7 @@ NO_EVALUATE = (
     "The script has no `evaluate`, so the figures are each site's last training loss. That does not measure the"
     " export. Pass `evaluate` to murmuration.join."
 )
+EPOCHS = '"0.5 at west" means half an epoch at the site west.'
 MEANS = (
     "The last two columns are means over all sites, for the export and for the model that each script ends with."
     " A mean needs the scores of all sites."
@@ -177,7 +178,7 @@ def legend_of(results: Results) -> str:
         return "No run has ended with a model."
     if results.metric == LOSS:
         return NO_EVALUATE
-    figures = f"Each site has measured the export with its own `evaluate` ({results.metric}). {MEANS}"
+    figures = f"Each site has measured the export with its own `evaluate` ({results.metric}). {MEANS} {EPOCHS}"
     if not any(results.undisturbed(run.seed) for run in results.runs):
         return figures
     return (

@@ -196,7 +196,7 @@ def _stragglers_claims(runs: VariationRuns) -> list[Claim]:
         Claim(
             "accuracy at the end, quorum 1 - 0.66",
             runs.differences(everybody, some), "0", -0.03, 0.03,
-            remark="without waiting, the slow peers' models get less than half of their due weight.",
+            remark="without waiting, the slow peers' models get less than half of their expected weight.",
         ),
         Claim(
             "seconds until the median peer is done, quorum 0.66 over no slow peer",

@@ -323,7 +323,11 @@ def _weights(run: Run) -> list[str]:
     ]
     more = len(members) - len(rows)
     rest = f"<p>And {more} more, which are in {RECORD}.</p>" if more > 0 else ""
-    return ["<h2>Who is in the model</h2>", table(("peer", "samples", "due", "weight"), rows, numeric=(1, 2, 3)), rest]
+    return [
+        "<h2>Who is in the model</h2>",
+        table(("peer", "samples", "expected", "weight"), rows, numeric=(1, 2, 3)),
+        rest,
+    ]
 
 
 def _notes(run: Run) -> list[str]:

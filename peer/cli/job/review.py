@@ -57,10 +57,8 @@ def _terms(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]
         text = toml_value(value)
         if name not in ("file", "modules") and not name.endswith("sha256") and len(text) <= MAX_PARAMETER:
             yield "parameter", f"{name} = {text}"
-    yield (
-        "settings",
-        f"{site.folder_of(record) / 'swarm.toml'} (protocol {swarm.protocol.name}, mixer {swarm.method.mixer.name})",
-    )
+    method = f"the protocol {swarm.protocol.name!r} and the mixing rule {swarm.method.mixer.name!r}"
+    yield "settings", f"{site.folder_of(record) / 'swarm.toml'}, with {method}"
     names = ", ".join(one.name for one in record.row.sites)
     yield "sites", names + (f"; it begins with {job.min_sites} of them" if job.min_sites < len(job.together) else "")
     yield "measure", ", ".join(one.name for one in record.row.sites if one.peer in job.external)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from peer.core.messages import PeerId
 from peer.core.rounds.snapshots import RoundReady
 
-MIN_PART = 0.5  # of its due weight
+MIN_PART = 0.5  # of its expected weight
 MIN_ROUNDS = 10
 RECENT_ROUNDS = 20
 NEWCOMER_S = 60.0  # a new neighbour may load its data and catch up for this long, before its absence counts
@@ -24,7 +24,7 @@ MAX_MEMBERS = 4096  # that are remembered
 
 
 class WeightLossCause(enum.Enum):
-    """Why a model got less than its due weight."""
+    """Why a model got less than its expected weight."""
 
     UNLINKED = "unlinked"  # there is no link to its author
     LATE = "late"  # it arrived too late, or not at all
