@@ -42,7 +42,7 @@ class Run:
 
     def take_report(self, reported: Position | None, loop: LocalLoop) -> None:
         """Take the script's position, unless that is from before a call. Call this before the other methods."""
-        if reported is None or reported is self.reported or self._steering.is_outdated(loop):
+        if reported is None or reported is self.reported or self._steering.is_outdated(loop.before_round(reported)):
             return
         placed = self._steering.placed
         if placed is None or reported.has_ended or reported.round >= placed.round:
@@ -74,7 +74,7 @@ class Run:
         return situation._replace(facts=situation.facts | Fact.SITES_ARE_LOST, awaited=wait.sites, limit_s=wait.limit_s)
 
     def _steer(self, loops: Loops, loop: LocalLoop, now: float) -> Situation:
-        situation = self._steering.situation(loops, loop, now)
+        situation = self._steering.situation(loops, loop.before_round(self.reported), now)
         self._over = set(filter(loops.is_over, loops.positions))
         if loops.lacking is not None and self._steering.placed is None:
             self._note_outages(loops, loops.lacking)

@@ -32,10 +32,10 @@ RESTART_S = 3600.0  # a script may load its data for long
 
 
 class LocalLoop(NamedTuple):
-    """The local script before the steps of `round`."""
+    """The local script in `round`, or just before it."""
 
     round: int
-    steps: int
+    steps: int  # at the end of the newest round that it has begun
     pass_steps: int = 0  # as in `Position`; 0: it has never trained
     num_starts: int = 0  # of its process
     num_returns: int = 0  # how often it has gone back
@@ -43,6 +43,13 @@ class LocalLoop(NamedTuple):
     is_starting: bool = False
     is_finished: bool = False
     catch_up: CatchUp | None = None  # the newest one of its device
+
+    def before_round(self, reported: Position | None) -> LocalLoop:
+        """Return the loop without the steps of `round`, because all positions are compared at the start of a round."""
+        if reported is None or reported.round < self.round:
+            return self
+        begun = min(max(0.0, self.steps - reported.steps), reported.pace)  # a saved post may be the goal of a call
+        return self._replace(steps=round(self.steps - begun))
 
 
 class Doubt(NamedTuple):
@@ -53,7 +60,10 @@ class Doubt(NamedTuple):
 
 
 class Steering:
-    """Continues from the `saved` post. A moving script was `placed` before the daemon has stopped."""
+    """Continues from the `saved` post. A moving script was `placed` before the daemon has stopped.
+
+    Each `loop` must be a result of `LocalLoop.before_round`.
+    """
 
     def __init__(self, saved: Course, placed: Position | None = None) -> None:
         self.course = saved

@@ -50,6 +50,29 @@ def test_a_small_site_that_has_finished_alone_goes_back_alone():
     assert "Repeated epochs" in result.status
 
 
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(("late_rows", "epoch"), [(40, 4), (40, 2), (40, 3), (40, 5), (20, 4)])
+def test_no_site_misses_an_epoch_because_another_joins_late(monkeypatch, late_rows, epoch):
+    async def join_in_the_middle_of_a_round(sites):
+        *early, late = sites
+        late.is_off = True
+        for site in early:
+            site.epoch_s = 1.0
+        await script_worlds.until(lambda: all(site.trained.count(epoch) >= 2 for site in early), sites)
+        for site in early:
+            site.is_held = True
+        late.is_off = False
+        await trio.sleep(2 * script_worlds.LOADING_S)
+        for site in early:
+            site.is_held = False
+
+    monkeypatch.setattr(script_worlds, "EPOCHS", 8)
+    plan = plan_of(1, (60, 50, late_rows), [], rounds__start_members=2)
+    *early, late = played(plan, join_in_the_middle_of_a_round).sites
+    assert [set(site.trained) for site in early] == [set(range(8))] * 2
+    assert set(late.trained) >= set(range(epoch + 1, 8))
+
+
 def test_the_swarm_goes_back_after_each_of_two_stops():
     result = played(plan_of(1, TWO, [Event("stop", (1,), 3, 9), Event("stop", (1,), 11, 18)]))
     assert all(site.missed_epochs <= EPOCHS / 10 for site in result.sites)
