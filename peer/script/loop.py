@@ -6,7 +6,7 @@ Shapes: D exchanged parameters, M models.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 
@@ -31,7 +31,7 @@ from peer.train.client.protocol import MAX_TEXT
 from peer.train.failures import describe_error, traceback_tail
 from peer.train.models.changes import check_tensors
 from peer.train.models.modes import rewriting
-from peer.train.models.pruning import binary_masks, pruned_later, settle_mask_
+from peer.train.models.pruning import binary_masks, is_binary, pruned_later, settle_mask_
 from peer.train.models.quantizers import quantizers_in, renew_zero_point
 from peer.train.models.watch import named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, ignore
@@ -85,6 +85,7 @@ class ScriptLoop(GradientOracle):
             with self.naming_changes():
                 if self.guard is not None:
                     self.guard.check()
+                self._forget_soft_masks()
                 self._take_model(st["x"][0], ctx.space)
         return torch.tensor([self.mean_loss], dtype=torch.float64)
 
@@ -118,6 +119,7 @@ class ScriptLoop(GradientOracle):
     def load(self, x: Tensor, space: ParamSpace | None = None) -> None:
         """Give the script the model `x` [D], or a piece with `space`. It gets its own statistics if it has asked."""
         with self.naming_changes(), rewriting(self._model):
+            self._forget_soft_masks()
             (space or self._space).unflatten_(self._model, x)
             self._settle_masks()
             for quantizer in self._quantizers:
@@ -134,6 +136,15 @@ class ScriptLoop(GradientOracle):
         except (SpaceError, AttributeError):
             check_tensors(self._model, self._space)
             raise
+
+    def keep_masks(self, names: Collection[str]) -> None:
+        """Treat all other masks as usual buffers from now on."""
+        self.masks = {name: written for name, written in self.masks.items() if name in names}
+        self._unlike_masks &= self.masks.keys()
+
+    def _forget_soft_masks(self) -> None:
+        """`load` leaves each mask binary, so only the script can have written a fraction."""
+        self.keep_masks([name for name, written in self.masks.items() if is_binary(self._model.get_buffer(written))])
 
     def _settle_masks(self) -> None:
         masks = {name: self._model.get_buffer(written) for name, written in self.masks.items()}

@@ -41,7 +41,7 @@ class SavedLoop:
         keeps_layers = any(isinstance(part, nn.Module) for part in site.state.parts)
         self._layout = replace(trainer.layout, keeps_layers=keeps_layers)
         self._exported_buffers = trainer.exported_buffers
-        self._statistics = cast(ScriptLoop, trainer.learner.oracle).statistics
+        self._loop = cast(ScriptLoop, trainer.learner.oracle)
         try:
             files.name_attempt(is_trained=bool(opened.steps or opened.round))
             files.write_layout(self._layout)
@@ -120,7 +120,7 @@ class SavedLoop:
         with heartbeats(self._heartbeat, "saving"):
             states = self._site.dump_states() if with_state and revision != self._revision else []
             layout = replace(self._layout, losses=self._exported_buffers()) if with_state else self._layout
-        layout = replace(layout, unmixed=self._statistics.unmixed)
+        layout = replace(layout, unmixed=self._loop.statistics.unmixed, masks=tuple(self._loop.masks))
         return partial(self._write, states, revision, layout, end)
 
     def _write(self, states: list[bytes], revision: int, layout: ScriptLayout, end: ScriptEndRecord) -> None:

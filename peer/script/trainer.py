@@ -30,7 +30,7 @@ from aggregation.param_space import ParamSpace
 from peer.config.protocols import traits_of
 from peer.core.layouts import NEW_SWARM
 from peer.errors import TrainerError
-from peer.script.files import ScriptLayout
+from peer.script.files import ScriptLayout, find_layout
 from peer.script.local_buffers import buffer_file, local_buffers
 from peer.script.loop import ScriptLoop
 from peer.script.model_change import check_same_model
@@ -190,6 +190,8 @@ class ScriptTrainer:
         space = with_huge_tensors(model, config, space)
         check_same_model(config, self._script, space)
         loop = ScriptLoop(self._script, space, config.batch_size, on_notice, self._guard)
+        if loop.masks and (earlier := find_layout(config.folder, space.space_hash)) is not None:
+            loop.keep_masks(earlier.masks)  # the checkpoint may have fractions that the script has written
         params = config.task.params
         if params.get("start") and not params.get("flower"):  # an app loads it itself
             path, x = Path(params["start"]), space.flatten(model, out=torch.empty(space.width))

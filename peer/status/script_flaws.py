@@ -75,7 +75,8 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
         "",
         "the script had ended, so it could not judge this version",
         "Test the export on the rows there. If a site has joined after the end, train again at all sites with "
-        "`murmuration run DIR --new-run -- COMMAND`. Several processes judge only inside `with`.",
+        "`murmuration run DIR --new-run -- COMMAND`. A script needs `with` to judge if it has several processes, or if "
+        "its last lines change the model's tensors.",
         may_be_outage=True,
     ),
 }

@@ -20,7 +20,7 @@ def binary_masks(model: nn.Module, space: ParamSpace) -> dict[str, str]:
     parameters = dict(model.named_parameters(remove_duplicate=False))
     buffers = (one for one in space.segments if one.kind == "buffer" and one.name.endswith(MASK))
     masks = (one for one in buffers if one.name.removesuffix(MASK) + ORIGINAL in parameters)
-    return {one.shared_name: one.name for one in masks if _is_binary(model.get_buffer(one.name))}
+    return {one.shared_name: one.name for one in masks if is_binary(model.get_buffer(one.name))}
 
 
 def pruned_later(model: nn.Module, space: ParamSpace) -> list[str]:
@@ -42,5 +42,6 @@ def settle_mask_(mask: Tensor) -> bool:
     return have_differed
 
 
-def _is_binary(mask: Tensor) -> bool:
+def is_binary(mask: Tensor) -> bool:
+    """Return whether each entry is 0 or 1."""
     return bool(((mask == 0) | (mask == 1)).all())

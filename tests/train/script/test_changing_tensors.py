@@ -14,6 +14,7 @@ from peer.errors import ConfigError, TrainerError
 from peer.export.writing import prepare_export, write_file
 from peer.script import joining
 from peer.script.local_buffers import ConstantBuffers
+from peer.script.resuming import SavedLoop
 from peer.script.script import Script
 from peer.script.state import LoopState
 from peer.script.watches import LoopWatch
@@ -140,6 +141,20 @@ def test_a_mask_with_fractions_keeps_them(tmp_path):
     prune.custom_from_mask(model[1], "weight", torch.full((6, 4, 1, 1), 0.25))
     play([site(tmp_path, model, lambda: None)], new_swarm())
     assert model[1].weight_mask.unique().tolist() == [0.25]
+
+
+def test_a_mask_that_the_loop_softens_keeps_its_fractions_also_after_a_restart(tmp_path):
+    model = with_masks(network())
+    one = site(tmp_path, model, lambda: model[1].weight_mask.fill_(0.25))
+    saved = SavedLoop(one.trainer, one.process, one.opened)
+    play([one], new_swarm(), rounds=1)
+    assert model[1].weight_mask.unique().tolist() == [0.25]
+    assert UNLIKE_MASKS not in dict(one.notices)
+    saved.copy(saved.end, with_state=True)()
+    one.trainer.close()
+    again = site(tmp_path, with_masks(network()))
+    again.trainer.show()
+    assert again.model[1].weight_mask.unique().tolist() == [0.25]
 
 
 def test_a_piece_keeps_the_pruning_of_the_steps_during_its_exchange(tmp_path, monkeypatch):
