@@ -25,6 +25,8 @@ from peer.versions.metrics import MetricsKeeper
 from peer.versions.posts import CURVE, POSITION, SITE, START
 from peer.versions.retries import Retries
 
+UNKNOWN_ROLE = "this script has samples=0, so it trains only if no other site has samples"
+
 log = structlog.get_logger()
 
 
@@ -52,7 +54,7 @@ class MeasuringSite:
             survey, needed = board.survey(), board.settings.present.rounds.start_members
             role = role_without_samples(survey, board.own_id, needed, has_rows=board.policy.allows(Source.SIZE))
             if role is Role.UNKNOWN:
-                self._supervisor.progress.wait_for(Wait.MEMBERS, "it has no samples, and measures if another one has")
+                self._supervisor.progress.wait_for(Wait.MEMBERS, UNKNOWN_ROLE)
                 await board.changed()
             else:
                 script.give_role(only_measures=role is Role.MEASURES)
