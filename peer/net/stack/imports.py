@@ -43,7 +43,7 @@ DEFERRED: dict[str, tuple[str, ...]] = {
     "libp2p.security.tls.autotls.broker": ("BrokerClient",),
     "libp2p.transport": (),
     "multiaddr.resolvers": ("DNSResolver",),
-    "service_identity.pyopenssl": (),
+    "netaddr": (),
     "zeroconf": (),  # a daemon uses only its packets, and not its server
 }
 """Module -> the names that the library imports from it but a daemon never calls. These names get stand-ins."""

@@ -173,7 +173,7 @@ class QuicConnection(MuxedConnection):
 
     def rtt(self) -> float:
         """Return the smoothed round trip in seconds, 0 before the first measurement."""
-        return self.session.rtt_s
+        return self.session.get_statistics().smoothed_rtt or 0.0
 
     def get_remote_address(self) -> tuple[str, int] | None:
         """Return the remote's current IP and port. QUIC lets them change."""
@@ -263,9 +263,9 @@ class QuicConnection(MuxedConnection):
                 stream.receive(event.data, event.end_stream)
         elif isinstance(event, events.StreamReset):
             if (stream := self._streams.get(event.stream_id)) is not None:
-                stream.receive_reset(self.session.received(event.stream_id))
+                stream.receive_reset(event.final_size)
             else:
-                self.took(self.session.received(event.stream_id))  # opened and dropped at once
+                self.took(event.final_size)  # opened and dropped at once
         elif isinstance(event, events.StopSendingReceived):
             if (stream := self._streams.get(event.stream_id)) is not None:
                 stream.receive_stop()
@@ -274,7 +274,7 @@ class QuicConnection(MuxedConnection):
         elif isinstance(event, events.ConnectionIdRetired):
             self._endpoint.drop_id(event.connection_id)
         elif isinstance(event, events.HandshakeCompleted):
-            self._check_remote()
+            self._check_remote(event)
 
     def _stream_of(self, stream_id: int) -> QuicStream | None:
         """Return the stream for received data. An unknown stream is created, unless it is one that we have dropped."""
@@ -285,10 +285,10 @@ class QuicConnection(MuxedConnection):
             self._acceptable.unpark()
         return stream
 
-    def _check_remote(self) -> None:
+    def _check_remote(self, handshake: events.HandshakeCompleted) -> None:
         """Check the remote's id. This runs before we send anything else, so a rejected remote gets only the close."""
         try:
-            self.peer_id = proved_peer(self.session.certificates)
+            self.peer_id = proved_peer(handshake.peer_certificates)
             if self._expected is not None and self.peer_id != self._expected:
                 raise WrongPeerError("another peer answered")
         except SecurityUpgradeFailure as error:

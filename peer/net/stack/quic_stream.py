@@ -9,9 +9,7 @@ and a reset ends both directions.
 - It doubles a window whenever half of it has *arrived*, so a stalled reader fills the memory. Our windows move only by
   `grant_stream` and `grant_connection` (RFC 9000 §4.2).
 - It lets the remote open 128 streams of each kind. We set the number, and allow no unidirectional streams.
-- Only a private attribute of its TLS context makes it request a client certificate.
 - It ends a handshake after 10 s. The endpoint has its own deadline, and counts such handshakes as faults.
-- It reports a remote's close only after the draining period. `end` reports it at once.
 - It sends an ACK in a separate packet after 1 ms, even if data is sent earlier. See `send_ack_along`.
 - Its send buffer is unbounded. `unacknowledged` lets the writer wait.
 """
@@ -36,7 +34,6 @@ from aioquic.quic.packet_builder import QuicPacketBuilder
 from aioquic.quic.recovery import QuicPacketSpace
 from aioquic.quic.stream import QuicStream as AioquicStream
 from aioquic.tls import Epoch, SignatureAlgorithm
-from cryptography import x509
 from libp2p.stream_muxer.exceptions import MuxedStreamClosed, MuxedStreamEOF, MuxedStreamReset
 from trio.lowlevel import checkpoint
 
@@ -88,17 +85,10 @@ class Session(AioquicConnection):
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
-        self.tls._request_client_certificate = not self._is_client  # noqa: SLF001  aioquic has no such option
         self.tls._signature_algorithms = list(SIGNATURES)  # noqa: SLF001  aioquic has no such option
         self._handshake_deadline = None
 
     # Private state of aioquic
-
-    @property
-    def certificates(self) -> list[x509.Certificate]:
-        """The remote's certificate chain."""
-        first = self.tls._peer_certificate  # noqa: SLF001  aioquic has no getter
-        return [] if first is None else [first, *self.tls._peer_certificate_chain]  # noqa: SLF001  as above
 
     @property
     def has_answered(self) -> bool:
@@ -111,14 +101,9 @@ class Session(AioquicConnection):
         return bool(self._network_paths) and self._network_paths[0].is_validated
 
     @property
-    def rtt_s(self) -> float:
-        """The smoothed round trip, 0 before the first measurement."""
-        return float(self._loss._rtt_smoothed)  # noqa: SLF001  aioquic has no getter
-
-    @property
     def end(self) -> ConnectionEnd | None:
         """How the connection has ended or is ending. None while it is open."""
-        event = self._close_event
+        event = self.closing_event
         if event is None:
             return None
         is_ours = self._close_pending or self._state == QuicConnectionState.CLOSING
@@ -158,21 +143,15 @@ class Session(AioquicConnection):
         # aioquic has no getter for the size of its send buffer.
         return stream.sender._buffer_stop - stream.sender._buffer_start if stream is not None else 0  # noqa: SLF001
 
-    def received(self, stream_id: int) -> int:
-        """Return the highest offset that the remote has sent to, 0 for a stream that is gone."""
-        stream = self._streams.get(stream_id)
-        return int(stream.receiver.highest_offset) if stream is not None else 0
-
     def drop_stream(self, stream_id: int, *, is_reset: bool) -> None:
         """Request that the remote stops sending. With `is_reset`, also discard our unsent data."""
         stream = self._streams.get(stream_id)
         if stream is None:
             return
-        # aioquic does not show whether it has requested the stop already.
-        if not stream.receiver.is_finished and stream.receiver._stop_error_code is None:  # noqa: SLF001
-            stream.receiver.stop(QuicErrorCode.NO_ERROR)
+        if not stream.receiver.is_finished and stream.receiver.stop_error_code is None:
+            self.stop_stream(stream_id, QuicErrorCode.NO_ERROR)
         if is_reset:
-            stream.sender.reset(error_code=QuicErrorCode.NO_ERROR)
+            self.reset_stream(stream_id, QuicErrorCode.NO_ERROR)
 
     def send_ack_along(self, now: float) -> None:
         """Add a pending ACK to the packet that is sent now (RFC 9000 §13.2.1)."""
@@ -187,6 +166,7 @@ class Session(AioquicConnection):
         stream = self._streams.get(stream_id)
         if stream is not None:
             stream.max_stream_data_local = max(stream.max_stream_data_local, up_to)
+            self._queue_stream(stream)
 
     def grant_connection(self, up_to: int) -> None:
         """Let the remote send `up_to` bytes over all streams together."""

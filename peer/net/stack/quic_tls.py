@@ -96,7 +96,8 @@ class QuicIdentity:
             alpn_protocols=[ALPN_PROTOCOL],
             certificate=self._certificate,
             private_key=self._certificate_key,
-            verify_mode=ssl.CERT_NONE,  # no authority vouches for a peer: `proved_peer` decides
+            verify_mode=ssl.CERT_OPTIONAL,  # so a server requests the client's certificate
+            certificate_verifier=lambda *_: None,  # no authority vouches for a peer: `proved_peer` decides
             supported_versions=[QuicProtocolVersion.VERSION_1],
             cipher_suites=CIPHERS,
             congestion_control_algorithm="cubic",  # measured: a third faster than Reno with 1 % loss at 40 ms
