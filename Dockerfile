@@ -4,7 +4,7 @@
 #   docker build -t murmuration:relay --target relay .     connects and relays: no torch
 # Without PyPI or a registry: name a base image with Python, venv, iproute2 and nftables (BASE), an image that is a folder
 # of wheels (WHEELS), and PIP_NO_INDEX=1. Or another index: PIP_INDEX_URL.
-ARG BASE=python:3.12-slim
+ARG BASE=python:3.14-slim
 ARG WHEELS=scratch
 
 FROM ${WHEELS} AS wheels
@@ -16,14 +16,16 @@ FROM ${BASE} AS needs-of-relay
 ARG PIP_INDEX_URL
 ARG PIP_NO_INDEX
 ENV PIP_FIND_LINKS=/wheels PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-# libp2p depends on fastecdsa, which has no wheel.
-RUN [ -n "$PIP_NO_INDEX" ] || { apt-get update -q && apt-get install -yq --no-install-recommends gcc libc6-dev libgmp-dev; }
+# miniupnpc has no wheel.
+RUN [ -n "$PIP_NO_INDEX" ] || { apt-get update -q && apt-get install -yq --no-install-recommends gcc libc6-dev make; }
 COPY --from=wheels / /wheels
 WORKDIR /source
 COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY deploy/install.py deploy/
 COPY peer/release.py peer/
+COPY peer/train/hardware/drivers.py peer/train/hardware/
 RUN mkdir murmuration topology aggregation netsim examples && python3 -m venv /opt/murmuration
-RUN /opt/murmuration/bin/pip install -c constraints.txt .
+RUN /opt/murmuration/bin/python deploy/install.py ''
 
 FROM needs-of-relay AS built-relay
 ARG PIP_INDEX_URL
@@ -56,8 +58,8 @@ ARG PIP_NO_INDEX
 ARG TORCH=cpu
 ARG EXTRAS=tables
 ARG PACKAGES=
-RUN /opt/murmuration/bin/pip install -c constraints.txt \
-    --extra-index-url "https://download.pytorch.org/whl/$TORCH" ".[$EXTRAS]" $PACKAGES
+RUN TORCH_INDEX="https://download.pytorch.org/whl/$TORCH" \
+    /opt/murmuration/bin/python deploy/install.py "$EXTRAS" $PACKAGES
 
 FROM needs-of-trainer AS built-trainer
 ARG PIP_INDEX_URL

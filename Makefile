@@ -1,5 +1,5 @@
 # The one list of commands. `make demo` and `make test` set up their own environment in .venv first.
-PYTHON ?= python3
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 DEMO   ?=
@@ -23,11 +23,13 @@ export PYTHONDONTWRITEBYTECODE :=
 help:            ## Show the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
 
-$(VENV)/.created: pyproject.toml constraints.txt deploy/install.py
-	@$(PYTHON) -c 'import sys; sys.exit("Murmuration needs Python 3.11 or newer; this is " + sys.version.split()[0]) if sys.version_info < (3, 11) else None'
+$(VENV)/.created: .python-version pyproject.toml constraints.txt deploy/install.py
+	@$(PYTHON) -c 'import sys; sys.exit("Murmuration needs Python 3.14 or newer; this is " + sys.version.split()[0]) if sys.version_info < (3, 14) else None'
 	@PYTHON=$(PYTHON) sh deploy/system-packages.sh setup
 	@echo "Creating $(VENV)"
-	@$(PYTHON) -m venv $(VENV)
+	@# An environment of an older Python cannot be upgraded, and may have packages that its owner has added.
+	@! test -x $(BIN)/python || $(BIN)/python -c 'import sys; sys.exit("$(VENV) has a Python before 3.14; move or delete that folder, and try again") if sys.version_info < (3, 14) else None'
+	@test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	@$(BIN)/pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
 	@# What an older revision installed, when the distribution was called `murmuration`: both have the command.
 	@! $(BIN)/pip show --quiet murmuration 2>/dev/null || $(BIN)/pip uninstall --quiet --yes murmuration
@@ -111,9 +113,9 @@ unit: dev        ## The short tests that `test` leaves out
 quick: dev       ## Tests of what has changed since the branch main, for a minute at most
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.quick
 
-# An ordinary installation, with all packages that libp2p requires.
+# An ordinary installation by uv.
 $(VENV)-lowest/.installed: pyproject.toml
-	@PYTHON=$(PYTHON) sh deploy/system-packages.sh pip
+	@PYTHON=$(PYTHON) sh deploy/system-packages.sh setup
 	$(PYTHON) -m venv --clear $(VENV)-lowest
 	$(VENV)-lowest/bin/pip install --quiet --disable-pip-version-check uv
 	$(VENV)-lowest/bin/uv pip install --quiet --python $(VENV)-lowest --resolution lowest-direct .
@@ -122,8 +124,7 @@ $(VENV)-lowest/.installed: pyproject.toml
 
 lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions that pyproject.toml admits
 	$(VENV)-lowest/bin/python -m pytest -p no:cacheprovider tests/system/swarms/test_admission.py tests/cli/test_main.py \
-		tests/control/test_http.py tests/net/stack/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py \
-		tests/net/stack/test_libp2p_imports.py::test_only_the_commands_defer_modules_of_a_whole_installation
+		tests/control/test_http.py tests/net/stack/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py
 
 pretrained: dev ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
 	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from statistics import NormalDist
-from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 
@@ -208,8 +208,6 @@ class LeaveOneOut(Contribution, Component):
         return score_BK.to(h.meta.ok.device).masked_fill_(~h.meta.ok, 0.0)
 
 
-Peer = TypeVar("Peer", bound=str)
-
 MIN_SAMPLES = 5
 """Local samples that a class needs to be compared with other classes."""
 MAX_CLASSES = 20
@@ -258,7 +256,7 @@ def agreement(scores_NC: Tensor, labels_N: Tensor) -> LabelAgreement | None:
     return LabelAgreement(errors, classes, len(found))
 
 
-def suspect_labels(found: Mapping[Peer, LabelAgreement]) -> tuple[bool, tuple[Peer, ...]]:
+def suspect_labels[Peer: str](found: Mapping[Peer, LabelAgreement]) -> tuple[bool, tuple[Peer, ...]]:
     """Return whether the local labels may be wrong, and which neighbours' labels may be wrong.
 
     The local labels are suspect if most of the neighbours' models contradict them. Otherwise each contradicting

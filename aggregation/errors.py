@@ -6,7 +6,7 @@ All errors except `PacketError` mean a mistake of the caller, because received m
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from topology.errors import BadParameterError
 from topology.registry import Registry
@@ -40,15 +40,12 @@ class PacketError(AggregationError):
     """A received packet is malformed. The runtime drops it and closes the link to its sender."""
 
 
-T = TypeVar("T")
-
-
 def check_nested(registry: Registry[Any], table: Mapping[str, Any]) -> None:
     """Raise `ComponentError` unless a table such as `{ name = "krum", f = 2 }` is a valid component. Loads no torch."""
     registry.check(*_split(registry, table))
 
 
-def build_nested(registry: Registry[T], table: Mapping[str, Any]) -> T:
+def build_nested[T](registry: Registry[T], table: Mapping[str, Any]) -> T:
     """Build the component that the table names."""
     return registry.build(*_split(registry, table))
 

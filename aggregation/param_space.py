@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
 from operator import attrgetter
-from typing import Any, Literal, TypeVar, cast, get_args
+from typing import Any, Literal, cast, get_args
 from weakref import WeakKeyDictionary
 
 from aggregation.errors import SpaceError
@@ -36,7 +36,6 @@ The others are given by a selector or by the layer's type."""
 Selector = Callable[[str, Tensor, Kind], Kind | None]
 """(name, tensor, guessed kind) -> the kind under which the tensor is exchanged, or None to keep it local."""
 
-M = TypeVar("M", bound=Callable[..., Any])
 
 LARGE_ENTRIES = 1 << 18  # the gradient of a tensor of this size does not fit in the cache, so each pass over it counts
 
@@ -46,7 +45,7 @@ vector has these ends as +UNSEEN and -UNSEEN, because a model that is not finite
 _UNSEEN_SIGNS = {"min_val": 1.0, "max_val": -1.0}
 
 
-def _without_gradients(method: M) -> M:
+def _without_gradients[M: Callable[..., Any]](method: M) -> M:
     """Wrap `method` in `torch.no_grad()`. Torch's decorator would import torch together with this module."""
 
     @functools.wraps(method)

@@ -72,7 +72,7 @@ class GaussianMechanism(NamedTuple):
 
 def uniform(seed: bytes, count: int) -> NDArray[np.float64]:
     """Return `count` numbers in (0, 1], unpredictable without `seed`: SHAKE-256."""
-    bits = np.frombuffer(hashlib.shake_256(seed).digest(8 * count), dtype="<u8")
+    bits: NDArray[np.uint64] = np.frombuffer(hashlib.shake_256(seed).digest(8 * count), dtype="<u8")
     return ((bits >> np.uint64(11)) + np.uint64(1)).astype(np.float64) * 2.0**-53
 
 

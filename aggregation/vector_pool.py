@@ -150,6 +150,6 @@ def _advise(memory: mmap.mmap, advice: str) -> bool:
     """Return whether the system knows this advice and has accepted it."""
     try:
         memory.madvise(getattr(mmap, advice))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return False
     return True

@@ -114,7 +114,7 @@ def least_weight(without: Run, bounded: Run) -> float:
 def line(case: str, without: list[Run], bounded: list[Run]) -> str:
     """Return a row of the table."""
     accuracies = [100 * fmean(run.totals[-1].accuracy_mean or 0.0 for run in runs) for runs in (without, bounded)]
-    least = min(map(least_weight, without, bounded))
+    least = min(map(least_weight, without, bounded, strict=False))
     return f"| {case} | {accuracies[0]:.1f} | {accuracies[1]:.1f} | {least:.2f} |"
 
 

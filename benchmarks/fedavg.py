@@ -225,7 +225,7 @@ def main() -> None:
                 "rounds_of_flower": mean_rounds(theirs),
                 "accuracy": statistics.fmean(one.accuracies[-1] for one in ours),
                 "accuracy_of_flower": statistics.fmean(one.accuracies[-1] for one in theirs),
-                "cpu_to_same_accuracy": statistics.fmean(map(cost_of_same_accuracy, ours, theirs)),
+                "cpu_to_same_accuracy": statistics.fmean(map(cost_of_same_accuracy, ours, theirs, strict=False)),
                 "cpu_per_flower": sum(one.cpu_s for one in ours) / sum(one.cpu_s for one in theirs),
                 "daemons_share": statistics.median(one.parents_cpu_s / one.cpu_s for one in ours),
             }

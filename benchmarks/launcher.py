@@ -13,7 +13,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -26,8 +25,6 @@ from peer.system.platforms import die_with_parent
 
 MURMURATION = (sys.executable, "-P", "-m", "peer.cli.main")
 LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
-
-T = TypeVar("T")
 
 
 def output_of(*words: object, prefix: Sequence[str] = (), given: str = "", limit_s: float | None = None) -> str:
@@ -66,7 +63,7 @@ class Processes:
         self.running.append(process)
         return path
 
-    def until(self, find: Callable[[], T | None], every_s: float = 0.5) -> T:
+    def until[T](self, find: Callable[[], T | None], every_s: float = 0.5) -> T:
         """Return the first true result of `find`. Raises `SwarmError` if a process fails or the time is over."""
         ends_at = time.monotonic() + self._limit_s
         while time.monotonic() < ends_at and not any(process.poll() for process in self.running):

@@ -155,7 +155,7 @@ class TlsSession(Secured):
             try:
                 while True:
                     records.append(self._tls.read(16384))
-            except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+            except ssl.SSLWantReadError, ssl.SSLZeroReturnError:
                 pass
         return records
 
@@ -309,8 +309,8 @@ def measure(size_mb: int, repeats: int, ways: Sequence[str], folder: Path) -> li
                 runs[way].append(_run(sender, receiver, way, size_mb))
         echoes = {way: receiver.ask(do="echo", way=way) for way in ways}
     finally:
-        for peer in (sender, receiver):
-            peer.stop()
+        for process in (sender, receiver):
+            process.stop()
     rows = []
     for way in ways:
         middle = {key: statistics.median(run[key] for run in runs[way]) for key in runs[way][0]}

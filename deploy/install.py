@@ -28,8 +28,9 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))  # the project is not installed yet
 from peer.train.hardware.drivers import CUDA_13, build_for, numbers, nvidia_card, why_no_build  # noqa: E402
 
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-UNUSED = ("coincurve", "fastecdsa")  # the first cannot be built for Python 3.14; the second needs a compiler and GMP
+SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+PROJECT = SETTINGS["project"]
+UNUSED = SETTINGS["tool"]["uv"]["exclude-dependencies"]
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 PINS = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
@@ -229,8 +230,7 @@ def main(extras: str, *pip_options: str) -> None:
     known = PROJECT["optional-dependencies"]
     if unknown := [extra for extra in chosen if extra not in known]:
         sys.exit(f"EXTRAS: there is no extra {unknown[0]!r}; choose from {', '.join(known)}")
-    # `requires-python` excludes 3.14 only because of coincurve.
-    if complaints := pip_install("--no-deps", "--ignore-requires-python", "libp2p", "--editable", "."):
+    if complaints := pip_install("--no-deps", "libp2p", "--editable", "."):
         sys.exit(complaints)
     if least_torch(chosen):
         provide_torch()

@@ -1,27 +1,20 @@
 #!/bin/sh
-# Checks the system packages that the README names for one purpose: `sh deploy/system-packages.sh [pip|setup|test-all]`.
+# Checks the system packages that the README names for one purpose: `sh deploy/system-packages.sh [setup|test-all]`.
 # As root on Debian or Ubuntu it installs the missing ones. Otherwise it names them.
 set -eu
-purpose=${1:-pip}
+purpose=${1:-setup}
 missing=""
 
 has_program() { command -v "$1" >/dev/null 2>&1; }
 python_runs() { "${PYTHON:-python3}" -c "import os, sys, sysconfig; $1" 2>/dev/null; }
 need() { missing="$missing $1"; }
-need_compiler() {
-    has_program cc || need gcc
-    python_runs 'assert os.path.exists(sysconfig.get_path("include") + "/Python.h")' || need python3-dev
-}
 
 case $purpose in
-pip)  # libp2p requires fastecdsa, which has no wheel
+setup | pip)  # miniupnpc has no wheel
     python_runs 'import ensurepip' || need python3-venv
-    need_compiler
-    [ -n "$(find /usr/include /usr/local/include -name gmp.h 2>/dev/null | head -n 1)" ] || need libgmp-dev
-    ;;
-setup)
-    python_runs 'import ensurepip' || need python3-venv
-    python_runs 'assert sys.version_info < (3, 14)' || need_compiler  # miniupnpc has no wheel for 3.14
+    has_program cc || need gcc
+    has_program make || need make
+    python_runs 'assert os.path.exists(sysconfig.get_path("include") + "/Python.h")' || need python3-dev
     ;;
 test-all)  # for the pretend GPU, and for the tests behind real NATs, which only root can run
     [ "$(id -u)" = 0 ] || exit 0
@@ -31,7 +24,7 @@ test-all)  # for the pretend GPU, and for the tests behind real NATs, which only
     has_program conntrack || need conntrack
     ;;
 *)
-    echo "Unknown purpose '$purpose'; choose pip, setup or test-all" >&2
+    echo "Unknown purpose '$purpose'; choose setup or test-all" >&2
     exit 2
     ;;
 esac

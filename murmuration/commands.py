@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import click
 import msgspec
@@ -27,8 +27,6 @@ from peer.flower.project import config_text
 ERROR = "murmuration: "  # begins the last lines of a command that fails
 ENCODING = {"PYTHONIOENCODING": "utf-8"}
 NEXT_STEPS = ("Next:", "  murmuration run ", "  murmuration swarm ticket ", "  murmuration job ")  # only for terminals
-
-T = TypeVar("T")
 
 
 def run_command(
@@ -62,7 +60,7 @@ def run_command(
     return "".join(lines)
 
 
-def json_of(kind: type[T], *words: str, cwd: Folder | None = None) -> T:
+def json_of[T](kind: type[T], *words: str, cwd: Folder | None = None) -> T:
     """Run a command whose `words` have `--json`, and return its result."""
     with tempfile.TemporaryFile() as result:
         run_command(*words, result=result, cwd=cwd)

@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeGuard
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
 import msgspec
 
@@ -40,7 +40,7 @@ TYPED_TASKS = ("table", "text")
 
 SEARCHED_CELLS = 1 << 21  # at a time, for rows that are no samples
 
-Data: TypeAlias = "DataFrame | ArrowStream | str | os.PathLike[str]"
+type Data = DataFrame | ArrowStream | str | os.PathLike[str]
 
 
 def is_path(data: object) -> TypeGuard[str | os.PathLike[str]]:

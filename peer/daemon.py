@@ -40,7 +40,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -141,7 +141,6 @@ from topology.families import registry as families
 
 INSTANCE_BYTES = 8  # of the random id that distinguishes two daemons with the same key
 
-E = TypeVar("E", bound=ProcessExecutor)
 
 log = structlog.get_logger()
 
@@ -218,7 +217,7 @@ def claimed(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> Iterator[No
         yield
 
 
-def new_executor(
+def new_executor[E: ProcessExecutor](
     kind: Callable[..., E], peer: PeerFile, swarm: SwarmFile, identity: Identity, memory: Path | None
 ) -> E:
     """Return an executor of this `kind` with a device's settings."""

@@ -28,7 +28,6 @@ import re
 import stat
 from functools import lru_cache
 from pathlib import Path
-from typing import TypeVar
 
 import base58
 import msgspec
@@ -202,8 +201,6 @@ def _derive(passphrase: str, salt: bytes, n: int, p: int) -> bytes:
 _PEER_ID_PREFIX = bytes.fromhex("0024 0801 1220")
 _PEER_ID_BYTES = len(_PEER_ID_PREFIX) + 32
 
-SignedMessage = TypeVar("SignedMessage", Manifest, PeerRecord, SwarmPointer)
-
 
 class Identity:
     """An Ed25519 key pair. Its `repr` hides the private key, and it cannot be pickled."""
@@ -292,12 +289,14 @@ def verify(public_key: bytes, message: bytes, signature: bytes) -> bool:
     """Return whether `signature` over `message` belongs to `public_key`. Malformed bytes give False, not an error."""
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 
 
-def signed(identity: Identity, message: SignedMessage) -> SignedMessage:
+def signed[SignedMessage: (Manifest, PeerRecord, SwarmPointer)](
+    identity: Identity, message: SignedMessage
+) -> SignedMessage:
     """Return `message` with the signature of `identity`, which must be its author."""
     if message.author != identity.public_key:
         raise ValueError("only the author can sign a message")

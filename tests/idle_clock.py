@@ -12,15 +12,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import trio
 from trio.abc import Clock, Instrument
 
 LONGEST_SLEEP_S = 0.01
 """Real seconds. A sleep counts for no more than it was meant to take: being kept from running adds 10 ms at most."""
-
-T = TypeVar("T")
 
 
 class IdleClock(Clock):
@@ -53,6 +50,8 @@ class IdleClock(Clock):
         return self._sleep_s
 
 
-def run(main: Callable[[], Awaitable[T]], *, clock: Clock | None = None, instruments: Sequence[Instrument] = ()) -> T:
+def run[T](
+    main: Callable[[], Awaitable[T]], *, clock: Clock | None = None, instruments: Sequence[Instrument] = ()
+) -> T:
     """Run as `trio.run` does, by an `IdleClock` where the test has no clock of its own."""
     return trio.run(main, clock=clock or IdleClock(), instruments=instruments)

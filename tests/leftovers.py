@@ -50,7 +50,7 @@ def _running_threads(earlier: list[threading.Thread]) -> list[str]:
 def _running_children() -> dict[psutil.Process, str]:
     try:
         children = psutil.Process().children(recursive=True)
-    except (psutil.Error, OSError):  # no /proc
+    except psutil.Error, OSError:  # no /proc
         return {}
     running = {}
     for child in children:

@@ -25,6 +25,7 @@ from tests.manual import ROOT, text_of
 
 PROJECT = """
 build-system = { requires = [], build-backend = "backend", backend-path = ["."] }
+tool.uv.exclude-dependencies = []
 [project]
 name = "empty"
 version = "1"
@@ -204,7 +205,7 @@ def test_root_gets_only_system_packages_that_the_manual_names(purpose: str, tmp_
     packages = line.split()
     assert [name for name in packages if name not in text_of("docs/start/installation.md")] == []
     assert ("nftables" in packages) == (purpose == "test-all")
-    assert ("libgmp-dev" in packages) == (purpose == "pip")
+    assert ("gcc" in packages) == (purpose != "test-all")
 
 
 def test_another_user_is_told_the_command(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 from topology.graph import Node
 from topology.hashing import POSITION_BITS, position
@@ -26,7 +26,7 @@ from topology.hashing import POSITION_BITS, position
 _STEP = 2.0**-POSITION_BITS
 
 
-class Clock(ABC, Generic[Node]):
+class Clock[Node: int | str](ABC):
     """A sequence of times. They are computed on demand and kept (8 bytes each)."""
 
     def __init__(self, rate: float, owner: tuple[Node, ...]) -> None:
@@ -126,7 +126,7 @@ class _Thinned(Clock[Node]):
         return self._source._chance(self._numbers[k], f"{self._purpose} {purpose}")  # noqa: SLF001
 
 
-class Tick(NamedTuple, Generic[Node]):
+class Tick[Node: int | str](NamedTuple):
     """One event of one clock."""
 
     time: float

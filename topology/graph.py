@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from topology.errors import GraphError
 
@@ -13,10 +13,9 @@ if TYPE_CHECKING:
 
 Node = TypeVar("Node", bound=int | str)
 """Peer ids in the daemon, numbers in simulation. A graph uses only one kind, because its nodes are sorted."""
-Number = TypeVar("Number")
 
 
-class Graph(Generic[Node]):
+class Graph[Node: int | str]:
     """An undirected simple graph. Two graphs are equal if their nodes and edges are."""
 
     __slots__ = ("_adjacency", "_is_sorted")
@@ -128,7 +127,7 @@ class Graph(Generic[Node]):
         return f"Graph({len(self)} nodes, {len(self.edges)} edges)"
 
 
-class Digraph(Generic[Node]):
+class Digraph[Node: int | str]:
     """A directed simple graph: the senders and receivers of one round. Equal if their nodes and edges are.
 
     Build it with `from_receivers`, `from_senders` or `from_graph`, in O(n log n + E log E). Lookups cost O(1).
@@ -218,14 +217,14 @@ class Digraph(Generic[Node]):
         return f"Digraph({len(self)} nodes, {sum(map(len, self._receivers.values()))} edges)"
 
 
-def _looked_up(table: dict[Node, tuple[Node, ...]], node: Node) -> tuple[Node, ...]:
+def _looked_up[Node: int | str](table: dict[Node, tuple[Node, ...]], node: Node) -> tuple[Node, ...]:
     try:
         return table[node]
     except KeyError:
         raise GraphError(f"{node!r} is not a node of this graph") from None
 
 
-def metropolis(degree_i: Number, degree_j: Number) -> Number:
+def metropolis[Number](degree_i: Number, degree_j: Number) -> Number:
     """Return the Metropolis–Hastings weight of the edge between i and j.
 
         w_ij = 1 / (1 + max(d_i, d_j)),   w_ii = 1 − Σ_j w_ij

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import count, pairwise
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING
 
 from topology.graph import Node
 
@@ -111,7 +111,7 @@ More than 8 windows cover a point
 with probability 1e-6 (Poisson, mean 1). The surplus members, which depend only on the hashes, then get no ticket."""
 
 
-class ConsistentSampler(Generic[Node]):
+class ConsistentSampler[Node: int | str]:
     """Draws members uniformly, such that a join or a leave changes only about 1/n of all draws.
 
     Drawing the k-th of n members would change half of all draws at each join. Taking the next member on a hash ring

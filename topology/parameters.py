@@ -48,5 +48,5 @@ def _field_docstrings(config: type) -> dict[str, str]:
 def _statements_of(module: str) -> list[ast.stmt]:
     try:
         return ast.parse(inspect.getsource(sys.modules[module])).body
-    except (KeyError, OSError, TypeError):  # a class from a notebook, or a package without its source
+    except KeyError, OSError, TypeError:  # a class from a notebook, or a package without its source
         return []

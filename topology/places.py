@@ -64,7 +64,7 @@ def _point(attributes: object, keys: Sequence[tuple[str, str]]) -> Point | None:
     for x, y in keys:
         try:
             point = float(table[x]), float(table[y])
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             continue
         if all(map(math.isfinite, point)):
             return point

@@ -23,7 +23,7 @@ import traceback
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -36,9 +36,6 @@ from topology.errors import (
     UnknownParameterError,
 )
 
-T = TypeVar("T")
-C = TypeVar("C", bound=type)
-
 
 class ComponentSpec(msgspec.Struct, frozen=True):
     """A component's name and parameters: `{ name = "regular", degree = 4 }` in TOML. The registry checks them."""
@@ -50,7 +47,7 @@ class ComponentSpec(msgspec.Struct, frozen=True):
 Piece = ComponentSpec  # the released name
 
 
-class Registry(Generic[T]):
+class Registry[T]:
     """The components of one kind, by name.
 
     `kind` is the word for messages ("mixer"). Other packages register under `entry_point_group`.
@@ -64,7 +61,7 @@ class Registry(Generic[T]):
         self._runtime: dict[str, type[Any]] = {}
         self._loaded: dict[str, type[Any]] = {}
 
-    def register(self, name: str) -> Callable[[C], C]:
+    def register[C: type](self, name: str) -> Callable[[C], C]:
         """Return a class decorator that registers the class as `name`.
 
         A taken name raises `DuplicateComponentError`.

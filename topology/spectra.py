@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
-from typing import Any, Generic
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -52,7 +52,7 @@ def sums_at_nodes(edges: Indices, along: Vector, n: int) -> Vector:
 
 
 @dataclass(frozen=True, eq=False)
-class EdgeMatrix(Generic[Node]):
+class EdgeMatrix[Node: int | str]:
     """A real n × n matrix that is zero except on the diagonal and on a graph's edges. Memory O(n + E).
 
         M[i, j] = upper[e],  M[j, i] = lower[e]  for edge e = (i, j), i < j;   M[i, i] = diagonal[i]

@@ -70,7 +70,7 @@ def declared_traits(kind: type) -> Traits:
     owner = next(base for base in kind.__mro__ if "traits" in vars(base) or _has_code(base))
     try:
         found = frozenset(map(Trait, vars(owner).get("traits", ())))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise BrokenComponentError(f"{kind.__name__}.traits must be a set of `topology.traits.Trait`") from None
     return found | {Trait.IN_STEP} if getattr(kind, "in_step", False) else found
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Annotated, ClassVar, Generic
+from typing import Annotated, ClassVar
 
 import msgspec
 
@@ -45,7 +45,7 @@ PAIR_DAMPING = 4.0
 
 
 @dataclass(frozen=True)
-class Fitted(Generic[Node]):
+class Fitted[Node: int | str]:
     """The exchange rates for a graph, and the algorithm with its constants for that graph.
 
     `rates` has λ_e, the exchanges per unit of time, for each edge of `Graph.edges`. `needed` is the share of these

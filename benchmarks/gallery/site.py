@@ -6,13 +6,12 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 Rows = tuple[Tensor, Tensor]  # inputs and targets
-M = TypeVar("M", bound=nn.Module)
 
 
 class Site(NamedTuple):
@@ -42,7 +41,7 @@ class Site(NamedTuple):
     def epoch_steps(self) -> int:
         return -(-self.samples // self.batch_size)
 
-    def new_model(self, network: Callable[[int], M]) -> M:
+    def new_model[M: nn.Module](self, network: Callable[[int], M]) -> M:
         """Return the first weights, which all sites share. Later random numbers differ between the sites."""
         torch.manual_seed(self.seed)
         model = network(self.width)

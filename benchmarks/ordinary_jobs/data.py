@@ -59,7 +59,7 @@ def numbers(num_rows: int, rng: np.random.Generator, num_columns: int = 20, num_
     scores[:, 0] += 4  # the classes are unequal
     table = pd.DataFrame(features).add_prefix("x")
     if num_classes:
-        table["target"] = [f"class-{index:02d}" for index in scores.argmax(axis=1)]
+        table["target"] = [f"class-{index:02d}" for index in np.ravel(scores.argmax(axis=1))]
     else:
         table["target"] = (25_000 + 1000 * scores[:, 0]).round(2)
     return Samples(table, features)

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks.launcher import LISTEN, MURMURATION, output_of
 from netsim.local_swarm import LocalDaemon, SwarmError, event_in
@@ -16,8 +15,6 @@ from peer.status.versions import VersionRow
 
 REPEATED = 3
 FAILURE = re.compile(r"(^|_)(failed|not)(_|$)")  # many failures are logged at the level `info`
-
-T = TypeVar("T")
 
 
 def repeated_failures(log: bytes) -> list[str]:
@@ -82,7 +79,7 @@ class Sites:
         """Run a command at the last site, which is the smallest."""
         return output_of(command, self.all[-1].folder, *options, limit_s=self._deadline - time.monotonic())
 
-    def wait_for(self, what: str, find: Callable[[], T | None]) -> T:
+    def wait_for[T](self, what: str, find: Callable[[], T | None]) -> T:
         """Return the first true result of `find`."""
         while not (found := find()):
             self.check()

@@ -177,7 +177,7 @@ def run_script(plan: SwarmPlan, options: ScriptOptions, console: Console) -> Non
         _warn(NO_SITE)
     say(console, f"Starting {options.num_devices} sites in {options.out} ...")
     run = DemoRun(local_swarm(plan.swarm, options), [f"site {site}" for site in options.sites], options, console)
-    sites = list(map(ScriptSite, options.sites, run.swarm.daemons))
+    sites = list(map(ScriptSite, options.sites, run.swarm.daemons, strict=False))
     try:
         with ending_leftovers(), run.started(), run.display:
             statuses = _until_finished(run, sites, console)
@@ -193,7 +193,7 @@ def run_script(plan: SwarmPlan, options: ScriptOptions, console: Console) -> Non
     results = ScriptResults(
         swarm=run.swarm.swarm,
         seconds=seconds,
-        sites=tuple(map(_site_result, sites, statuses)),
+        sites=tuple(map(_site_result, sites, statuses, strict=False)),
         version=common_version(statuses),
         export=str((options.out / EXPORT).absolute()),
         shared_files=_warn_of_shared_files(options),
@@ -347,7 +347,7 @@ def real_commands(options: ScriptOptions) -> str:
     new += ["--epsilon", f"{options.epsilon:g}"] if options.epsilon else []
     new += [word for setting in options.settings for word in ("--set", setting)]
     starts = [shlex.join([*new, "--run", "-y"]), *(f"murmuration join TICKET {folder} -y" for folder in members)]
-    first, *others = map(with_script, starts, map(options.command_of, options.sites))
+    first, *others = map(with_script, starts, map(options.command_of, options.sites), strict=False)
     lines = [
         "To do the same at real sites, start the first one, which prints a TICKET:",
         f"  {first}",

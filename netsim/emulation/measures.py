@@ -87,7 +87,7 @@ class StoredModels(Evaluation):
                 names = file.keys()
                 x: Tensor = file.get_tensor(MIXED if has_rounds and MIXED in names else "store.x")[0]
                 private = {name.removeprefix(LOCAL): file.get_tensor(name) for name in names if name.startswith(LOCAL)}
-        except (OSError, safetensors.SafetensorError):
+        except OSError, safetensors.SafetensorError:
             return None
         self._cohort.set_private_state(peer, private)
         return x
@@ -96,7 +96,7 @@ class StoredModels(Evaluation):
 def _header(path: Path) -> SnapshotHeader | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=SnapshotHeader)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

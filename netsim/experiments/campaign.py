@@ -331,7 +331,7 @@ def _share_done(task: RunSpec, out: Path) -> float:
             file.seek(max(0, file.seek(0, 2) - 4096))
             lines = file.read().splitlines()
         row = json.loads(lines[-1])
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return 0.0
     shares = [0.0]
     if task.scenario.rounds.total:

@@ -161,7 +161,7 @@ def final_figure(folder: Path) -> str:
     """Return the last measurement of a run in words."""
     try:
         last = read_run(folder).totals[-1]
-    except (ConfigError, IndexError):
+    except ConfigError, IndexError:
         return "nothing was measured"
     if last.accuracy_mean is not None:
         return f"final accuracy {ratio(last.accuracy_mean)}"

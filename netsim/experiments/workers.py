@@ -16,12 +16,8 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor, Future, ProcessPoolExecutor
 from pathlib import Path
 from types import ModuleType
-from typing import ParamSpec, TypeVar
 
 from peer.system.imports import long_lived_objects
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 ONE_THREAD = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
@@ -116,7 +112,7 @@ def _without_main() -> Iterator[None]:
 class _Processes(ProcessPoolExecutor):
     """Worker processes that ignore Ctrl-C. A terminal sends it to all processes, and workers would print tracebacks."""
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Submit a call. Processes that this starts ignore SIGINT from their first moment."""
         with _without_main(), contextlib.ExitStack() as restore:
             with contextlib.suppress(ValueError):  # only the main thread may set a handler

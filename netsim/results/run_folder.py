@@ -26,7 +26,7 @@ import secrets
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Self, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Self
 
 import msgspec
 import numpy as np
@@ -63,8 +63,6 @@ _KINDS: Mapping[str, type[np.generic]] = {"at_s": np.float64, **COLUMNS}
 
 ROW_GROUP = 65_536
 """Rows that are buffered before a write. Small measurements share a row group, because Parquet reads those faster."""
-
-T = TypeVar("T")
 
 
 class SoftwareVersions(msgspec.Struct, frozen=True, kw_only=True):
@@ -457,11 +455,11 @@ class _Header(msgspec.Struct, frozen=True):
     format_version: int
 
 
-def _decoded(path: Path, kind: type[T]) -> T:
+def _decoded[T](path: Path, kind: type[T]) -> T:
     return _from_file(path, lambda content: msgspec.json.decode(content, type=kind))
 
 
-def _from_file(path: Path, read: Callable[[bytes], T]) -> T:
+def _from_file[T](path: Path, read: Callable[[bytes], T]) -> T:
     try:
         return read(path.read_bytes())
     except OSError as error:

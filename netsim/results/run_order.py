@@ -58,7 +58,7 @@ def requested_places(runs: Sequence[Run]) -> list[tuple[int, int]] | None:
 def _recorded(out: Path) -> list[str]:
     try:
         return (out / ORDER).read_text(encoding="ascii").split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

@@ -119,7 +119,7 @@ def _flash_speeds(text: str, path: str) -> list[dict[str, float]]:
             {f"{way}_bytes_s": FLASH_UNIT_BYTES * _positive(str(phone[f"{way}_u"]), path) for way in ("up", "down")}
             for phone in parse_json(text).values()
         ]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise BadParameterError(
             f"{path}: expected up_u and down_u above 0 for each device, as FLASH has them"
         ) from None

@@ -92,7 +92,7 @@ def _files_of(module: str, *, is_plug_in: bool) -> Sources:
     top, *inner = module.split(".")
     try:
         spec = None if top in sys.stdlib_module_names else find_spec(top)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return {}
     if spec is None:
         return {}

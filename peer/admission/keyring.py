@@ -80,7 +80,7 @@ def read_card(path: Path) -> MembershipCard | None:
         raise ConfigError(f"{path}: others may read this secret (mode {mode:04o}); run: chmod 600 {path}")
     try:
         card = msgspec.json.decode(text_of(content), type=MembershipCard)
-    except (msgspec.DecodeError, NotTextError, RecursionError):
+    except msgspec.DecodeError, NotTextError, RecursionError:
         card = None
     if card is None or not is_intact(card):
         raise ConfigError(

@@ -281,7 +281,7 @@ def save_file_copy(folder: Path, swarm: SwarmFile) -> None:
 def _noted(folder: Path) -> SwarmFile | None:
     try:
         return read_canonical((folder / FILE).read_bytes())
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return None
 
 

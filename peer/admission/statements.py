@@ -100,7 +100,7 @@ def statements_in(entries: Entries) -> Statements:
                 guests[PeerId(first)] = guests.get(PeerId(first), frozenset()).union(_unpacked(text, FINGERPRINT_BYTES))
             elif root == "allowed":
                 allowed[PeerId(key)] = _grants_in(base64.b64decode(msgspec.json.decode(text, type=str)))
-        except (ValueError, RecursionError):  # msgspec's errors are ValueErrors
+        except ValueError, RecursionError:  # msgspec's errors are ValueErrors
             continue
     return Statements(
         frozenset(bans),

@@ -61,7 +61,7 @@ class TicketBook:
         try:
             with self._path.open("rb") as file:
                 book = msgspec.json.decode(file.read(MAX_TICKET_BOOK_BYTES), type=_Book)
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return ()
         return book.tickets if is_intact(book) else ()
 

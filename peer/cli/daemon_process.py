@@ -83,7 +83,7 @@ def status_of_process(peer: PeerFile, pid: int) -> Status | None:
     """Return the device's status, or None unless the process `pid` answers."""
     try:
         status = status_of(peer)
-    except (NoAnswerError, RequestRefusedError):
+    except NoAnswerError, RequestRefusedError:
         return None
     return status if status.pid == pid else None
 

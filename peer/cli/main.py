@@ -10,7 +10,7 @@ for an interrupt. A traceback means a bug.
 
 from __future__ import annotations
 
-from peer.net.stack.imports import defer_unused
+import peer.net  # noqa: F401  before a plugin imports libp2p, which would need coincurve otherwise
 
 try:
     import ast
@@ -190,7 +190,6 @@ def main(args: list[str] | None = None) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and codecs.lookup(stream.encoding).name != "utf-8":
             stream.reconfigure(errors="plain")
-    defer_unused()
     sys.exit(exit_code_of(args))
 
 
@@ -219,7 +218,7 @@ def exit_code_of(args: list[str] | None = None) -> int:
         return _complain(_unquoted(words) or f"{error.format_message()} (see `{path} --help`)", EXIT_CONFIG)
     except click.ClickException as error:
         return _complain(error.format_message(), error.exit_code)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return _complain("interrupted", EXIT_INTERRUPTED)
     except MurmurationError as error:
         return _complain(str(error), _exit_code(error))
@@ -284,7 +283,7 @@ def _first_line(point: importlib.metadata.EntryPoint) -> str:
         loader = spec.loader
         source = loader.get_source(point.module) if isinstance(loader, importlib.abc.InspectLoader) else None
         doc = ast.get_docstring(ast.parse(source or "")) or ""
-    except (ImportError, SyntaxError, AttributeError, ValueError):  # a broken package of others must not break --help
+    except ImportError, SyntaxError, AttributeError, ValueError:  # a broken package of others must not break --help
         return f"({point.value} cannot be found)"
     return doc.partition("\n")[0]
 

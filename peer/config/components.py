@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
@@ -37,7 +37,6 @@ from topology.traits import Trait
 if TYPE_CHECKING:
     from aggregation.codecs.base import Codec
 
-_Component = TypeVar("_Component")
 
 SCRIPT_TASK = "script"
 PRETRAINED_TASKS = ("images", "text", "language")
@@ -85,7 +84,7 @@ class ComponentChoice:
         return algorithms.is_builtin(name) and getattr(algorithms.piece(name), hook) is not getattr(Algorithm, hook)
 
 
-def _built(registry: Registry[_Component], spec: ComponentSpec | None) -> _Component | None:
+def _built[Component](registry: Registry[Component], spec: ComponentSpec | None) -> Component | None:
     return registry.build(spec.name, spec.params) if spec is not None and registry.is_builtin(spec.name) else None
 
 

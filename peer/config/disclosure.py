@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -19,8 +19,6 @@ from peer.config.swarm_file import PrivacySettings
 from peer.core.sources import Source, sources_of
 from peer.evaluation.metrics import EvaluationResult
 from topology.registry import ComponentSpec
-
-Record = TypeVar("Record", bound=msgspec.Struct)
 
 MIN_GROUP = 5
 """The fewest persons behind a count or a rounded value, and behind the difference of two figures."""
@@ -111,7 +109,7 @@ class Disclosure:
             return False
         return persons is None or persons >= rule.min_persons
 
-    def redact(self, record: Record) -> Record:
+    def redact[Record: msgspec.Struct](self, record: Record) -> Record:
         """Return `record` with the default, or else 0, in each field that this swarm hides."""
         hidden = {name for name, source in sources_of(type(record)).items() if not self.allows(source)}
         if not hidden:

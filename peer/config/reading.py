@@ -11,7 +11,7 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
@@ -48,8 +48,6 @@ INIT = "`murmuration init` makes one"
 _AT = re.compile(r"(?P<text>.*) - at `\$(?P<path>.*)`", re.DOTALL)
 _STEP = re.compile(r"(?P<name>[A-Za-z_]\w*)(?:\[(?P<place>\d+)\])?")
 
-S = TypeVar("S", bound=Section)
-
 
 def read_peer_file(path: Path) -> PeerFile:
     """Read `peer.toml`, and make its paths absolute. Raises `ConfigError`."""
@@ -64,7 +62,7 @@ def read_swarm_file(path: Path) -> SwarmFile:
     return read_settings(path, SwarmFile, advice=INIT)
 
 
-def read_settings(path: Path, whole: type[S], *, advice: str) -> S:
+def read_settings[S: Section](path: Path, whole: type[S], *, advice: str) -> S:
     """Read a file as `whole`. Raises `ConfigError`, which includes `advice` if the file is missing."""
     return settings_of(read_toml(path, advice=advice), whole, str(path))
 
@@ -74,7 +72,7 @@ def read_toml(path: Path, *, advice: str) -> dict[str, Any]:
     return _parse(path, read_text(path, advice=advice))
 
 
-def settings_of(given: Mapping[str, Any], whole: type[S], name: str, *, places: Places | None = None) -> S:
+def settings_of[S: Section](given: Mapping[str, Any], whole: type[S], name: str, *, places: Places | None = None) -> S:
     """Convert parsed TOML to `whole`. Raises `ConfigError` that begins with `name`. For `places`, see `with_recipe`."""
     try:
         if "recipe" in declared_settings(whole):
@@ -301,7 +299,7 @@ def _path_of(wanted: type, value: object) -> Path:
     return Path(value)
 
 
-def _with_paths_from(folder: Path, section: S) -> S:
+def _with_paths_from[S: Section](folder: Path, section: S) -> S:
     changed: dict[str, Any] = {}
     for name in section.__struct_fields__:
         value = getattr(section, name)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import pkgutil
 from collections.abc import Generator, Iterator
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
@@ -42,11 +42,8 @@ if TYPE_CHECKING:
     from peer.status.view import View
     from peer.store.content import GcReport, VerifyReport
 
-RequestT = TypeVar("RequestT", bound=msgspec.Struct)
-AnswerT = TypeVar("AnswerT", bound=msgspec.Struct)
 
-
-class Call(Generic[RequestT, AnswerT]):
+class Call[RequestT: msgspec.Struct, AnswerT: msgspec.Struct]:
     """An HTTP call on the daemon's unix socket: one JSON object in, one out.
 
     A struct may be given as "module:Name", so that its module is imported only by commands that make this call.
@@ -71,7 +68,7 @@ class Call(Generic[RequestT, AnswerT]):
                 return client.http_get(peer.control.socket, self.path)
             return client.http_post(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
 
-    def lines(self, peer: PeerFile, request: RequestT | None) -> Generator[bytes, None, None]:
+    def lines(self, peer: PeerFile, request: RequestT | None) -> Generator[bytes]:
         """Yield the JSON lines of a streamed answer. Closing the generator cancels the daemon's work."""
         with _checking_lock(peer):
             yield from client.http_stream(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
@@ -81,7 +78,7 @@ class Call(Generic[RequestT, AnswerT]):
         return answer
 
 
-class LongCall(Call[RequestT, AnswerT]):
+class LongCall[RequestT: msgspec.Struct, AnswerT: msgspec.Struct](Call[RequestT, AnswerT]):
     """A call whose answer is JSON lines: any number of `CallProgress`, then `CallDone` or `CallFailed`."""
 
     def send(self, peer: PeerFile, request: RequestT | None = None, on_progress: OnProgress | None = None) -> AnswerT:

@@ -67,7 +67,7 @@ def http_post(unix_socket: Path, path: str, request: bytes) -> bytes:
     return body
 
 
-def http_stream(unix_socket: Path, path: str, request: bytes) -> Generator[bytes, None, None]:
+def http_stream(unix_socket: Path, path: str, request: bytes) -> Generator[bytes]:
     """Yield the lines of the answer to `POST path` as they arrive. Raises as `http_post` does."""
     with _answer(unix_socket, "POST", path, request, LONG_TIMEOUT_S) as answer:
         if answer.status != http.HTTPStatus.OK:
@@ -108,7 +108,7 @@ def _answer(
             connection.request(method, path, body=request)
         with connection.getresponse() as answer:
             yield answer
-    except (FileNotFoundError, ConnectionRefusedError):
+    except FileNotFoundError, ConnectionRefusedError:
         raise NoDaemonError(f"no daemon is running at {unix_socket}; start it with `murmuration run`") from None
     except PermissionError:
         raise NoAnswerError(f"{unix_socket} belongs to another user; run the command as that user") from None

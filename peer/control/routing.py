@@ -16,11 +16,9 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from peer.control.calls import (
-    AnswerT,
     Call,
     Empty,
     LongCall,
-    RequestT,
 )
 from peer.errors import MurmurationError
 from peer.status.content import CallDone, CallFailed, CallProgress, Line, OnProgress
@@ -39,13 +37,13 @@ class Routes(list[Route]):
     A malformed request gets status 400. A `MurmurationError` from a handler gets 409, with the message as text.
     """
 
-    def handle(
+    def handle[RequestT: msgspec.Struct, AnswerT: msgspec.Struct](
         self, call: Call[RequestT, AnswerT]
     ) -> Callable[[Callable[[RequestT], Awaitable[AnswerT | Response]]], None]:
         """Decorate the handler of a call."""
         return partial(self._add, call)
 
-    def handle_long(
+    def handle_long[RequestT: msgspec.Struct, AnswerT: msgspec.Struct](
         self, call: LongCall[RequestT, AnswerT]
     ) -> Callable[[Callable[[RequestT, OnProgress], Awaitable[AnswerT]]], None]:
         """Decorate the handler of a long call. The handler is cancelled when the client disconnects."""
@@ -74,7 +72,7 @@ class Routes(list[Route]):
         self.append(Route(call.path, endpoint, methods=[call.method]))
 
 
-async def read_request(request: Request, kind: type[RequestT]) -> RequestT | Response:
+async def read_request[RequestT: msgspec.Struct](request: Request, kind: type[RequestT]) -> RequestT | Response:
     """Return the decoded body, or an error response."""
     body = b""
     async with contextlib.aclosing(request.stream()) as parts:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import msgspec
 
@@ -41,10 +41,7 @@ class Core(Protocol):
         """Remove and return the oldest event, or None."""
 
 
-E = TypeVar("E")
-
-
-class QueuedCore(Generic[E]):
+class QueuedCore[E]:
     """The output side of `Core`: counters, outgoing messages, and events of type `E`."""
 
     def __init__(self) -> None:

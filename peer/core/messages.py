@@ -14,7 +14,7 @@ bound, so decoding never costs more than the size of the frame.
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple, NewType, TypeVar
+from typing import Annotated, NamedTuple, NewType
 
 import msgspec
 
@@ -295,13 +295,7 @@ class Goodbye(Message, frozen=True):
     answer: Signature = b""
 
 
-E = TypeVar("E")
-
-
-S = TypeVar("S", bound=msgspec.Struct)
-
-
-def decoded_in_threads(kind: type[S]) -> type[S]:
+def decoded_in_threads[S: msgspec.Struct](kind: type[S]) -> type[S]:
     """Class decorator for structs that worker threads decode. It prepares the decoder at import time.
 
     msgspec otherwise prepares it on first use, and crashes the process if two threads do that at once.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 _MAX_EXPONENT = 62  # keeps 2**k finite after any number of attempts
 
@@ -45,12 +45,11 @@ class Timed(Protocol):
     timer: float | None
 
 
-T = TypeVar("T", bound=Timed)
-HeapEntry = tuple[float, int, T]  # due time, sequence number, object
-Heap = list[HeapEntry[T]]
+type HeapEntry[T: Timed] = tuple[float, int, T]  # due time, sequence number, object
+type Heap[T: Timed] = list[HeapEntry[T]]
 
 
-class Timers(Generic[T]):
+class Timers[T: Timed]:
     """A heap of timers with lazy deletion. Timers with equal times expire in a deterministic order.
 
     An entry is stale if its time differs from its object's `timer`. So `timer = None` cancels a timer, and `set`

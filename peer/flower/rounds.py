@@ -135,7 +135,7 @@ class AppRounds:
 
     def _fit(self, start: Arrays) -> ClientResult:
         result = self._first
-        if result is None or not all(map(np.array_equal, self._mixed, start)):
+        if result is None or not all(map(np.array_equal, self._mixed, start, strict=False)):
             result = self._app.run_client(RunClient(TRAIN, start, self._state.context))
         try:
             if result.examples:

@@ -169,5 +169,5 @@ def _unpacked(text: str, kind: type[Any]) -> Any:
     """Return a post, or None if it is unreadable."""
     try:
         return msgspec.msgpack.decode(base64.b64decode(msgspec.json.decode(text, type=str)), type=kind)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

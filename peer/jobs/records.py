@@ -90,7 +90,7 @@ class JobFolders:
         """Return a description, or None if its file is missing or changed."""
         try:
             job = read_job((self.known / f"{job_id}.job").read_bytes())
-        except (OSError, ConfigError):
+        except OSError, ConfigError:
             return None
         return job if job.id.hex() == job_id else None
 

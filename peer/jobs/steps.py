@@ -150,7 +150,7 @@ class JobSteps:
         folder = self._book.folder_of(job)
         try:
             await self._offload(job_folder.write_files, folder, job, self._own, self._book.folders.files)
-        except (ConfigError, StoreError):  # the check fetches a damaged file again, or names the cause
+        except ConfigError, StoreError:  # the check fetches a damaged file again, or names the cause
             await self.check_again(job)
             return False
         await self._offload(self._budget.pay, job, folder / STATE)
@@ -247,7 +247,7 @@ class JobSteps:
         """Serve the local result again after a restart. A lost one is fetched from the others."""
         try:
             await self._files.offer_result(job, self._book.folder_of(job) / STATE)
-        except (IntegrityError, StoreError):
+        except IntegrityError, StoreError:
             await self._book.change(job, partial(with_post, result=None, outcome=""))  # noqa: ASYNC120  it is tried again
             raise
 

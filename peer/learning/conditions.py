@@ -8,13 +8,10 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from peer.config.peer_file import WhenSettings
-
-T = TypeVar("T")
 
 POWER_SUPPLIES = Path("/sys/class/power_supply")
 _ASK_S = 3.0
@@ -101,12 +98,12 @@ def _idle_s() -> float | None:
     return None if since_us is None else max(0.0, time.time() - since_us / 1e6)
 
 
-def _property(place: tuple[str, str, str], name: str, kind: str, read: Callable[[str], T]) -> T | None:
+def _property[T](place: tuple[str, str, str], name: str, kind: str, read: Callable[[str], T]) -> T | None:
     """Read a D-Bus property. Return None if there is no system bus or no answer."""
     command = ["busctl", "--system", "get-property", *place, name]
     try:
         answer = subprocess.run(command, capture_output=True, text=True, timeout=_ASK_S, check=True)  # noqa: S603  fixed
         answered_kind, text = answer.stdout.split()
         return read(text) if answered_kind == kind else None
-    except (OSError, subprocess.SubprocessError, ValueError):
+    except OSError, subprocess.SubprocessError, ValueError:
         return None

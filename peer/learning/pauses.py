@@ -20,7 +20,6 @@ import math
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 import trio
@@ -31,8 +30,6 @@ from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.status.waiting import Wait, Waiting
 from peer.store.pause import Pause, PauseFile, clock_time
-
-T = TypeVar("T")
 
 LOOK_S = 15.0
 STEADY_S = 180.0

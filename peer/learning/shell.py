@@ -15,9 +15,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence, Set
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
-import msgspec
 import structlog
 import trio
 
@@ -35,8 +34,6 @@ from peer.status.waiting import Wait
 LOOK_S = 2.0  # between two checks whether other members have started to train
 MEETING_S = 60.0  # a daemon has met all online members this long after its start
 
-C = TypeVar("C", bound=Core)
-R = TypeVar("R", bound=msgspec.Struct)
 
 log = structlog.get_logger()
 
@@ -96,7 +93,7 @@ def _has_begun(node: Node) -> bool:
     return any(read(*ROUND, round) > 0 for round in rounds if round is not None)
 
 
-class CoreShell(ABC, Generic[C]):
+class CoreShell[C: Core](ABC):
     """Connects `core` to a running `node`.
 
     Implements `peer.node.node.ProtocolShell`, which describes the node's calls.
@@ -134,10 +131,10 @@ class CoreShell(ABC, Generic[C]):
         if isinstance(core, Linked):
             core.link_down(peer, now)
 
-    def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:
+    def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:  # noqa: B027  an optional hook
         """Do nothing, because not every core has neighbours."""
 
-    def set_starting(self, peers: Set[PeerId], now: float) -> None:
+    def set_starting(self, peers: Set[PeerId], now: float) -> None:  # noqa: B027  an optional hook
         """Do nothing, because not every core waits for members."""
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:

@@ -91,7 +91,7 @@ def round_of_secret_mean(folder: Path, swarm: SwarmFile) -> int | None:
     try:
         noted, round = (folder / MEAN_FILE).read_text(encoding="ascii").split()
         return int(round) if noted == swarm_id(swarm).hex() else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

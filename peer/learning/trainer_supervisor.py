@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import structlog
@@ -39,8 +38,7 @@ LOOK_S = 5.0  # between two checks of data files that need a correction
 MAX_TRIES = 2  # of a request that crashes the trainer
 DISK_RETRY = Backoff(base_s=1.0, cap_s=60.0)
 
-T = TypeVar("T")
-Work = TrainerRequest[T] | Callable[[], Awaitable[T]]
+type Work[T] = TrainerRequest[T] | Callable[[], Awaitable[T]]
 """A request, or a function whose requests must not be interleaved with others."""
 
 log = structlog.get_logger()
@@ -191,7 +189,7 @@ class TrainerSupervisor:
                 self._is_open = False
         return await self.open()
 
-    async def call(self, work: Work[T], *, makes_way: bool = False) -> T:
+    async def call[T](self, work: Work[T], *, makes_way: bool = False) -> T:
         """Run `work`, opening the trainer first if necessary.
 
         With `makes_way`, the work ends early when other calls wait, and the caller repeats it. Work that a pause
@@ -218,7 +216,7 @@ class TrainerSupervisor:
                     finally:
                         self._makes_way = False
 
-    async def retry_until_done(self, work: Work[T]) -> T:
+    async def retry_until_done[T](self, work: Work[T]) -> T:
         """Run `work` until it succeeds, through trainer crashes and a full disk."""
         save_error = self.progress.save_error
         failures = 0
@@ -246,7 +244,7 @@ class TrainerSupervisor:
         if progress.wait.reason is Wait.DISK:  # otherwise another task has gone on meanwhile
             progress.state, progress.wait = before
 
-    async def attempt(self, work: Work[T]) -> T | None:
+    async def attempt[T](self, work: Work[T]) -> T | None:
         """Run `work`, or return None if it crashes the trainer `MAX_TRIES` times."""
         for _ in range(MAX_TRIES):
             with contextlib.suppress(TrainerError):

@@ -223,7 +223,7 @@ class _ForgivingStream:
     def write(self, text: str) -> Any:
         try:
             return self._stream.write(text)
-        except (OSError, ValueError):  # broken pipe; closed file
+        except OSError, ValueError:  # broken pipe; closed file
             return len(text)
 
     def flush(self) -> None:

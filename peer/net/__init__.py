@@ -3,7 +3,6 @@
 Read `transport.py` first, then `links.py`. This file runs before any module that imports libp2p.
 """
 
-from peer.net.stack.imports import defer_unused, lacks_unused
+from peer.net.stack.imports import defer_unused
 
-if lacks_unused():
-    defer_unused()
+defer_unused()

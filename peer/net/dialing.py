@@ -423,5 +423,5 @@ class Dialer:
         try:
             with trio.fail_after(self._settings.request_s):
                 return await self._transport.dial(address, is_fresh=is_fresh)
-        except (NetError, trio.TooSlowError):
+        except NetError, trio.TooSlowError:
             return None

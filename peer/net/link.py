@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 import trio
@@ -40,7 +40,6 @@ MAX_MESSAGES = 64  # in an outbox
 MAX_BYTES = 1024 * 1024  # in an outbox
 BATCH_BYTES = 64 * 1024  # sent in one write
 
-T = TypeVar("T")
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -58,7 +57,7 @@ async def send_message(stream: Stream, message: Message, max_bytes: int = MAX_FR
     await stream.send_all(encode_frame(message, max_bytes))
 
 
-class MessageReader(Generic[T]):
+class MessageReader[T]:
     """Reads frames from `stream` and decodes them as `expected` (a message type or a union of them).
 
     The reader checks the length before it reads the body, so a remote cannot make it allocate memory by announcing a

@@ -441,7 +441,7 @@ class Links:
             try:
                 with trio.fail_after(self.settings.request_s):
                     stream = await self._transport.open_stream(link.peer, MOVE_PROTOCOL)
-            except (NetError, trio.TooSlowError):
+            except NetError, trio.TooSlowError:
                 stream = None
             if not self._should_move(link):
                 if stream is not None:

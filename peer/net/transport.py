@@ -19,7 +19,7 @@ import socket
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal, Protocol, TypeVar, get_args
+from typing import Any, Final, Literal, Protocol, get_args
 
 import psutil
 import structlog
@@ -282,8 +282,6 @@ class FaultLog:
 
 # Protobuf messages after a varint length: the framing of the relay, hole punching, DHT and rendezvous protocols
 
-M = TypeVar("M", bound=Message)
-
 
 def encode_protobuf(message: Message) -> bytes:
     """Return `message` with its length prefix."""
@@ -295,7 +293,7 @@ def encode_protobuf(message: Message) -> bytes:
     return bytes((*prefix, length)) + body
 
 
-async def read_protobuf(stream: Stream, kind: type[M], *, max_bytes: int) -> M | None:
+async def read_protobuf[M: Message](stream: Stream, kind: type[M], *, max_bytes: int) -> M | None:
     """Read one message and no byte beyond it. Returns None if the stream ends before the message starts.
 
     Raises `FramingError` (`frame_too_long`, `cut_short`, `bad_message`), and `NetError` if the stream is broken.

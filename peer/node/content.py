@@ -245,7 +245,7 @@ class SwarmContent:
                 try:
                     with trio.fail_after(DIAL_S):
                         add(await self._transport.dial(address))
-                except (NetError, trio.TooSlowError):
+                except NetError, trio.TooSlowError:
                     continue
                 return
 

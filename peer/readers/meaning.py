@@ -188,7 +188,7 @@ def zone_named(name: str) -> datetime.tzinfo:
             offset = datetime.timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
             return datetime.timezone(-offset if found[1] == "-" else offset)
         return zoneinfo.ZoneInfo(name)
-    except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
+    except zoneinfo.ZoneInfoNotFoundError, ValueError, OSError:
         raise ConfigError(f"the time zone {name[:60]!r} is unknown; correct it, or run: pip install tzdata") from None
 
 

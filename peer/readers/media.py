@@ -195,7 +195,7 @@ class ImageFile(NamedTuple):
             try:
                 with warnings.catch_warnings(action="error", category=Image.DecompressionBombWarning):
                     image = Image.open(file)
-            except (Image.DecompressionBombWarning, Image.DecompressionBombError):
+            except Image.DecompressionBombWarning, Image.DecompressionBombError:
                 raise ConfigError(too_large) from None
             if max(image.size) > MAX_ASPECT * min(image.size):
                 raise ConfigError(

@@ -218,7 +218,9 @@ class ColumnProfile:
         """Whether the values are short and repeat, but are too many to be counted."""
         cells, counts = self._tally.counted()
         return (
-            self.content == "text" and not self._tally.is_whole and counts.sum() >= 2 * len(cells) > cells.nbytes / 20
+            self.content == "text"
+            and not self._tally.is_whole
+            and int(counts.sum()) >= 2 * len(cells) > cells.nbytes / 20
         )
 
     @property

@@ -430,7 +430,7 @@ class HubSamples:
     def _as_numbers(self, name: str, values: Sequence[Any]) -> Values:
         try:
             numbers = np.array(values, dtype=np.float32)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise TrainerError(
                 f"{self._source}: column {name!r} has no images, no texts and no lists of numbers of equal length"
             ) from None

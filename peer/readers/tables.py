@@ -189,7 +189,7 @@ def cell_location(file: Path, column: str, cell: str) -> str:
                 rows = csv.reader(io.StringIO(text), delimiter=layout.delimiter, skipinitialspace=True)
                 if any(len(cells) > place and cells[place].strip() == cell.strip() for cells in rows):
                     return f"{file}:{line + rows.line_num - 1}"
-    except (ConfigError, csv.Error):  # a data frame, or a very long cell
+    except ConfigError, csv.Error:  # a data frame, or a very long cell
         pass
     return str(file)
 

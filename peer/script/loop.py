@@ -133,7 +133,7 @@ class ScriptLoop(GradientOracle):
         """Name the remedy if the block fails because the script has changed its tensors."""
         try:
             yield
-        except (SpaceError, AttributeError):
+        except SpaceError, AttributeError:
             check_tensors(self._model, self._space)
             raise
 

@@ -123,7 +123,7 @@ class MovingAverage:
         own = set(self._model.buffers())
         averaged = [one for one in _statistics_in(self.copy) if one not in own]
         if _shapes(averaged) == _shapes(statistics := _statistics_in(source)):
-            pairs += map(_Pair, averaged, statistics)
+            pairs += map(_Pair, averaged, statistics, strict=False)
         return pairs
 
     def _distance_to(self, source: nn.Module) -> float:

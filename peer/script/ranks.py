@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -43,8 +43,6 @@ from peer.train.models.modes import rewriting
 from peer.train.models.replica import replica_of
 from peer.train.models.watch import named
 from peer.train.oracles.base import ignore
-
-T = TypeVar("T")
 
 GIVING_MODEL = (RankCommand.START, RankCommand.GO_BACK, RankCommand.OVER)
 
@@ -364,7 +362,7 @@ class _Group:
         command, round, is_fitted = message.tolist()
         return RankCommand(command), round, bool(is_fitted)
 
-    def spread(self, value: T) -> T:
+    def spread[T](self, value: T) -> T:
         """Return the `value` of rank 0."""
         values = [value]
         dist.broadcast_object_list(values, src=0, group=self._commands)
@@ -410,7 +408,7 @@ class _Group:
         dist.broadcast(_bytes_of(values), src=0, group=self._commands)
         return values
 
-    def collect(self, value: T) -> list[T]:
+    def collect[T](self, value: T) -> list[T]:
         """Return the values of all ranks on rank 0."""
         values = [value] * dist.get_world_size()
         dist.gather_object(value, values if dist.get_rank() == 0 else None, dst=0, group=self._commands)

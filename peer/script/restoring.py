@@ -11,7 +11,7 @@ import copy
 import io
 import pickle
 from collections.abc import Iterable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,8 +19,6 @@ from torch.optim import SGD, Adam, Optimizer
 
 from peer.script.copies import tensors_in
 from peer.train.failures import Attempt
-
-T = TypeVar("T")
 
 
 class Placement(NamedTuple):
@@ -51,7 +49,7 @@ class Placement(NamedTuple):
             return cls("", tuple(devices.get(one.untyped_storage().data_ptr(), "cpu") for one in tensors))
         return cls("", ())
 
-    def moved(self, state: T, of_model: str) -> T:
+    def moved[T](self, state: T, of_model: str) -> T:
         """Return the loaded `state` with its tensors on their devices. They follow a model that is elsewhere now."""
         tensors = _TensorSearch(state).found if self.of_tensors else {}
         if not tensors or len(tensors) != len(self.of_tensors):
@@ -130,5 +128,5 @@ def _written(present: Any, saved: Any) -> Any:
     if isinstance(present, dict) and type(saved) is dict:
         return {key: _written(present.get(key), value) for key, value in saved.items()}
     if type(present) is type(saved) and type(saved) in (list, tuple) and len(present) == len(saved):
-        return type(saved)(map(_written, present, saved))
+        return type(saved)(map(_written, present, saved, strict=False))
     return saved

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from types import CodeType, TracebackType
-from typing import NoReturn, Self, TypeVar
+from typing import NoReturn, Self
 
 from torch import Tensor
 
@@ -25,8 +25,6 @@ from peer.script.position.way_back import WayBack
 from peer.script.process import Modules, RankCommand, as_one_module, measured, unwrap_model
 from peer.script.ranks import FollowerRank
 from peer.script.state import LoopState
-
-T = TypeVar("T")
 
 NO_EVALUATE = "swarm.score needs a function `evaluate`; pass it to murmuration.join or its callback"
 
@@ -68,7 +66,7 @@ class ScriptSession:
         """Count like `range(number)`, without the steps that are done, or that this site has missed."""
         return self._state.cursor.numbers(_checked(number, "swarm.range needs the number of steps"))
 
-    def batches(self, loader: Iterable[T]) -> Batches[T]:
+    def batches[T](self, loader: Iterable[T]) -> Batches[T]:
         """Yield the training batches of an epoch of `epochs`, without those that are done or missed.
 
         The iterator has the length of a whole epoch, and the loader's attributes, such as `dataset`.

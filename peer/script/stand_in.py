@@ -28,7 +28,7 @@ from peer.status.device import PrivacyStatus
 from peer.train.client.app_requests import AdvanceApp, AppState
 from peer.train.client.notices import NoticeHook
 from peer.train.client.protocol import OpenTrainer
-from peer.train.client.requests import A, Handlers, TrainerOpened, TrainerRequest
+from peer.train.client.requests import Handlers, TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig
 from peer.train.client.version_requests import MeasuredVersion, MeasureVersion
 from peer.train.models.layout import module_for
@@ -83,7 +83,7 @@ class StandInTrainer(ScriptTrainer):
         self.note_exit(can_evaluate=False)
         self._loop.has_lost_scores = given.has_scores
 
-    def do(self, request: TrainerRequest[A]) -> A:
+    def do[A](self, request: TrainerRequest[A]) -> A:
         self.begin(request)
         return super().do(request)
 

@@ -60,7 +60,6 @@ from peer.script.steps import FIRST_SCORE, CopyState, ScriptSteps
 from peer.train.client.event_requests import BeginSteps, ContinueSteps
 from peer.train.client.notices import UNFITTED_SCRIPT, NoticeHook
 from peer.train.client.requests import (
-    A,
     AnyRequest,
     AverageModels,
     CheckSnapshot,
@@ -226,14 +225,14 @@ class ScriptTrainer:
         plan = plan_of(config, ScriptFacts(self.learner.space.width, self._script.is_client))
         return self.trainer.reconfigure(plan.config)
 
-    def do(self, request: TrainerRequest[A]) -> A:
+    def do[A](self, request: TrainerRequest[A]) -> A:
         if self._background.has(request):
             return cast(A, self._background.take())
         self._background.discard()
         return self._answer(request)
 
     @own_defaults()
-    def _answer(self, request: TrainerRequest[A]) -> A:
+    def _answer[A](self, request: TrainerRequest[A]) -> A:
         if not isinstance(request, ONLY_READING):
             self._wait_for_checkpoint()
         if isinstance(request, TrainFrom):  # `begin` has loaded the model

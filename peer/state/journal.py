@@ -21,7 +21,6 @@ import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import structlog
@@ -49,7 +48,6 @@ class OwnCopy(msgspec.Struct, frozen=True, array_like=True):
 
 
 Change = Accepted | Superseded | Forked | ChainDeleted
-T = TypeVar("T", Envelope, EntryHeader)
 log = structlog.get_logger()
 
 _CHECKSUM_BYTES = 4
@@ -175,7 +173,7 @@ CREATE TABLE fork (author BLOB PRIMARY KEY, first BLOB NOT NULL, second BLOB NOT
         with self._lock, super()._transaction(durable=durable):
             yield
 
-    def _unpack(self, row: object, kind: type[T]) -> T | None:
+    def _unpack[T: (Envelope, EntryHeader)](self, row: object, kind: type[T]) -> T | None:
         """Decode a row and repair one flipped bit. For worse damage, count the row and return None."""
         if isinstance(row, bytes):
             data, checksum = row[:-_CHECKSUM_BYTES], int.from_bytes(row[-_CHECKSUM_BYTES:], "big")

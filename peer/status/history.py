@@ -119,7 +119,7 @@ class RoundHistory:
         for line in lines:
             try:
                 point = msgspec.json.decode(line, type=Point)
-            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
                 self._num_lines = 2 * MAX_POINTS  # the next write replaces the file
                 continue
             self.add(msgspec.structs.replace(point, day=None))

@@ -8,11 +8,9 @@ commands in backticks and our own sentences, so names and paths stay as they are
 from __future__ import annotations
 
 import re
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
-
-T = TypeVar("T")
 
 AGAIN = "To train again with all sites, submit the job again."
 REWORDINGS = {
@@ -43,7 +41,7 @@ REWORDINGS = {
 _ANY = re.compile("|".join(REWORDINGS))
 
 
-def for_job(value: T) -> T:
+def for_job[T](value: T) -> T:
     """Return a text, or a tuple or struct with texts, with the advice that suits a job. Other values stay."""
     return cast(T, _reworded(value))
 

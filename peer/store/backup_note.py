@@ -26,7 +26,7 @@ def release_in(note: bytes) -> str:
     """Return the release that a note names, or ""."""
     try:
         return msgspec.json.decode(note, type=_Note).release
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return ""
 
 
@@ -40,5 +40,5 @@ def backup_age_s(state: Path) -> float | None:
     """Return the age of the newest backup, or None if none is known."""
     try:
         return time.time() - msgspec.json.decode((state / BACKUP_NOTE_FILE).read_bytes(), type=_Note).made_s
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return None

@@ -125,7 +125,7 @@ def space_of_object(path: Path) -> bytes:
     """Return the hash of the layout of the model in an `object_file`. It is empty if that is unknown."""
     try:
         return decode_root(root_file(path).read_bytes()).space
-    except (OSError, RootError):
+    except OSError, RootError:
         return b""
 
 

@@ -97,7 +97,7 @@ class PinCopy:
                 return None
             reasons = msgspec.json.decode(text, type=dict[str, list[str]])
             return [Pin(parse_root_cid(cid), reason) for cid in reasons for reason in reasons[cid]]
-        except (OSError, ValueError, msgspec.DecodeError):
+        except OSError, ValueError, msgspec.DecodeError:
             return None
 
     def write(self, pins: list[Pin]) -> bool:

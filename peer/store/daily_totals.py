@@ -34,7 +34,7 @@ def counts_of(pid: int) -> ProcessTotals:
         times = process.cpu_times()
         computed_s = times.user + times.system
         return ProcessTotals(_written_bytes(process), computed_s)
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return ProcessTotals()
 
 

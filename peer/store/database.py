@@ -85,7 +85,7 @@ class Database:
                 with contextlib.closing(sqlite3.connect(self._path)) as db:
                     db.execute(f"PRAGMA user_version = {known}")
                 return
-        except (sqlite3.Error, UnicodeDecodeError):  # `_open` reports the exact problem
+        except sqlite3.Error, UnicodeDecodeError:  # `_open` reports the exact problem
             return
         if version > known:
             raise later_version_error(self._path)

@@ -129,6 +129,6 @@ def owner_of(folder: Path) -> Owner | None:
     try:
         with (folder / FILE).open("rb") as file:
             noted = msgspec.json.decode(file.read(MAX_OWNER_BYTES), type=Owner)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     return msgspec.structs.replace(noted, check="") if is_intact(noted) else None

@@ -32,7 +32,7 @@ class PauseFile:
             return msgspec.json.decode(self._path.read_bytes(), type=Pause)
         except FileNotFoundError:
             return None
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        except OSError, msgspec.DecodeError, UnicodeDecodeError:
             return Pause()
 
     def write(self, pause: Pause | None) -> None:

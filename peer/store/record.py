@@ -15,15 +15,12 @@ from __future__ import annotations
 
 import zlib
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import structlog
 
 from peer.errors import ConfigError, StoreError
 from peer.system.atomic import atomic_write, plain_reason, quarantine
-
-R = TypeVar("R", bound=msgspec.Struct)
 
 SIDE_FILES = ("-wal", "-shm", "-journal")  # SQLite keeps them beside a database; they may hold its newest commits
 _CHECKSUM_BYTES = 4
@@ -77,7 +74,7 @@ def repair_bit_flip(data: bytes, checksum: int) -> bytes | None:
     return None
 
 
-def with_check(struct: R) -> R:
+def with_check[R: msgspec.Struct](struct: R) -> R:
     """Return the struct with its CRC-32 in the field `check`. This is for small, readable JSON files."""
     bare = msgspec.structs.replace(struct, check="")
     return msgspec.structs.replace(bare, check=f"{zlib.crc32(msgspec.json.encode(bare)):08x}")
@@ -96,7 +93,7 @@ def write_record(path: Path, record: msgspec.Struct) -> None:
     atomic_write(path, body + zlib.crc32(body).to_bytes(_CHECKSUM_BYTES, "big"))
 
 
-def read_record(path: Path, kind: type[R]) -> R | None:
+def read_record[R: msgspec.Struct](path: Path, kind: type[R]) -> R | None:
     """Return the record at `path`, or None if it is missing or damaged. A damaged file is set aside.
 
     `kind` is an `array_like` struct. Raises `StoreError` if the disk fails. Raises `ConfigError` for a later version,

@@ -120,7 +120,7 @@ class FileLayout:
         header = file.read(header_bytes)
         try:
             entries = _decoder.decode(header)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return "bad_file"
         if prefix + header != _prefix(entries) or list(entries) != list(self._entries):
             return "bad_file"
@@ -211,7 +211,7 @@ def layout_of(file: BinaryIO) -> tuple[TensorEntry, ...]:
         begin = _LENGTH.size + header_bytes
         layout = [_tensor(name, entry, begin) for name, entry in entries.items()]
         return _in_order(msgspec.convert(msgspec.to_builtins(layout), list[TensorEntry]), size_bytes)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return ()
 
 

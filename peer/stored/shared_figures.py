@@ -95,7 +95,7 @@ def _held_out_persons(releases: Releases, *, has_targets: bool) -> PersonCounts:
     if rows_P is None or len(rows_P) < MIN_SUMMED:
         scored = 0 if rows_P is None or has_targets else len(rows_P)
         return {Source.HELD_OUT_SCORE: scored, Source.HELD_OUT: 0, Source.HELD_OUT_HISTOGRAMS: 0}
-    num_groups = min(MAX_GROUPS, rows_P.sum() // releases.min_rows(MIN_SUMMED))  # in a version
+    num_groups = min(MAX_GROUPS, int(rows_P.sum()) // releases.min_rows(MIN_SUMMED))  # in a version
     in_group = int(np.searchsorted(rows_P.cumsum(), rows_P.sum() // num_groups)) + 1
     return {Source.HELD_OUT_SCORE: len(rows_P), Source.HELD_OUT: in_group, Source.HELD_OUT_HISTOGRAMS: MIN_GROUP}
 

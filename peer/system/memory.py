@@ -33,7 +33,7 @@ def spare_bytes() -> int:
     try:
         used = psutil.Process().memory_info()
         free_bytes = min([psutil.virtual_memory().available, *_free_in_groups(), *_free_in_job(used.rss, used.vms)])
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return 0
     return int(free_bytes - max(0, peak_memory_bytes() - used.rss))
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from peer.config.components import allows_codec
@@ -12,13 +10,11 @@ from peer.config.swarm_file import LimitSettings, MethodSettings, SwarmFile
 from peer.train.profiles import PROFILES, SCRIPT_KINDS, ModelFacts, codec_for
 from topology.registry import ComponentSpec
 
-M = TypeVar("M", bound=MethodSettings)
-
 MIB = 1024**2
 PAIRS = ComponentSpec("hops", {"complete_up_to": 3, "group": 2})
 
 
-def with_codec_for(method: M, protocol: str, width: int) -> M:
+def with_codec_for[M: MethodSettings](method: M, protocol: str, width: int) -> M:
     """Return `method` with the codec for a script that exchanges `width` parameters."""
     sent = codec_for(PROFILES[SCRIPT_KINDS[method.script_fit]], ModelFacts(width), allows_changes=method.changes)
     halved = replace(method, codec=HALF)

@@ -104,7 +104,7 @@ class LayoutSharing:
         """Save a valid layout once the pooled values are here, because an export without them would be wrong."""
         try:
             is_valid = answer.layout.space.space_hash == space
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return False
         if not is_valid or len(read_pooled(self._state).results) < answer.num_pooled:
             return False

@@ -454,7 +454,7 @@ def figures_in(content: bytes) -> SiteFigures:
     """Decode the figures of a signed evaluation. Unreadable ones are empty."""
     try:
         figures = msgspec.msgpack.decode(content, type=SiteFigures)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return SiteFigures()
     sums = [one.sums for one in (figures.held_out, figures.common) if one and one.sums]
     return figures if all(map(is_possible, sums)) else SiteFigures()

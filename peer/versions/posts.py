@@ -278,5 +278,5 @@ def _post(entries: Entries, name: str, kind: type[Any]) -> Any:
         return None
     try:
         return msgspec.msgpack.decode(base64.b64decode(msgspec.json.decode(text, type=str)), type=kind)
-    except (ValueError, RecursionError):  # msgspec's errors are ValueErrors
+    except ValueError, RecursionError:  # msgspec's errors are ValueErrors
         return None

@@ -147,6 +147,6 @@ def test_the_suite_notices_a_broken_rule(broken, noticed_by):
 def _passes(check, mixer):
     try:
         check(mixer)
-    except (AssertionError, NotFiniteError):
+    except AssertionError, NotFiniteError:
         return False
     return True

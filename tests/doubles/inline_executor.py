@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import structlog
 import trio
 
 from peer.errors import ConfigError, MurmurationError, StoreError, TrainerError, UnfitDataError
-from peer.train.client.requests import A, TrainerOpened, TrainerRequest
+from peer.train.client.requests import TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import as_trainer_error
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 
@@ -43,7 +42,7 @@ class InlineExecutor:
         self._trainer, self._trainer_config = opening, self._config
         return opened
 
-    async def do(self, request: TrainerRequest[A]) -> A:
+    async def do[A](self, request: TrainerRequest[A]) -> A:
         return await self._run(lambda: self._opened().do(request))
 
     def hurry(self) -> None:
@@ -66,7 +65,7 @@ class InlineExecutor:
             raise TrainerError("the trainer is not open")
         return self._trainer
 
-    async def _run(self, operation: Callable[[], T]) -> T:
+    async def _run[T](self, operation: Callable[[], T]) -> T:
         await trio.lowlevel.checkpoint()
         try:
             return operation()

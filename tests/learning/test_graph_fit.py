@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 import trio
@@ -25,7 +25,6 @@ from topology.graph import Graph
 from topology.registry import ComponentSpec
 from topology.spectra import chi, least_rate
 
-T = TypeVar("T")
 ACID, DADAO = ComponentSpec("acid"), ComponentSpec("dadao", {"mu": 0.1, "smoothness": 1.0})
 
 
@@ -46,7 +45,7 @@ class Place:
         self.view_changed.set()
         self.view_changed = trio.Event()
 
-    async def offload(self, work: Callable[..., T], *args: object) -> T:
+    async def offload[T](self, work: Callable[..., T], *args: object) -> T:
         await trio.lowlevel.checkpoint()
         return work(*args)
 

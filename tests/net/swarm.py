@@ -38,7 +38,7 @@ class Member:
         self.scope = trio.CancelScope()
         self._known: dict[PeerId, str] = {}
 
-    def knows(self, other: "Member") -> None:
+    def knows(self, other: Member) -> None:
         self._known[other.peer_id] = other.name
 
     @asynccontextmanager

@@ -13,7 +13,7 @@ import re
 import statistics
 import struct
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -38,7 +38,6 @@ from peer.node.node import Node, new_membership
 from peer.store.content import ContentStore, Describe
 from peer.store.dag import sign_root
 from peer.train.client.requests import (
-    A,
     Mixed,
     SavedCheckpoint,
     Slot,
@@ -79,7 +78,7 @@ class ScriptedExecutor:
             await trio.sleep(self.open_s)
         return TrainerOpened(SPACE, 1, 4, 10, self.first_round, 0, "none", self.first_round > 0, 0.0)
 
-    async def do(self, request: TrainerRequest[A]) -> A:
+    async def do[A](self, request: TrainerRequest[A]) -> A:
         """Have it answered by the method of its name, `train_from` for `TrainFrom`."""
         method = re.sub(r"(?<=.)(?=[A-Z])", "_", type(request).__name__).lower()
         answer: A = await getattr(self, method)(*msgspec.structs.astuple(request))
@@ -204,7 +203,8 @@ class MemorySwarm:
     family: tuple[str, dict[str, object]] = ("complete", {})
     hops: Hops | None = None
 
-    def __init__(self, folder: Path, nursery: trio.Nursery, **exchange: object) -> None:
+    def __init__(self, folder: Path, nursery: trio.Nursery, stores: ExitStack, **exchange: object) -> None:
+        self._stores = stores
         self.network = MemoryNetwork()
         self.peers: dict[str, InProcessPeer] = {}
         self._folder, self._nursery = folder, nursery
@@ -233,6 +233,7 @@ class MemorySwarm:
             random.Random(f"{name}/membership"),
         )
         store = ContentStore(folder / "content", max_bytes=1 << 30)
+        self._stores.callback(store.close)
         node = new_node(transport, links, membership, store, *self.family)
         node.announce_starting()
         learning = self._learning(node, executor, identity, incarnation, start_members, interval_s)
@@ -325,9 +326,10 @@ def _signer(identity: Identity, incarnation: int) -> Callable[[SnapshotWritten, 
 @asynccontextmanager
 async def memory_swarm(folder: Path, **exchange: object) -> AsyncIterator[MemorySwarm]:
     """Yield a swarm whose peers all end with the block."""
-    async with trio.open_nursery() as nursery:
-        yield MemorySwarm(folder, nursery, **exchange)
-        nursery.cancel_scope.cancel()
+    with ExitStack() as stores:
+        async with trio.open_nursery() as nursery:
+            yield MemorySwarm(folder, nursery, stores, **exchange)
+            nursery.cancel_scope.cancel()
 
 
 __all__ = ["InProcessPeer", "MemorySwarm", "ScriptedExecutor", "StoreError", "TrainerError", "memory_swarm"]

@@ -267,7 +267,9 @@ def check_quality(world, version):
     for earlier in saved.log.versions.values():
         if sum(one.is_present for one in earlier.contributors) == len(world.devices):  # others specialise on some sites
             before = world.accuracies(saved.path(earlier), world.devices)
-            assert min(map(float.__sub__, found, before)) > -CLEARLY, f"a site is forgotten: {found}, before {before}"
+            assert min(map(float.__sub__, found, before, strict=False)) > -CLEARLY, (
+                f"a site is forgotten: {found}, before {before}"
+            )
     check_paired_figure(world, version)
 
 

@@ -6,7 +6,6 @@ import random
 from functools import partial
 from pathlib import Path
 
-import trio
 from trio.testing import MockClock
 
 from peer.learning.parts.endings import Freeze
@@ -14,7 +13,7 @@ from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import TrainerOpened
-from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor
+from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, memory_swarm
 
 
 def merging(swarm: MemorySwarm, folder: Path, name: str, value: float) -> InProcessPeer:
@@ -38,8 +37,7 @@ def is_done(peer: InProcessPeer) -> bool:
 
 
 async def test_who_was_alone_at_the_end_merges_with_those_who_come(tmp_path: Path, autojump_clock: MockClock) -> None:
-    async with trio.open_nursery() as nursery:
-        swarm = MemorySwarm(tmp_path, nursery, total_rounds=1, exchanges=lambda round: False)
+    async with memory_swarm(tmp_path, total_rounds=1, exchanges=lambda round: False) as swarm:
         peers = [
             merging(swarm, tmp_path, name, value) for name, value in zip("abcd", (1.0, 2.0, 3.0, 10.0), strict=True)
         ]
@@ -50,4 +48,3 @@ async def test_who_was_alone_at_the_end_merges_with_those_who_come(tmp_path: Pat
             await swarm.start(peer)
         await swarm.until(lambda: {peer.executor.value for peer in peers} == {4.0})
         await swarm.until(lambda: all(map(is_done, peers)))
-        nursery.cancel_scope.cancel()

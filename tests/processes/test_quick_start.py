@@ -78,6 +78,6 @@ def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices
             printed["predict"] if name == "zurich" else devices.does("predict", name, "examples/heart/test.csv").stdout
         )
         given = [line.split(",")[0] for line in answers.splitlines()[1:]]
-        accuracy = sum(map(str.__eq__, given, right)) / len(right)
+        accuracy = sum(map(str.__eq__, given, right, strict=False)) / len(right)
         assert len(given) == len(right)
         assert accuracy >= 0.81, f"{name}: {accuracy:.3f}"

@@ -151,7 +151,7 @@ def _read_once(path: Path, kind: str, size_bytes: int, changed_ns: int) -> _Read
     content = path.read_bytes()
     try:
         nodes, edges, weights, attributes, contacts = read(content, str(path))
-    except (BadParameterError, NotTextError):
+    except BadParameterError, NotTextError:
         raise
     except (ParseError, nx.NetworkXException, AttributeError, EOFError, LookupError, TypeError, ValueError) as error:
         raise BadParameterError(f"{path}: no {title}: {(str(error) or repr(error)).splitlines()[0]}") from None

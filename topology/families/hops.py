@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import cycle
 from statistics import median_high
-from typing import Annotated, ClassVar, Generic
+from typing import Annotated, ClassVar
 
 import msgspec
 
@@ -22,7 +22,7 @@ NEARLY = 1.1  # fewer leaves are better if the exchange is at most this many tim
 
 
 @dataclass(frozen=True, eq=False)
-class Part(Generic[Node]):
+class Part[Node: int | str]:
     """Members that have the same sum before a hop. Any of them can send it, and `sources` are asked first."""
 
     order: Sequence[Node]
@@ -43,7 +43,7 @@ class Part(Generic[Node]):
 
 
 @dataclass(frozen=True)
-class HopPlan(Generic[Node]):
+class HopPlan[Node: int | str]:
     """The parts whose sums one member adds in each hop. Every other member is in exactly one part.
 
     With leaves, all members number their hops alike, and skip those without parts. The last one only serves the mean.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Collection, Container, Iterable, Sequence
-from typing import Generic, Protocol
+from typing import Protocol
 
 from topology.graph import Graph, Node
 from topology.hashing import circle, ordered, position
@@ -18,7 +18,7 @@ FOLLOWED_FROM = 64  # members; a smaller graph is quickly built again
 NUM_SALTS = 64  # tries before a ring may overlap, or before a matching may stay incomplete
 
 
-class Edges(Generic[Node]):
+class Edges[Node: int | str]:
     """A set of undirected edges."""
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ def _exchange(order: Order[Node], i: int, j: int, taken: Container[tuple[Node, N
     return False
 
 
-class _Ring(Generic[Node]):
+class _Ring[Node: int | str]:
     """The members in the order of their positions. Swaps are kept apart from this order, so they can be undone."""
 
     def __init__(self, members: Iterable[Node], seed: int, purpose: str) -> None:
@@ -118,7 +118,7 @@ class _Ring(Generic[Node]):
         del self._sorted[self.place_of(node)], self._positions[node]
 
 
-class _EdgesOf(Generic[Node]):
+class _EdgesOf[Node: int | str]:
     """The edges of some rings."""
 
     def __init__(self, rings: Sequence[_Ring[Node]]) -> None:
@@ -128,7 +128,7 @@ class _EdgesOf(Generic[Node]):
         return isinstance(edge, tuple) and any(edge[1] in ring.around(edge[0]) for ring in self._rings)
 
 
-class RingUnion(Generic[Node]):
+class RingUnion[Node: int | str]:
     """A `graph` that is the union of one `ring_avoiding` for each purpose. It changes only near a join or a leave."""
 
     def __init__(self, graph: Graph[Node], seed: int, purposes: Sequence[str]) -> None:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from multiprocessing.connection import Connection, wait
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -41,7 +41,6 @@ from topology.registry import ComponentSpec
 
 MIN_S = 0.1  # work that is worth forking for; forking takes about a tenth of this
 
-T = TypeVar("T")
 Named = dict[str, Tensor]
 OracleOf = Callable[[Tensor], GradientOracle]
 """Returns the trainer's oracle in the shared module, for indices into the training set."""
@@ -58,7 +57,7 @@ class Forks:
         self._count = count if sys.platform == "linux" and not torch.cuda.is_available() else 1
         self._each_s = 0.0
 
-    def each(self, work: Callable[[int], T], total: int) -> Iterator[T]:
+    def each[T](self, work: Callable[[int], T], total: int) -> Iterator[T]:
         """Yield `work` of 0, 1, ..., `total` - 1, and pass on its exceptions."""
         done = 0
         if total and not self._each_s:
@@ -71,7 +70,7 @@ class Forks:
             yield from map(work, range(done, total))
 
 
-def _forked(work: Callable[[int], T], numbers: range, count: int) -> list[T]:
+def _forked[T](work: Callable[[int], T], numbers: range, count: int) -> list[T]:
     fork = multiprocessing.get_context("fork")
     found: dict[int, T] = {}
     awaited: dict[Connection, int] = {}  # results that each pipe still owes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from netsim.virtual.exchanges.shell import Peer, Peers, transfer_model
 from netsim.virtual.model_interface import EventModels, Version, version_of
@@ -17,10 +17,7 @@ if TYPE_CHECKING:
     from peer.learning.protocols.merge import JournaledCore
 
 
-C = TypeVar("C", bound="JournaledCore")
-
-
-class EventPeer(Peer[C]):
+class EventPeer[C: JournaledCore](Peer[C]):
     """The shell of a peer that trains at its own speed. `trained_at` is the end of its current local steps.
 
     The model and the journal count as saved at every instant, so a crash loses only the running local steps. As in the
@@ -139,10 +136,7 @@ class EventPeer(Peer[C]):
         self.act(now)
 
 
-P = TypeVar("P", bound=EventPeer[Any])
-
-
-class EventPeers(Peers[P]):
+class EventPeers[P: EventPeer[Any]](Peers[P]):
     """All peers of a world. `unit_s` is the mean duration of a round of local steps."""
 
     learning: EventModels

@@ -11,7 +11,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from netsim.virtual.exchanges.shell import ModelProvider, SimShell, fetch
 from netsim.virtual.model_interface import Version, name_of, version_of
@@ -41,11 +41,8 @@ EPOCH = 0  # a simulated swarm merges only once
 MASKED_SIZE = 2  # times the size of a model: 8 bytes for each entry instead of 4
 RETRY_S = 1.0
 
-C = TypeVar("C", bound="JournaledCore")
-Config = TypeVar("Config")
 
-
-class SimAgreedMerge(SimShell[C], Generic[C, Config]):
+class SimAgreedMerge[C: JournaledCore, Config](SimShell[C]):
     """One peer's side of a merge. `merges` are those of all peers; `ended` is called when the model is the mean."""
 
     def __init__(

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.membership import ABOUT_MEMBERS
@@ -23,8 +23,6 @@ from netsim.virtual.wire import Over, size_of
 from netsim.virtual.world_access import WorldAccess
 from peer.core.interface import Core, Linked
 from peer.core.messages import FileRequest, Message, PeerId
-
-C = TypeVar("C", bound=Core)
 
 
 class ModelProvider(Protocol):
@@ -81,7 +79,7 @@ def fetch(
     world.wire.transfer(to, provider.index, size_of(FileRequest(0, name_of(version))), requested)
 
 
-class SimShell(ABC, Generic[C]):
+class SimShell[C: Core](ABC):
     """Runs a core of peer number `index`: sets its timers, handles its events and sends its messages."""
 
     __slots__ = ("_armed_at", "core", "index", "name", "world")
@@ -131,7 +129,7 @@ class SimShell(ABC, Generic[C]):
         self._armed_at = math.inf
 
 
-class Peer(SimShell[C]):
+class Peer[C: Core](SimShell[C]):
     """One peer of `protocol`; a `WireEndpoint` of the wire. `life` changes with each start and stop."""
 
     __slots__ = ("is_online", "life", "protocol", "rng", "round")
@@ -217,10 +215,7 @@ class Peer(SimShell[C]):
         return Counter() if self.core is None else self.core.counters
 
 
-P = TypeVar("P", bound=Peer[Any])
-
-
-class Peers(Generic[P]):
+class Peers[P: Peer[Any]]:
     """All peers of a world, with the default behaviour of an `ExchangeProtocol`."""
 
     peers: Sequence[P]

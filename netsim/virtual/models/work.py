@@ -17,7 +17,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Container, Hashable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -37,8 +37,6 @@ from netsim.virtual.sites import SiteSizes
 CHUNK_ROWS = 256  # models that are measured in one call
 BATCH = 256  # most rows in one call
 MIN_WINDOW = 1024
-
-T = TypeVar("T")
 
 
 class ModelRows:
@@ -309,7 +307,7 @@ def finite_mean(values: npt.NDArray[np.float64]) -> float:
     return float(known.mean()) if len(known) else float("nan")
 
 
-def batches(work: Sequence[T], alike: Callable[[T], Hashable]) -> Iterator[list[T]]:
+def batches[T](work: Sequence[T], alike: Callable[[T], Hashable]) -> Iterator[list[T]]:
     """Yield batches of at most `BATCH` items for which `alike` returns the same."""
     groups: dict[Any, list[T]] = {}
     for one in work:

@@ -15,7 +15,7 @@ import contextlib
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, Generic, NamedTuple, NoReturn, Protocol, TypeVar, cast, runtime_checkable
+from typing import Any, NamedTuple, NoReturn, Protocol, cast, runtime_checkable
 
 import torch
 from torch import Tensor, nn
@@ -32,7 +32,6 @@ from peer.train.task import Data, Task
 
 MAX_VIEWS = 256
 
-T = TypeVar("T")
 Step = tuple[str, list[Any], Any]
 Loss = Callable[[Tensor, Tensor], Tensor]
 
@@ -92,7 +91,7 @@ class Descends(Protocol):
         """
 
 
-class ObjectPool(Generic[T]):
+class ObjectPool[T]:
     """A pool of objects that only one thread may use at a time. `make` adds one when all are in use."""
 
     def __init__(self, make: Callable[[], T]) -> None:
@@ -166,7 +165,7 @@ def can_measure(model: StackedModel, x: Tensor, data: Data) -> bool:
     some = Data(data.inputs[:2], data.targets[:2])
     try:
         model.metric(x[None], some)
-    except (RuntimeError, TypeError):
+    except RuntimeError, TypeError:
         return False
     is_labelled = not data.targets.is_floating_point()
     return not is_labelled or model.outputs(x[None], some.inputs).shape[2:] not in ((), (1,))  # one output: log-odds

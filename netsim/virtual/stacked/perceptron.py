@@ -345,7 +345,7 @@ def can_stack(task: Task | PairTask, stacked: StackedModel, model: nn.Module, da
     with torch.random.fork_rng(devices=[]):
         try:
             stacked.gradient(x, inputs, targets)
-        except (RuntimeError, TypeError):  # vmap rejects it; a real fault appears again in one-by-one training
+        except RuntimeError, TypeError:  # vmap rejects it; a real fault appears again in one-by-one training
             return False
     return True
 

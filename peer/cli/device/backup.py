@@ -270,13 +270,13 @@ def unpack_backup(path: Path, backup: bytes, passphrase: str | None) -> dict[str
         seed = unseal(path, parse_key_file(path, sealed), passphrase)
         try:
             backup = AESGCM(seed).decrypt(rest[:NONCE_BYTES], rest[NONCE_BYTES:], sealed)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise damaged from None
     try:
         with gzip.open(io.BytesIO(backup)) as plain, tarfile.open(fileobj=plain, mode="r:") as tar:
             found = dict(_files_in(tar))
             plain.read()  # gzip verifies its checksum only at the end
-    except (tarfile.TarError, OSError, EOFError, zlib.error):
+    except tarfile.TarError, OSError, EOFError, zlib.error:
         raise damaged from None
     if "identity.key" not in found or "peer.toml" not in found:
         raise damaged

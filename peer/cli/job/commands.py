@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import click
 
@@ -20,12 +19,10 @@ from peer.jobs.records import JobRecord
 from peer.quoting import escape_unprintable
 from peer.status.jobs import JobList, JobRow
 
-F = TypeVar("F", bound=Callable[..., None])
-
 FILES_S = 60.0  # that `approve` waits for a job's files
 
 
-def names_argument(command: F) -> F:
+def names_argument[F: Callable[..., None]](command: F) -> F:
     """Add NAME... [DIR], which `_site_and_names` splits."""
     return click.argument("words", metavar="NAME... [DIR]", nargs=-1, required=True)(json_option(command))
 

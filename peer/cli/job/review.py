@@ -45,7 +45,7 @@ def show_job(site: Site, record: JobRecord, job: Job, code: Code) -> None:
 def _last_approved(site: Site) -> Code | None:
     try:
         return unpack(site.folders.approved_code.read_bytes())
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return None
 
 

@@ -124,7 +124,7 @@ def _is_export(output: Path) -> bool:
         listed = msgspec.json.decode((output / PROVENANCE_FILE).read_bytes(), type=_Listing).files
         found = (path.relative_to(output) for path in output.rglob("*") if path.is_symlink() or not path.is_dir())
         return all(path.as_posix() in listed or path.parent.name == "__pycache__" for path in found)
-    except (OSError, ValueError, RuntimeError, msgspec.DecodeError, zipfile.BadZipFile, zlib.error):
+    except OSError, ValueError, RuntimeError, msgspec.DecodeError, zipfile.BadZipFile, zlib.error:
         return False
 
 

@@ -284,7 +284,7 @@ def running_user_code() -> Iterator[None]:
     try:
         with contextlib.redirect_stdout(sys.stderr):
             yield
-    except (click.ClickException, BrokenPipeError):  # BrokenPipeError: the reader of our output has closed it
+    except click.ClickException, BrokenPipeError:  # BrokenPipeError: the reader of our output has closed it
         raise
     except Exception as error:
         raise as_trainer_error(error) from error

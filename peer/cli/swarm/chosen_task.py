@@ -40,9 +40,9 @@ def _parameter(text: str) -> tuple[str, Any]:
     try:
         found = msgspec.json.decode(value)
         check_depth(found)
-    except (TooDeepError, RecursionError):
+    except TooDeepError, RecursionError:
         raise click.UsageError(f"--param {name}: the value {TooDeepError()}") from None
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return name, value  # a text without quotes
     if found is None:
         raise click.UsageError(f"--param {text}: null is not a value; leave the parameter out")
@@ -94,7 +94,7 @@ def _extent(source: Source) -> str:
 
         pieces = [spec.rows for spec in read_table(str(source.path))]
         texts = [column.name for column in profiles(str(source.path)) if column.has_free_text]
-    except (ConfigError, ImportError):  # the trial of the task reports the cause
+    except ConfigError, ImportError:  # the trial of the task reports the cause
         return size
     rows, names = sum(map(len, pieces)), pieces[-1].schema.names if pieces else []
     more = f" and {len(names) - MAX_COLUMNS} more" if len(names) > MAX_COLUMNS else ""

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import click
 
@@ -50,8 +50,6 @@ from peer.planning.unused import warnings_of_swarm
 from peer.train.task import tasks
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
-
-F = TypeVar("F", bound=Callable[..., None])
 
 ADMISSIONS: dict[Admission, str] = {
     "invite": "devices with a ticket from you",
@@ -115,7 +113,7 @@ TASK_OPTIONS = (
 )
 
 
-def task_options(command: F) -> F:
+def task_options[F: Callable[..., None]](command: F) -> F:
     """Add the options that choose a task and a method."""
     for option in reversed(TASK_OPTIONS):
         command = option(command)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -29,10 +29,8 @@ if TYPE_CHECKING:
 
 START_FILE = Path("initial-arrays.safetensors")
 
-F = TypeVar("F", bound=Callable[..., None])
 
-
-def flower_options(command: F) -> F:
+def flower_options[F: Callable[..., None]](command: F) -> F:
     """Add the options that `given_app` takes."""
     app = click.option(
         "--flower",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple, TypeVar, get_args
+from typing import NamedTuple, get_args
 
 import click
 
@@ -14,8 +14,6 @@ from peer.config.peer_file import Approval
 from peer.config.template import change_setting
 from peer.flower.project import parse_config
 
-F = TypeVar("F", bound=Callable[..., None])
-
 RULES: dict[Approval, str] = {
     "each": "This site runs a job only after `murmuration job approve`.",
     "code": "This site runs approved files again without a question, although their arguments can run code too.",
@@ -23,7 +21,7 @@ RULES: dict[Approval, str] = {
 }
 
 
-def site_options(command: F) -> F:
+def site_options[F: Callable[..., None]](command: F) -> F:
     """Add the options of `SiteOptions` that `flower_options` lacks."""
     approval = click.option(
         "--approval",

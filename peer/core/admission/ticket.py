@@ -90,7 +90,7 @@ def read_ticket(text: str) -> Ticket:
         raise TicketError("the ticket is damaged: a character is wrong or missing; copy it again")
     try:
         return _decoder.decode(data[_CHECK_BYTES:])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise TicketError("the ticket is from another version of Murmuration") from None
 
 

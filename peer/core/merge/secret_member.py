@@ -468,7 +468,7 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
             older, members = self._closed(disk.older, group), group.members()
             if older is None or len(boxes.signatures) != len(members) or len(boxes.boxes) != len(members):
                 return None
-            if not all(map(self._has_signed, members, [group] * len(members), boxes.signatures)):
+            if not all(map(self._has_signed, members, [group] * len(members), boxes.signatures, strict=False)):
                 return None
             if (dealt := self._masking.shares(group, boxes.boxes)) is None:
                 self.counters["secret_parts_unsound"] += 1

@@ -61,7 +61,7 @@ def next_result(earlier: Sequence[PoolResult], call: PoolCall, values: Mapping[P
     try:
         inputs = {peer: input_stamp(call.function, value) for peer, value in values.items()}
         value = combined(call.function, list(values.values()))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return PoolResult(call, {}, error="the value of a site was invalid")
     if len(value) + sum(len(result.value) for result in earlier) > MAX_TOTAL_BYTES:
         return PoolResult(call, {}, error=f"all results together would exceed {MAX_TOTAL_BYTES // 10**6} MB")

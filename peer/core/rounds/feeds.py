@@ -22,7 +22,7 @@ import enum
 from collections import OrderedDict
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from peer.core.interface import Misbehaved
 from peer.core.messages import FileHeader, FileRequest, Manifest, Message, OfferAck, PeerId
@@ -31,8 +31,6 @@ from peer.core.timers import Timers, UniformSource
 
 MAX_OUTSIDERS = 256  # linked peers that are not neighbours, and whose newest offer is kept
 MAX_AUTHORS = 4096  # outsiders whose history is kept
-
-T = TypeVar("T")
 
 
 class FeedState(enum.Enum):
@@ -168,7 +166,7 @@ class NonNeighbours:
         return self._histories.pop(author, _NO_HISTORY), self._offers.pop(author, None)
 
 
-def _put_last(table: dict[PeerId, T], author: PeerId, value: T, max_size: int) -> None:
+def _put_last[T](table: dict[PeerId, T], author: PeerId, value: T, max_size: int) -> None:
     table.pop(author, None)
     table[author] = value
     if len(table) > max_size:

@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from functools import lru_cache
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 from urllib.parse import quote, unquote
 
 Net = Literal["tcp", "udp"]
@@ -137,9 +137,6 @@ def _parse_ip(ip: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     return (parsed.ipv4_mapped or parsed) if isinstance(parsed, ipaddress.IPv6Address) else parsed
 
 
-Waiting = TypeVar("Waiting", bound=Hashable)
-
-
 def address_group(origin: str) -> str | None:
     """Return the group under which an IP or a relay's id is rate limited.
 
@@ -154,7 +151,7 @@ def address_group(origin: str) -> str | None:
             return origin
 
 
-def oldest_in_largest_group(origins: Mapping[Waiting, str]) -> Waiting:
+def oldest_in_largest_group[Waiting: Hashable](origins: Mapping[Waiting, str]) -> Waiting:
     """Return the oldest entry from the most common place. `origins` is in order of arrival."""
     places = {one: address_group(origin) for one, origin in origins.items()}
     crowds = Counter(places.values())

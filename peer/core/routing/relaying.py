@@ -273,7 +273,7 @@ def _subnets(addresses: Sequence[str]) -> list[str]:
         parts = address.split("/")
         try:
             found.append(subnet_of(parts[2]))
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             continue  # a name, or another kind of network
     return found
 

@@ -6,7 +6,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from peer.core.messages import PeerId
 
@@ -18,7 +18,6 @@ MAX_ANSWERED: Final = 100
 MAX_RECORD_BYTES: Final = 2048
 _EPOCH_BYTES, _TAG_BYTES, _NUMBER_BYTES = 8, 4, 8
 
-Key = TypeVar("Key")
 Refusal = Literal["namespace", "record", "ttl", "cookie", "full"]
 
 
@@ -160,7 +159,7 @@ class Registrations:
         return int.from_bytes(cookie[-_NUMBER_BYTES:], "big")
 
 
-def _count_down(counts: Counter[Key], key: Key) -> None:
+def _count_down[Key](counts: Counter[Key], key: Key) -> None:
     counts[key] -= 1
     if not counts[key]:
         del counts[key]  # or old keys would accumulate

@@ -10,15 +10,12 @@ import math
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Generic, TypeVar
 
 from peer.core.messages import PeerId
 from peer.core.run.course import Course
 from peer.core.run.position import Position
 
 MAX_COUNTS = 4  # of one site's steps; a neighbour may be a round ahead of the local mix
-
-Site = TypeVar("Site", bound=PeerId | bytes)  # a trainer knows only the key of a manifest's author
 
 
 class LoopStage(Enum):
@@ -50,7 +47,7 @@ class PostedLoops:
         return self.stage_of(peer) is not LoopStage.RUNNING
 
 
-class StepCounts(Generic[Site]):
+class StepCounts[Site: PeerId | bytes]:
     """The steps in the newest manifests of each site. A loop runs while that number grows."""
 
     def __init__(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import structlog
 import trio
@@ -25,7 +25,6 @@ Freeze = Callable[[ModelTransfers], Awaitable[bytes]]
 """Adds the final model to the given transfers, and returns its digest."""
 MakeMerge = Callable[[TrainerSupervisor, TrainerOpened, Freeze], MergeShell[Any]]
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -58,7 +57,7 @@ class FinalModel:
 
         return await self.supervisor.retry_until_done(write_and_keep)
 
-    async def idle_until(self, exchange: RoundExchange, news: Callable[[], Awaitable[T]]) -> T:
+    async def idle_until[T](self, exchange: RoundExchange, news: Callable[[], Awaitable[T]]) -> T:
         """Report that learning is done, let a script run its last lines, and return the result of `news()`."""
         progress = self.supervisor.progress
         progress.enter("done")

@@ -142,7 +142,7 @@ class CopyFiles(SnapshotFiles):
                 whole = await fetch_file(self._node, peer, want.sha256, want.request_id, size_bytes)
                 return FetchedFiles((whole,), way)
             return FetchedFiles(await self._fetch_differences(peer, want, way.steps), way)
-        except (FetchError, StoreError):
+        except FetchError, StoreError:
             self._stream.failed(peer)
             raise
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 import msgspec
 import structlog
@@ -54,7 +54,7 @@ from peer.train.client.event_requests import (
     Handover,
     StepsFinished,
 )
-from peer.train.client.requests import A, Executor, SnapshotWritten, TrainerAck, TrainerOpened, TrainerRequest
+from peer.train.client.requests import Executor, SnapshotWritten, TrainerAck, TrainerOpened, TrainerRequest
 from peer.train.client.script_executor import ScriptExecutor
 from topology.registry import ComponentSpec
 
@@ -110,11 +110,7 @@ class PushRecord(msgspec.Struct, frozen=True, array_like=True):
         }
 
 
-L = TypeVar("L", PairRecord, PushRecord)
-ChangeT = TypeVar("ChangeT", ExchangeChange, Handover)
-
-
-def load_record(path: Path, kind: type[L], *, is_first_life: bool) -> L:
+def load_record[L: (PairRecord, PushRecord)](path: Path, kind: type[L], *, is_first_life: bool) -> L:
     """Return the saved record. If there is none, write and return a new one. Raises as `read_record` does.
 
     If the record was lost, numbers continue from the milliseconds since 1970. No earlier number was that large, so no
@@ -130,7 +126,7 @@ def load_record(path: Path, kind: type[L], *, is_first_life: bool) -> L:
     return record
 
 
-class TrainerChanges(Generic[ChangeT]):
+class TrainerChanges[ChangeT: (ExchangeChange, Handover)]:
     """The changes that exchanges make to the trainer's state. The trainer applies each once, in order.
 
     The trainer gets a change only after its record is saved, because it may write a checkpoint at once. A new or
@@ -177,7 +173,7 @@ class TrainerChanges(Generic[ChangeT]):
         """Note that the saved record covers `count` changes."""
         self._num_written = count
 
-    async def ask(self, request: TrainerRequest[A]) -> A:
+    async def ask[A](self, request: TrainerRequest[A]) -> A:
         """Update the trainer, then send it `request`. Raises as `TrainerSupervisor.call` does."""
 
         async def answer() -> A:
@@ -204,7 +200,7 @@ class TrainerChanges(Generic[ChangeT]):
             await self._do(self._apply(tuple(change for change in self.pending if change.number <= self._num_written)))
             self._applied = wanted
 
-    async def _do(self, request: TrainerRequest[A]) -> A:
+    async def _do[A](self, request: TrainerRequest[A]) -> A:
         answer = await self._executor.do(request)
         if (
             isinstance(answer, TrainerAck | StepsFinished)
@@ -244,10 +240,7 @@ class EventShell(Protocol):
         """Run until cancelled."""
 
 
-E = TypeVar("E", bound=EventShell)
-
-
-class EventLearning(ABC, Generic[E]):
+class EventLearning[E: EventShell](ABC):
     """Runs rounds of local steps; implements `LearningLoop`. `time` measures the duration of a round."""
 
     def __init__(
@@ -313,7 +306,7 @@ class EventLearning(ABC, Generic[E]):
     async def _make_exchange(self, opened: TrainerOpened) -> tuple[TrainerChanges[Any], E]:
         """Restore the shell and its changes from the saved record."""
 
-    def _run_background(self, nursery: trio.Nursery, changes: TrainerChanges[Any]) -> None:
+    def _run_background(self, nursery: trio.Nursery, changes: TrainerChanges[Any]) -> None:  # noqa: B027  an optional hook
         """Start the protocol's background tasks."""
 
     @abstractmethod

@@ -218,7 +218,7 @@ class MaskKeys:
             cipher = self._box_of(group, author.keys.boxes, author.who, self._own_id)
             try:
                 both = cipher.decrypt(box[:NONCE_BYTES], box[NONCE_BYTES:], None)
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 return None
             if len(both) != 2 * SHARE_BYTES:
                 return None

@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -62,10 +62,7 @@ class JournaledCore(Core, Protocol):
         """Return the state that must survive a crash."""
 
 
-C = TypeVar("C", bound=JournaledCore)
-
-
-class MergeShell(ABC, Generic[C]):
+class MergeShell[C: JournaledCore](ABC):
     """One member's side of a merge. `record` is the file of the journal; `on_read` is called after it was read."""
 
     journal_type: ClassVar[type[msgspec.Struct]]

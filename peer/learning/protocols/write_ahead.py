@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 import structlog
@@ -20,12 +19,10 @@ from peer.node.node import Node
 from peer.status.failures import EXCHANGES
 from peer.store.record import write_record
 
-R = TypeVar("R", bound=msgspec.Struct)
-
 log = structlog.get_logger()
 
 
-class WriteAheadSender(Generic[R]):
+class WriteAheadSender[R: msgspec.Struct]:
     """Sends each message only after the state that it depends on is saved in the file `path`.
 
     `record()` returns the current state, and `written` is the state in the file. `on_written` is called after each

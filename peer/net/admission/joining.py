@@ -121,7 +121,7 @@ class PrivateGreeting:
         try:
             grants: Grants = _decoder.decode(cipher_of(key).decrypt(nonce, sealed, theirs.swarm))
             fault = self._rejection_reason(public_key_of(peer), grants)
-        except (InvalidTag, ValueError, RecursionError):  # ValueError: from msgspec, or an invalid nonce
+        except InvalidTag, ValueError, RecursionError:  # ValueError: from msgspec, or an invalid nonce
             return NOT_A_MEMBER
         if not fault:
             self._share(peer, _Shared(key, grants))
@@ -274,7 +274,7 @@ async def ask_again(transport: Transport, member: PeerId, swarm: bytes) -> JoinA
     """
     try:
         answer = await _answer(transport, member, JoinRequest(swarm, wants_files=False))
-    except (NetError, trio.TooSlowError):
+    except NetError, trio.TooSlowError:
         return None
     return answer.welcome if isinstance(answer, Admitted) else None
 

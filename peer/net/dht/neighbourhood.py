@@ -298,7 +298,7 @@ class DhtServer:
                 await stream.aclose()
         except (FramingError, RecordError) as error:
             self._fault_log.note(error.kind, stream.peer, detail=str(error))
-        except (trio.TooSlowError, NetError):
+        except trio.TooSlowError, NetError:
             pass  # the client is idle, does not read, or has disconnected
 
     async def _serve(self, stream: Stream, request: KadMessage) -> None:

@@ -127,7 +127,7 @@ def address_bytes(address: str) -> bytes | None:
         return address.encode()
     try:
         return bytes(Multiaddr(address).to_bytes())
-    except (MultiaddrError, ValueError):
+    except MultiaddrError, ValueError:
         return None
 
 

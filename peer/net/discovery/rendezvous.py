@@ -214,7 +214,7 @@ class RendezvousServer:
                 await stream.aclose()
         except FramingError as error:
             self._fault_log.note(error.kind, stream.peer, detail=str(error))
-        except (trio.TooSlowError, NetError):
+        except trio.TooSlowError, NetError:
             pass  # the client is idle, does not read, or has disconnected
 
     def _answer(self, asker: PeerId, request: Any) -> Any:  # protobuf
@@ -376,7 +376,7 @@ class Rendezvous:
             except FramingError as error:
                 self._fault_log.note(error.kind, peer, detail=str(error))
                 point.mute_until = trio.current_time() + MUTE_S
-            except (NetError, trio.TooSlowError):
+            except NetError, trio.TooSlowError:
                 point.mute_until = trio.current_time() + MUTE_S
             if num_visited == MAX_POINTS:
                 break

@@ -76,7 +76,7 @@ class FreshDialer:
         self._quic.nursery = self._swarm.background_nursery
         try:
             connection = await self._quic.dial(address, peer_id, fresh=True)
-        except (OpenConnectionError, SecurityUpgradeFailure):
+        except OpenConnectionError, SecurityUpgradeFailure:
             return False
         connection.abort("the dial-back is complete")
         return True
@@ -89,7 +89,7 @@ class FreshDialer:
         try:
             secured = await self._upgrader.upgrade_security(raw, True, peer_id)
             await self._upgrader.upgrade_connection(secured, peer_id)
-        except (SecurityUpgradeFailure, MuxerUpgradeFailure):
+        except SecurityUpgradeFailure, MuxerUpgradeFailure:
             return False
         finally:
             with trio.CancelScope(shield=True):  # never blocks
@@ -180,7 +180,7 @@ class UdpProbing:
                 finally:
                     connection.abort("that was all")
             return endpoint_in(message.observed_addr)
-        except (BaseLibp2pError, DecodeError, MultiaddrError, ValueError, trio.TooSlowError):
+        except BaseLibp2pError, DecodeError, MultiaddrError, ValueError, trio.TooSlowError:
             return None
 
 
@@ -291,7 +291,7 @@ async def ask(host: Host, peer: PeerId, address: str) -> Outcome:
             finally:
                 with trio.CancelScope(shield=True):  # never blocks
                     await stream.reset()
-    except (BaseLibp2pError, IOException, MuxedStreamError, DecodeError, trio.TooSlowError):
+    except BaseLibp2pError, IOException, MuxedStreamError, DecodeError, trio.TooSlowError:
         return "refused"
     if answer.type != Message.DIAL_RESPONSE:
         return "refused"

@@ -19,7 +19,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import miniupnpc  # type: ignore[import-not-found]  # a C extension without stubs
 import structlog
@@ -103,7 +103,7 @@ def _gateway_by_command() -> str | None:
     """Ask the program `route` of macOS, which has no /proc. It answers within milliseconds."""
     try:
         printed = subprocess.run(ROUTE_COMMAND, capture_output=True, text=True, timeout=1.0, check=False).stdout  # noqa: S603
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     found = re.search(r"^\s*gateway: (\d+(?:\.\d+){3})$", printed, re.MULTILINE)
     return found[1] if found else None
@@ -190,8 +190,6 @@ DISCOVER_MS = 1000  # waiting for answers to the multicast; routers answer withi
 DESCRIPTION = "murmuration"
 MAX_THREADS = 4
 MAX_OTHER_PORTS = 8  # external ports that are tried when the wanted one is taken
-
-_T = TypeVar("_T")
 
 
 class Upnp:
@@ -282,7 +280,7 @@ def _ip(text: object) -> str:
     return str(ipaddress.IPv4Address(str(text)))
 
 
-async def _in_thread(call: Callable[[], _T], limiter: trio.CapacityLimiter) -> _T:
+async def _in_thread[T](call: Callable[[], T], limiter: trio.CapacityLimiter) -> T:
     try:
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
     except MappingError:
@@ -448,7 +446,7 @@ class PortMapper:
         try:
             with trio.fail_after(ASK_S):
                 return await self._router.holds(self.mappings)
-        except (MappingError, trio.TooSlowError):
+        except MappingError, trio.TooSlowError:
             self._router = None
             return False
 

@@ -86,7 +86,7 @@ def _texts(addresses: Iterable[bytes]) -> Iterable[str]:
         if len(raw) <= MAX_ADDRESS_BYTES:
             try:
                 yield str(Multiaddr(raw))
-            except (MultiaddrError, ValueError, LookupError, TypeError):
+            except MultiaddrError, ValueError, LookupError, TypeError:
                 continue  # an unknown kind of address
 
 
@@ -343,7 +343,7 @@ class HolePuncher:
                     return
         except FramingError as error:
             self._faults.note("bad_punch", peer, error=str(error))
-        except (NetError, EOFError, trio.TooSlowError):
+        except NetError, EOFError, trio.TooSlowError:
             pass  # the remote does not punch, or the circuit has closed
         finally:
             if stream is not None:
@@ -357,7 +357,7 @@ class HolePuncher:
                 return stream, await propose(stream, own)
             except FramingError:
                 raise  # a violation, not a closed stream
-            except (NetError, EOFError):
+            except NetError, EOFError:
                 await _drop(stream)
         fresh = await self._transport.open_stream(peer, PROTOCOL)
         agreement: PunchPlan | None = None
@@ -381,7 +381,7 @@ class HolePuncher:
             self._answering.add(peer)
             try:
                 await self._answer_attempts(peer, stream)
-            except (EOFError, trio.TooSlowError):
+            except EOFError, trio.TooSlowError:
                 pass  # the remote has given up
             except FramingError as error:
                 self._faults.note("bad_punch", peer, error=str(error))

@@ -89,7 +89,7 @@ class Note:
         try:
             sealed = base64.b32decode(text + b"=" * (-len(text) % 8)).removeprefix(CID_HEAD)
             return self._cipher.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], None).decode("ascii").split()
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise RecordError("bad_record") from None
 
 
@@ -122,6 +122,6 @@ def _checked(key: bytes, record: bytes) -> _Fields:
         match cbor2.loads(entry.data):
             case {"Value": bytes(value), "Sequence": int(sequence), "Validity": bytes(validity)}:
                 return _Fields(value, sequence, datetime.datetime.fromisoformat(validity.decode()).timestamp())
-    except (cbor2.CBORError, ValueError, OverflowError, RecursionError):
+    except cbor2.CBORError, ValueError, OverflowError, RecursionError:
         pass
     raise RecordError("bad_record")

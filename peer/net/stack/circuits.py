@@ -11,7 +11,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -49,8 +49,6 @@ MAX_ID_BYTES = 64
 READ_BYTES = 64 * 1024
 ANSWER_S = 5.0  # for the relay's request that opens an inbound circuit
 
-M = TypeVar("M", HopMessage, StopMessage)
-
 
 class RelayTransport(Protocol):
     """The part of `Transport` that relays and their clients use. Its streams do not count as payload traffic."""
@@ -70,7 +68,7 @@ async def send(stream: Stream, message: HopMessage | StopMessage) -> None:
     await stream.send_all(encode_protobuf(message))
 
 
-async def receive(stream: Stream, kind: type[M]) -> M:
+async def receive[M: (HopMessage, StopMessage)](stream: Stream, kind: type[M]) -> M:
     """Receive one message. Later bytes belong to the circuit. Raises `FramingError` and `NetError`."""
     message = await read_protobuf(stream, kind, max_bytes=MAX_BYTES)
     if message is None:
@@ -380,7 +378,7 @@ class Reservations:
         except FramingError as error:
             self._faults.note("relay_message", relay, error=str(error))
             is_refused = True
-        except (NetError, trio.TooSlowError):
+        except NetError, trio.TooSlowError:
             pass  # offline, busy, or not a relay
         now = trio.current_time()
         if not is_granted:
@@ -437,7 +435,7 @@ def _public(data: bytes, relay: PeerId) -> str | None:
     """Return an address from a relay's answer without the id, or None if it is not a public address of that relay."""
     try:
         place, name = split_peer(str(Multiaddr(data)))
-    except (MultiaddrError, ValueError):
+    except MultiaddrError, ValueError:
         return None
     endpoint = endpoint_of(place)
     is_public = endpoint is not None and scope_of(endpoint.ip) == "public"

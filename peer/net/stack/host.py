@@ -52,7 +52,7 @@ def endpoint_in(data: bytes) -> Endpoint | None:
     """Return the endpoint in a remote's binary multiaddr, or None if it is invalid or has no IP and port."""
     try:
         return endpoint_of(str(Multiaddr(data)))
-    except (MultiaddrError, ValueError):
+    except MultiaddrError, ValueError:
         return None
 
 
@@ -149,7 +149,7 @@ class Host(BasicHost):
                 return await choose_protocol(stream.muxed_stream, protocols, refused)
         except (NegotiationError, trio.TooSlowError) as error:
             fault, detail = "negotiation", str(error) or "stalled"
-        except (IOException, MuxedStreamError):
+        except IOException, MuxedStreamError:
             fault, detail = "", ""  # the remote dropped the stream or the connection broke, which is no violation
         if refused:
             unasked = [name for name in refused if not connection.may_ask_for(name)]

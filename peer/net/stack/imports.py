@@ -6,13 +6,12 @@ works. `tests/net/stack/test_libp2p_imports.py` fails if a release of the librar
 
 A daemon therefore needs neither coincurve nor fastecdsa, and `deploy/install.py` leaves them out.
 
-The hook changes imports in the whole process, so only the commands install it. A program that imports `peer.net` gets
-it only where libp2p could not be imported otherwise.
+The hook changes imports in the whole process. `peer.net` installs it, because libp2p cannot be imported otherwise.
 """
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import logging
 import sys
 from collections.abc import Callable, Sequence
@@ -54,11 +53,6 @@ def defer_unused() -> None:
     if "libp2p" not in sys.modules and not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder())
         logging.getLogger("libp2p").propagate = False  # as the library's `__init__` does
-
-
-def lacks_unused() -> bool:
-    """Return whether packages are missing that libp2p imports and a daemon never uses."""
-    return not all(importlib.util.find_spec(name) for name in ("coincurve", "fastecdsa"))
 
 
 class _Finder:

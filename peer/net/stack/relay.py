@@ -250,7 +250,7 @@ class RelayServer:
                 self.relayed_bytes += len(piece)
             await sink.send_eof()
             circuit.deadline = min(circuit.deadline, trio.current_time() + HALF_OPEN_S)
-        except (NetError, _UsedUpError):
+        except NetError, _UsedUpError:
             circuit.cancel()
 
 
@@ -276,6 +276,6 @@ def _to_bytes(addresses: Sequence[str], peer: PeerId) -> list[bytes]:
         text = address if address.endswith(f"/p2p/{peer}") else f"{address}/p2p/{peer}"
         try:
             found.append(Multiaddr(text).to_bytes())
-        except (MultiaddrError, ValueError):
+        except MultiaddrError, ValueError:
             continue  # an address of another kind of network
     return found

@@ -28,7 +28,7 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, cast
 
 import trio
 from libp2p.abc import IListener, IRawConnection
@@ -65,7 +65,7 @@ def _no_source(family: int, remote_ip: str) -> None:
 async def connect(host: str, port: int, source_of: SourceOf = _no_source) -> trio.SocketStream:
     """Connect to an IP address or a name. Raises the `OSError` of the first address that failed."""
     found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    addresses = [(int(family), (str(address[0]), *address[1:])) for family, _, _, _, address in found]
+    addresses = [(int(family), cast("Address", address)) for family, _, _, _, address in found]
     addresses = list(dict.fromkeys(addresses))[:MAX_RESOLVED]
     if len(addresses) == 1:
         return await connect_from(*addresses[0], source_of(addresses[0][0], addresses[0][1][0]))

@@ -90,7 +90,7 @@ def _chunks(source: Any, file: Path, form: str, about: Any, uses: Uses) -> Itera
             if (date := _STATA_DATE.fullmatch(used or "")) and key(name) not in uses.amounts:
                 try:
                     columns[name] = [_stata_date(cell, date[1] or "d", date[2]) for cell in columns[name]]
-                except (OverflowError, ValueError):
+                except OverflowError, ValueError:
                     raise ConfigError(f"{file}: column {name!r} has a date outside the years 1 to 9999") from None
         yield columns
         if max(map(len, columns.values()), default=0) < size:

@@ -131,7 +131,7 @@ class FlowerScript:
         first = self._fit(1)
         bounds = self._model.bounds({str(place): array for place, array in enumerate(first.arrays)})
         with join_as(FlowerClient(self._measure, bounds), self._model, first.examples) as swarm:
-            is_at_start = all(map(np.array_equal, initial, self._model.arrays()))
+            is_at_start = all(map(np.array_equal, initial, self._model.arrays(), strict=False))
             while (done := _rounds_done(swarm)) < _last_round(swarm, rounds):
                 fitted = first if is_at_start and not done else self._fit_or_miss(swarm, done + 1)
                 is_at_start = False

@@ -20,7 +20,7 @@ from peer.script.script import Script
 from peer.script.trainer import NewPart, ScriptTrainer, script_setup
 from peer.train.client.app_requests import AdvanceApp, AppState
 from peer.train.client.notices import NoticeHook
-from peer.train.client.requests import A, Train, TrainerRequest, TrainFrom
+from peer.train.client.requests import Train, TrainerRequest, TrainFrom
 from peer.train.client.settings import TrainConfig
 from peer.train.hardware.defaults import script_defaults
 from peer.train.models.layout import with_huge_tensors
@@ -93,7 +93,7 @@ class ClientTrainer(ScriptTrainer):
         self._examples = {self.learner.round: examples}
         self._loop.num_samples = self._loop.num_samples or examples
 
-    def do(self, request: TrainerRequest[A]) -> A:
+    def do[A](self, request: TrainerRequest[A]) -> A:
         answer: Any = self._advance_app() if isinstance(request, AdvanceApp) else super().do(request)
         if isinstance(request, Train | TrainFrom) and self.learner.round in self._examples:
             answer = replace(answer, samples=self._examples[self.learner.round])

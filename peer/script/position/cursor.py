@@ -12,7 +12,6 @@ import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice, takewhile
-from typing import TypeVar
 
 from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
@@ -28,8 +27,6 @@ from peer.script.position.place import Guidance, Moves, Place
 from peer.script.position.schedules import Mark, Point, Schedules
 from peer.script.position.way_back import WayBack
 from peer.train.oracles.base import ignore
-
-T = TypeVar("T")
 
 BeforeTurn = Callable[[], Callable[[], None]]
 """Is called when the loop asks for a turn. Its result is called if there is one."""
@@ -287,7 +284,7 @@ class Cursor:
             yield from self._repeat(min(place.numbers - first, number) - 1)
         self.is_exhausted = True
 
-    def batches(self, loader: Iterable[T]) -> Generator[T, None, None]:
+    def batches[T](self, loader: Iterable[T]) -> Generator[T]:
         """Yield the batches that are left of this epoch."""
         if self._given is None:
             raise TrainerError("swarm.batches(loader) belongs inside `for epoch in swarm.epochs(N)`")

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from torch import nn
 
 from peer.script.copies import copied
 from peer.train.failures import Attempt
 
-T = TypeVar("T")
 
-
-class Batches(Generic[T]):
+class Batches[T]:
     """The batches that are left of an epoch. It has the length and the attributes of the whole `loader`."""
 
     def __init__(
-        self, loader: Iterable[T], left_of: Callable[[Iterable[T]], Generator[T, None, None]], epoch: Callable[[], int]
+        self, loader: Iterable[T], left_of: Callable[[Iterable[T]], Generator[T]], epoch: Callable[[], int]
     ) -> None:
         self._loader, self._left_of, self._epoch = loader, left_of, epoch
         self._left = left_of(loader)
@@ -75,7 +73,7 @@ class KeptLoaders:
     def __contains__(self, loader: object) -> bool:
         return any(loader is one for one in self._all)
 
-    def batches_of(self, loader: Iterable[T], *, is_new_pass: bool) -> Iterator[T]:
+    def batches_of[T](self, loader: Iterable[T], *, is_new_pass: bool) -> Iterator[T]:
         """Begin a pass, or continue the saved one."""
         if loader not in self:
             return iter(loader)
@@ -92,7 +90,7 @@ class KeptLoaders:
             if length_of(loader) == length:
                 _end_pass(loader)
 
-    def _until_end(self, place: int, batches: Iterable[T]) -> Iterator[T]:
+    def _until_end[T](self, place: int, batches: Iterable[T]) -> Iterator[T]:
         yield from batches
         self.unfinished.discard(place)
 
@@ -111,7 +109,7 @@ def _end_pass(loader: Any) -> None:
     loader.load_state_dict(state)
 
 
-def new_pass(loader: Iterable[T]) -> Iterator[T]:
+def new_pass[T](loader: Iterable[T]) -> Iterator[T]:
     """Yield a whole pass. A kept loader that has given its last batch may first end that pass."""
     source = iter(loader)
     first = list(islice(source, 1))

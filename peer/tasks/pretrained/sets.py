@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -36,11 +36,10 @@ class SampleChunk(Protocol):
         """The memory size."""
 
 
-P = TypeVar("P", bound=SampleChunk)
-Joined = Callable[[list[P]], Any]  # joins chunks into an indexable set
+type Joined[P: SampleChunk] = Callable[[list[P]], Any]  # joins chunks into an indexable set
 
 
-def fitting_set(chunks: Iterable[P], joined: Joined[P], *, in_order: bool = False) -> Any:
+def fitting_set[P: SampleChunk](chunks: Iterable[P], joined: Joined[P], *, in_order: bool = False) -> Any:
     """Return `joined(chunks)` if the chunks fit into memory, and a `ShuffledStream` otherwise."""
     windows = _windows(chunks, _memory(SET_SHARE))
     whole = next(windows, [])
@@ -49,7 +48,7 @@ def fitting_set(chunks: Iterable[P], joined: Joined[P], *, in_order: bool = Fals
     return ShuffledStream(chunks, joined, _memory(WINDOW_SHARE), in_order=in_order)
 
 
-class ShuffledStream(IterableDataset[Any], Generic[P]):
+class ShuffledStream[P: SampleChunk](IterableDataset[Any]):
     """Streams samples, shuffled within windows of `window_bytes` unless `in_order`. Each pass has the same order."""
 
     def __init__(self, chunks: Iterable[P], joined: Joined[P], window_bytes: int, *, in_order: bool = False) -> None:
@@ -70,7 +69,7 @@ def _memory(share: float) -> int:
     return int(memory_bytes() * share)
 
 
-def _windows(chunks: Iterable[P], most: int) -> Iterator[list[P]]:
+def _windows[P: SampleChunk](chunks: Iterable[P], most: int) -> Iterator[list[P]]:
     """Group chunks into windows of at most `most` bytes."""
     window: list[P] = []
     taken = 0

@@ -47,7 +47,9 @@ class ColumnStatistics:
         self._masses = None
         if self._ranks is not None:
             knots_KJ = self._ranks.knots
-            self._masses = knots_KJ.new_tensor(np.stack(list(map(masses_at, knots_KJ.cpu().numpy(), columns))))
+            self._masses = knots_KJ.new_tensor(
+                np.stack(list(map(masses_at, knots_KJ.cpu().numpy(), columns, strict=False)))
+            )
 
     def before_steps(self) -> None:
         self._columns.set_local(self._moments_2K)

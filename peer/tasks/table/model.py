@@ -383,7 +383,7 @@ class RowSet(PersonRows):
             some = slice(begin, begin + HASHED_AT_ONCE)
             for part in self._parts if with_targets else self._parts[:1]:
                 for word in part[some].numpy().reshape(len(found[some]), -1).view(np.uint32).T:
-                    found[some] = mixed_bits(found[some] ^ word)
+                    found[some] = mixed_bits(found[some] ^ word)  # type: ignore[arg-type]  # the stubs say int64
         return found
 
     def __getitem__(self, place: Any) -> Any:

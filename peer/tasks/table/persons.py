@@ -22,7 +22,8 @@ def person_hashes(column: Array) -> Persons:
     different, places = categories(column)
     names = (category_key(text).encode() for text in different)
     digests = b"".join(blake2b(name, digest_size=8).digest() if name else bytes(8) for name in names)
-    return np.frombuffer(digests, dtype="<u8")[places]
+    hashes: Persons = np.frombuffer(digests, dtype="<u8")
+    return hashes[places]
 
 
 def shared_names(path: str, person: str, names: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:

@@ -82,7 +82,7 @@ class FilledCells:
 
     def __init__(self, values_N: NDArray[np.floating], persons_N: Persons) -> None:
         order = np.argsort(values_N)[: np.count_nonzero(~np.isnan(values_N))]  # NaN comes last
-        self.values = values_N[order].astype(np.float64)
+        self.values: Floats = values_N[order].astype(np.float64)
         self.share = math.ceil(SHARES * len(order) / max(1, len(values_N))) / SHARES  # of all rows, rounded
         self._persons = persons_N[order]
         self.num_persons = len(np.unique(self._persons))

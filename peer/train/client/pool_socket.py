@@ -47,5 +47,5 @@ def request_result(path: str, request: PoolRequest) -> PoolAnswer:
             return msgspec.msgpack.decode(answer.read(), type=PoolAnswer)
     except TrainerError:
         return PoolAnswer(error="no daemon answers; on several machines, call torch's init_process_group first")
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return PoolAnswer(error="the daemon has stopped")

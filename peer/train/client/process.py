@@ -23,7 +23,7 @@ from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.notices import NoticeHook, Topic
 from peer.train.client.output import OutputSplitter
 from peer.train.client.prewarming import PrewarmedTrainer
-from peer.train.client.requests import A, AnyRequest, TrainerOpened, TrainerRequest
+from peer.train.client.requests import AnyRequest, TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.client.worker_process import Answer, WorkerProcess
 from peer.train.failures import describe_exit
@@ -120,7 +120,7 @@ class ProcessExecutor:
         opened: TrainerOpened = await self._call(worker, command, TrainerOpened, patience)
         return opened
 
-    async def do(self, request: TrainerRequest[A]) -> A:
+    async def do[A](self, request: TrainerRequest[A]) -> A:
         if self._worker is None:
             raise TrainerError(self.last_error or "the trainer is not open")
         command = self._command_for(self._worker, request)

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar, get_args
+from typing import Any, Protocol, get_args
 
 import msgspec
 
@@ -29,10 +29,8 @@ from peer.core.rounds.snapshots import Summand
 from peer.evaluation.metrics import EvaluationResult
 from peer.status.device import DataStatus, PrivacyStatus
 
-A = TypeVar("A")
 
-
-class TrainerRequest(msgspec.Struct, Generic[A], frozen=True, tag=True):
+class TrainerRequest[A](msgspec.Struct, frozen=True, tag=True):
     """Base class of all requests. `A` is the type of the answer."""
 
     @classmethod
@@ -289,7 +287,7 @@ class Executor(Protocol):
         allows it. Otherwise it saves a checkpoint and reopens.
         """
 
-    async def do(self, request: TrainerRequest[A]) -> A:
+    async def do[A](self, request: TrainerRequest[A]) -> A:
         """Run `request` and return its answer. May raise `peer.errors.StoreError`."""
 
     def hurry(self) -> None:

@@ -162,7 +162,7 @@ class WorkerProcess:
         """Return the resident memory of the process. Only Linux reports it."""
         try:
             pages = int(Path(f"/proc/{self.pid}/statm").read_text().split()[1])
-        except (OSError, IndexError, ValueError):
+        except OSError, IndexError, ValueError:
             return None
         return pages * os.sysconf("SC_PAGE_SIZE")
 
@@ -231,7 +231,7 @@ class WorkerProcess:
             nursery.start_soon(self._notice_end, nursery.cancel_scope)
             try:
                 await work()
-            except (trio.BrokenResourceError, trio.ClosedResourceError):  # the process will exit soon
+            except trio.BrokenResourceError, trio.ClosedResourceError:  # the process will exit soon
                 with trio.move_on_after(_LAUNCHER_S if self._script_socket else _REAP_S):
                     await self._process.wait()
             except TrainerError as error:

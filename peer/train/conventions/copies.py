@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-T = TypeVar("T")
 
-
-def copy_of(samples: T) -> T:
+def copy_of[T](samples: T) -> T:
     """Return a deep copy. For a row of a large tensor, `copy.deepcopy` alone would copy that whole tensor."""
     with _Cloning():
         return copy.deepcopy(samples)

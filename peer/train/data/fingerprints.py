@@ -114,7 +114,7 @@ def _sketches(samples: Any) -> Sketches | None:
     if files := _listed_files(samples):
         try:
             return sketches.of_files(_marks(Path(path)) for path, *_ in files)
-        except (OSError, TypeError, ValueError):  # the list has something other than paths
+        except OSError, TypeError, ValueError:  # the list has something other than paths
             return None
     found = np.zeros((len(samples), sketches.NUM_CELLS), dtype=np.uint16)
     with torch.random.fork_rng(devices=[]):

@@ -104,9 +104,11 @@ def _are_independent(forward: Callable[..., Any], inputs: Any, count: int, size:
         apart = list(map(torch.cat, zip(outputs(begin, middle), outputs(middle, end), strict=True)))
         if [part.shape for part in together] != [part.shape for part in apart]:
             return False
-        if all(map(_are_close, together, apart)):
+        if all(map(_are_close, together, apart, strict=False)):
             return True
-        return not all(map(_are_close, together, outputs(begin, end)))  # a random model cannot be compared
+        return not all(
+            map(_are_close, together, outputs(begin, end), strict=False)
+        )  # a random model cannot be compared
     return False
 
 

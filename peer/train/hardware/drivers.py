@@ -124,7 +124,7 @@ def nvidia_card() -> Card | None:
         command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
         try:
             done = subprocess.run(command, capture_output=True, text=True, timeout=QUERY_S, check=False)  # noqa: S603
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             return None
         if found := re.match(r"(\d+)[\d.]*(?:, (\d+\.\d+))?", done.stdout):
             return Card(int(found[1]), round(10 * float(found[2] or 0)))

@@ -12,7 +12,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TypeVar
 
 import torch
 from torch import nn
@@ -20,10 +19,8 @@ from torch import nn
 from peer.train.models.layout import inner_of
 from peer.train.models.watch import fingerprint_of
 
-Model = TypeVar("Model", bound=nn.Module)
 
-
-def in_evaluation(model: Model) -> Model:
+def in_evaluation[Model: nn.Module](model: Model) -> Model:
     """Call `model.eval()`, and return the model. An override often returns nothing."""
     model.eval()
     return model
@@ -129,7 +126,7 @@ def _overrides(layer: nn.Module, name: str) -> bool:
 def _takes(method: Callable[..., object], *arguments: object) -> bool:
     try:
         inspect.signature(method).bind(*arguments)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -68,8 +68,6 @@ from peer.train.oracles.base import (
 from peer.train.oracles.binding import Binding
 from peer.train.oracles.releases import MAX_SUMMARISED, Releases
 from peer.train.out_of_memory import is_out_of_memory
-
-Found = TypeVar("Found")
 
 USUAL_NORM = "trainer.usual_norm"  # store key: the norm to which frozen statistics clip the gradient, [1]
 SHORT_ROUND = 10  # steps; a shorter round fits to a random part of the samples, and compares them only sometimes
@@ -246,7 +244,7 @@ class LocalOracle(GradientOracle):
         batches = PersonBatches(self._some(samples, MAX_SUMMARISED), persons)
         return self.task.statistics(self._model, batches, self.num_samples)
 
-    def _within_memory(self, compute: Callable[[], Found], batch: Any) -> Found:
+    def _within_memory[Found](self, compute: Callable[[], Found], batch: Any) -> Found:
         """Return `compute()`. If memory runs out, halve the micro-batch and try again."""
         before = self._at_once
         while True:
@@ -403,13 +401,13 @@ class LocalOracle(GradientOracle):
                 break
         return self._sizes.get(id(samples), 1)
 
-    def _computed(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
+    def _computed[Found](self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
         if not self._uses_bfloat16:
             return look(self._model, batch)
         with computing_in_bfloat16(self._model, self._device):
             return look(self._model, batch)
 
-    def _evaluated(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
+    def _evaluated[Found](self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
         """Return `look(model, batch)`. The model is in evaluation mode, and computes chunks that fit into memory."""
 
         def in_chunks() -> Found:
@@ -536,7 +534,7 @@ class LocalOracle(GradientOracle):
         return float((loss_P * weight_P).sum() / weight_P.sum())
 
     @torch.no_grad()
-    def at(self, x: Tensor, look: Callable[[nn.Module, Any], Found], batches: list[Any]) -> list[Found]:
+    def at[Found](self, x: Tensor, look: Callable[[nn.Module, Any], Found], batches: list[Any]) -> list[Found]:
         """Return `look(model, batch)` for each batch, with the model at `x` [D]."""
         self._load_for_eval(x)
         return [self._evaluated(look, batch) for batch in batches]

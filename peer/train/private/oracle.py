@@ -171,4 +171,5 @@ def _units_of(records: Any, config: TrainConfig) -> NDArray[np.int64]:
     if persons_N is None or not persons_N.all():
         column = config.task.params["person"]
         raise TrainerError(f"{config.data.path}: the guarantee is for persons, so each row needs a value in {column!r}")
-    return np.unique(persons_N, return_inverse=True)[1]
+    units_N: NDArray[np.int64] = np.unique(persons_N, return_inverse=True)[1]
+    return units_N

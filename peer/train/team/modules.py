@@ -63,7 +63,7 @@ def imported_by(importer: str, source: bytes) -> Iterator[list[str]]:
     """Yield the parts of each dotted name that may be a module. Another step reports a file that is not Python."""
     try:
         nodes = list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return
     folders = PurePosixPath(importer).parts[:-1]
     for node in nodes:

@@ -98,7 +98,7 @@ class Mixing:
         planned_K, got_K = given.planned[0], given.got[0]
         if not may_reject(learner.config, learner.method.features):  # such a rule may favour the local model on purpose
             planned_K = planned_K.minimum(got_K).where(got_K > 0, planned_K)
-        return dict(zip(authors, map(ModelWeight, planned_K.tolist(), got_K.tolist()), strict=True))
+        return dict(zip(authors, map(ModelWeight, planned_K.tolist(), got_K.tolist(), strict=False), strict=True))
 
     def _reach(self, mix: MixInput) -> Reach:
         reach_BK = torch.tensor([self._steps.reach(mix)], dtype=torch.float64)
@@ -151,7 +151,9 @@ def _label_check(learner: Learner) -> LabelCheck | None:
 
 def _by_author(outliers: Outliers, authors: Sequence[PeerId], slots: Sequence[Slot]) -> dict[PeerId, ModelChange]:
     """Return the findings on the single models of this round."""
-    changes = map(ModelChange, outliers.ratio[0].clamp_max(MAX_RATIO).tolist(), outliers.is_outlier[0].tolist())
+    changes = map(
+        ModelChange, outliers.ratio[0].clamp_max(MAX_RATIO).tolist(), outliers.is_outlier[0].tolist(), strict=False
+    )
     return {
         author: change
         for author, slot, change in zip(authors, slots, changes, strict=True)

@@ -22,7 +22,6 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from torch import Tensor
@@ -38,7 +37,6 @@ from peer.status.device import PrivacyStatus
 from peer.train.client import requests
 from peer.train.client.notices import NoticeHook
 from peer.train.client.requests import (
-    A,
     Handlers,
     Mixed,
     SavedCheckpoint,
@@ -62,8 +60,6 @@ from peer.train.trainer.privacy import private_rounds
 from peer.train.trainer.saving import StateSaver
 from peer.train.trainer.setup import Setup, task_setup
 from peer.train.trainer.snapshots import SnapshotFormat
-
-P = TypeVar("P", bound=Part)
 
 
 class Trainer:
@@ -120,7 +116,7 @@ class Trainer:
         self._parts = [self.steps, *(new_part(self) for new_part in parts)]
         self._handlers = self._all_handlers()
 
-    def do(self, request: requests.TrainerRequest[A]) -> A:
+    def do[A](self, request: requests.TrainerRequest[A]) -> A:
         """Answer `request`. Raises `TrainerError` if this protocol does not use such requests."""
         handler = self._handlers.get(type(request))
         if handler is None:
@@ -129,7 +125,7 @@ class Trainer:
         answer: A = handler(*msgspec.structs.astuple(request))
         return answer
 
-    def part(self, kind: type[P]) -> P:
+    def part[P: Part](self, kind: type[P]) -> P:
         """Return the part of this class."""
         return next(part for part in self._parts if isinstance(part, kind))
 

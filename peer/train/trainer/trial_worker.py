@@ -147,7 +147,7 @@ class TrialTrainer:
             try:
                 self._mean_loss(store, 0, steps, factor * usual)
                 return self._mean_loss(store, 1, steps, factor * usual)
-            except (RuntimeError, ValueError, AssertionError):  # some losses reject the outputs of a diverged model
+            except RuntimeError, ValueError, AssertionError:  # some losses reject the outputs of a diverged model
                 return torch.inf
 
         first_loss = self._mean_loss(restart(), 1, steps, 0.0)

@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -53,9 +53,6 @@ class Served(Protocol):
 
     def close(self) -> None: ...
 
-
-T = TypeVar("T", bound=Served)
-R = TypeVar("R")
 
 PROGRESS_INTERVAL_S = 0.2  # frequent enough for any hang timeout, and rare enough to cost nothing
 SCORE_WAIT_S = 30.0  # the daemon answers earlier, unless it no longer reads from this process
@@ -225,7 +222,7 @@ def _wait_and_end(fd: int, temporary: Sequence[Path]) -> None:
     os._exit(1)
 
 
-class CommandServer(Generic[T]):
+class CommandServer[T: Served]:
     """Answers the daemon's commands. The first command creates the trainer with `new_trainer`.
 
     Exceptions of the types in `fatal` are not reported. They end this process. `on_open` is called once, when the
@@ -251,7 +248,7 @@ class CommandServer(Generic[T]):
         if result is not None:
             self._channel.send(protocol.CommandDone(command.id, protocol.encode_result(result)))
 
-    def attempt(self, command: protocol.Command, operation: Callable[[], R]) -> R | None:
+    def attempt[R](self, command: protocol.Command, operation: Callable[[], R]) -> R | None:
         """Return the result of `operation`. If it fails, report that as the answer to `command` and return None."""
         try:
             return operation()

@@ -137,7 +137,7 @@ def test_threads_change_no_bit():
     for threads in (3, 1):
         torch.set_num_threads(threads)
         found.append((kernels.mean(h, h.meta.w), kernels.lengths(h, BLOCK), median(h, NO_CONTEXT)))
-    assert all(map(same_bits, *found))
+    assert all(map(same_bits, *found, strict=False))
 
 
 @pytest.mark.parametrize("name", ["linear", "nna", "krum", "median"])

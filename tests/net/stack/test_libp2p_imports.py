@@ -6,8 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 PROGRAM = """
 import sys
 sys.modules.update(coincurve=None, fastecdsa=None)  # `make setup` leaves them out
@@ -42,12 +40,6 @@ UNUSED = {
     "requests",
     "zeroconf._core",
 }
-
-
-def test_only_the_commands_defer_modules_of_a_whole_installation() -> None:
-    pytest.importorskip("fastecdsa")
-    program = "import peer.daemon; from libp2p.crypto import rsa; assert isinstance(rsa.RsaKey, type)"
-    subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[3], check=True)
 
 
 def test_unused_parts_are_loaded_on_first_use() -> None:

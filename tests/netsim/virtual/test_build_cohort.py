@@ -47,8 +47,8 @@ def test_every_sample_goes_to_exactly_one_peer(how, of, seed):
 def test_another_seed_is_another_split_and_the_same_seed_the_same():
     for how in ("iid", "dirichlet", "shards", "groups"):
         one, again, other = (split(8, how=how, seed=seed) for seed in (1, 1, 2**40))
-        assert all(map(np.array_equal, one, again))
-        assert not all(map(np.array_equal, one, other))
+        assert all(map(np.array_equal, one, again, strict=False))
+        assert not all(map(np.array_equal, one, other, strict=False))
 
 
 def test_shards_give_few_labels_and_a_larger_alpha_more():

@@ -54,7 +54,7 @@ class Crowd:
                 reader = MessageReader(stream)
                 while not isinstance(await reader.receive(), Goodbye | None):
                     pass
-            except (NetError, FramingError):
+            except NetError, FramingError:
                 pass
             await trio.sleep(rng.uniform(0.1, 1.0))
 

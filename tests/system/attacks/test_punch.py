@@ -69,7 +69,7 @@ async def test_a_flood_of_connects_is_answered_a_few_times_a_minute(autojump_clo
         try:
             while True:
                 await propose(stream, HONEST)
-        except (NetError, EOFError):
+        except NetError, EOFError:
             pass
         if scene.faults:
             break

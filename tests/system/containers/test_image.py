@@ -46,5 +46,5 @@ def test_both_images_build_without_buildkit_and_only_one_installs_torch(tmp_path
     for target in ("relay", "trainer"):
         log = output(*build, "--target", target, "--tag", target, env=os.environ | {"DOCKER_BUILDKIT": "0"})
         calls = output("docker", "run", "--network=none", "--entrypoint=cat", target, "/opt/murmuration/calls")
-        assert (b"pytorch.org" in log, b".[tables]" in calls) == (target == "trainer",) * 2
+        assert (b"pytorch.org" in log, b"install.py tables" in calls) == (target == "trainer",) * 2
         assert all(b"index=1 /wheels/LICENSE" in line for line in calls.splitlines())

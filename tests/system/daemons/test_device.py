@@ -50,7 +50,7 @@ def test_two_sites_end_with_the_same_model(tmp_path: Path) -> None:
 
     assert versions[0].hash == versions[1].hash == south.versions()["hash"].item()
     assert north.history()["round"].max() >= 10
-    assert all(map(torch.equal, north.model().parameters(), south.model(version=1).parameters()))
+    assert all(map(torch.equal, north.model().parameters(), south.model(version=1).parameters(), strict=False))
     test = patients("test").iloc[::-2]
     answers = north.predict(test.drop(columns="disease"))
     accuracy = (answers["label"] == test["disease"]).mean()

@@ -112,7 +112,7 @@ def statuses(folder: Path) -> list[Status]:
     for socket in sorted(folder.glob("murmuration-*/*/control.sock")):
         try:
             found.append(msgspec.json.decode(http_get(socket, "/status"), type=Status))
-        except (NoAnswerError, msgspec.DecodeError):
+        except NoAnswerError, msgspec.DecodeError:
             return []
     return found
 

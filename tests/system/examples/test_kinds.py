@@ -73,7 +73,7 @@ def right_words(cells: Any, test: Path) -> float:
     speech = functions_of("speech")
     texts = (cells["text"], pd.read_csv(test)["text"])
     found, right = ([speech.processor.tokenizer.basic_normalize(text).split() for text in part] for part in texts)
-    return 1 - sum(map(speech.errors, found, right)) / sum(map(len, right))
+    return 1 - sum(map(speech.errors, found, right, strict=False)) / sum(map(len, right))
 
 
 @pytest.mark.parametrize(

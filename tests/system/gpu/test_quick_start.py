@@ -54,7 +54,7 @@ def test_the_quick_start(kind, add_gpu, devices):
     assert not [name for name in quick_start.NAMES if "gain_not_measured" in devices.log(name)]
     right = [line.rsplit(",", 1)[1] for line in HOSPITAL.read_text().splitlines()[1:]]
     given = [line.split(",")[0] for line in printed["predict"].splitlines()[1:]]
-    assert sum(map(str.__eq__, given, right)) > 0.75 * len(right)
+    assert sum(map(str.__eq__, given, right, strict=False)) > 0.75 * len(right)
     assert (devices.folder / "heart-model" / "README.md").exists()
 
 

@@ -49,7 +49,9 @@ def test_small_sites_reach_the_fit_of_all_rows():
 
 
 def test_classes():
-    *sites, (rows, labels) = ((rows, (amounts > 0).long()) for rows, amounts in map(spectra, [100] * 3, range(3)))
+    *sites, (rows, labels) = (
+        (rows, (amounts > 0).long()) for rows, amounts in map(spectra, [100] * 3, range(3), strict=False)
+    )
     assert (mixed(sites, 2)(rows, torch.zeros(100, 2)).argmax(1) == labels).float().mean() > 0.9
 
 

@@ -77,7 +77,7 @@ async def test_punches_go_to_few_hosts_and_seldom(autojump_clock, stage):
             with trio.move_on_after(1):
                 await propose(stream, places)
             await stream.reset()
-        except (NetError, EOFError):
+        except NetError, EOFError:
             pass
     assert trio.current_time() - began < 60
     assert 0 < len(fired) <= MAX_ANSWERS_PER_PEER

@@ -28,7 +28,7 @@ async def busy(stage, ip: str) -> None:
         stream = await attacker.transport.open_stream(stage.victim.peer_id, ECHO)
         await stream.send_all(b"x")
         await stream.receive_some(1)
-    except (BaseLibp2pError, NetError):
+    except BaseLibp2pError, NetError:
         pass
     await trio.testing.wait_all_tasks_blocked()
 
