@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import math
 import mmap
+import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -23,6 +24,7 @@ from aggregation.lazy_torch import Tensor, torch
 LARGE_BYTES = 32 << 20  # the C library reuses smaller blocks itself
 PIECE_ENTRIES = 1 << 18  # of a pass whose intermediate results should stay in the cache
 PIECES_PER_RELEASE = 16
+LINUX_ADVICE = {"MADV_FREE": 8} if sys.platform == "linux" else {}  # uv's builds of Python lack this name
 
 NewFile = Callable[[int], mmap.mmap | None]
 """Returns a shared mapping of a new file with this many zero bytes, or None if memory is ample. Raises `OSError`."""
@@ -149,7 +151,7 @@ def _give_back(memory: mmap.mmap) -> None:
 def _advise(memory: mmap.mmap, advice: str) -> bool:
     """Return whether the system knows this advice and has accepted it."""
     try:
-        memory.madvise(getattr(mmap, advice))
-    except AttributeError, OSError:
+        memory.madvise((LINUX_ADVICE | vars(mmap))[advice])
+    except KeyError, OSError:
         return False
     return True

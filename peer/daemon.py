@@ -364,7 +364,12 @@ class Daemon:
         try:
             await self._run(task_status)
         finally:
-            self.store.close()
+            self.close()
+
+    def close(self) -> None:
+        """Close the databases. `run` does that at its end."""
+        self.state.close()
+        self.store.close()
 
     async def run_until_done(self, on_done: Callable[[RunEnd], None]) -> bool:
         """Like `run`, but call `on_done` and stop at the end of the run. Returns whether that has happened."""

@@ -131,7 +131,8 @@ class RotatingFile(io.TextIOBase):
         return len(text)
 
     def close(self) -> None:
-        self._handler.close()
+        if hasattr(self, "_handler"):  # Python also closes a stream whose `__init__` has failed
+            self._handler.close()
         super().close()
 
 

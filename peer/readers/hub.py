@@ -24,7 +24,8 @@ def is_reachable(url: str) -> bool:
     request = urllib.request.Request(url, method="HEAD")  # noqa: S310  # the address is from the hub library's settings
     try:
         urllib.request.urlopen(request, timeout=ANSWER_S).close()  # noqa: S310
-    except urllib.error.HTTPError:
+    except urllib.error.HTTPError as answer:
+        answer.close()
         return True
     except urllib.error.URLError as error:
         return isinstance(error.reason, ssl.SSLError)

@@ -78,6 +78,7 @@ CREATE TABLE fork (author BLOB PRIMARY KEY, first BLOB NOT NULL, second BLOB NOT
     def close(self) -> None:
         if len(self._own) > 1:
             self._copy_own()
+        self._own = []
         super().close()
 
     def add_own(self, entry: Envelope) -> None:

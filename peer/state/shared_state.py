@@ -200,7 +200,11 @@ class SharedState:
                 task_status.started()
         finally:
             self._save_now(self._take_unsaved())
-            self._journal.close()
+            self.close()
+
+    def close(self) -> None:
+        """Close the journal. `run` does that at its end, and a second call does nothing."""
+        self._journal.close()
 
     # Reading and writing ---------------------------------------------------------------------------------------
 

@@ -333,7 +333,7 @@ def test_kendall_s_is_that_of_scipy():
     given = -amounts + 2 * torch.randn(60, generator=generator)
     found = agreement(given[:, None], amounts)
     assert found is not None
-    expected = stats.kendalltau(given, amounts, method="asymptotic")
+    expected = stats.kendalltau(given.double(), amounts.double(), method="asymptotic")
     assert found.errors < 0
     assert 2 * stats.norm.sf(-found.errors) == pytest.approx(expected.pvalue, rel=1e-6)
 

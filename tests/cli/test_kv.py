@@ -71,7 +71,7 @@ async def test_what_is_wrong_is_one_line(device: Path, says: Says) -> None:
         (["delete", "nope"], EXIT_FAILED, "there is no key 'nope'"),
         (["set", "x", "hello"], EXIT_CONFIG, "VALUE is not JSON"),
         (["set", "x", "null"], EXIT_CONFIG, "null is not a value; `murmuration kv delete x` deletes the key"),
-        (["set", "x", "[" * 2000 + "]" * 2000], EXIT_CONFIG, "VALUE is not JSON"),
+        (["set", "x", "[" * 10**6 + "]" * 10**6], EXIT_CONFIG, "VALUE is not JSON"),
         (["set", "x", "[" * 40 + "]" * 40], EXIT_FAILED, "the value nests more than 32 deep"),
         (["set", "x", json.dumps("a" * 5000)], EXIT_FAILED, "the value is too long: 4096 bytes of JSON are allowed"),
         (["set", "a\nb", "1"], EXIT_FAILED, "a key has 1 to 128 characters, and no control characters"),

@@ -78,7 +78,7 @@ async def test_the_round_of_the_checkpoint_is_shown_before_the_trainer_opens(tmp
     transport = MemoryNetwork().transport("a", WHO.peer_id)
     daemon = Daemon(peer, SWARM, WHO, transport, InlineExecutor(train_config(peer, SWARM, WHO)))
     status = daemon.reporting.status()
-    daemon.store.close()
+    daemon.close()
     assert (status.round, status.saved.round) == (5, 5), "a round has two exchanges"
 
 

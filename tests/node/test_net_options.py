@@ -44,5 +44,5 @@ async def test_two_uploads_of_ten_megabytes(tmp_path, autojump_clock, setting, e
             nursery.start_soon(
                 daemon.node.server.uplink.send, Receiver(name), bytes(10**7), TransferDeadlines(stall_s=5)
             )
-    daemon.store.close()
+    daemon.close()
     assert trio.current_time() - began == pytest.approx(expected_s, rel=0.03)

@@ -79,7 +79,7 @@ def _npz(content: bytes, name: str) -> ParsedGraph:
 
 
 def _matrix_market(content: bytes, name: str) -> ParsedGraph:
-    return _of_array(_scipy(name).io.mmread(BytesIO(text_of(content).encode())), name, first=1)
+    return _of_array(_scipy(name).io.mmread(BytesIO(text_of(content).encode()), spmatrix=False), name, first=1)
 
 
 def _scipy(name: str) -> ModuleType:

@@ -42,7 +42,6 @@ DEFERRED: dict[str, tuple[str, ...]] = {
     "libp2p.security.tls.autotls.broker": ("BrokerClient",),
     "libp2p.transport": (),
     "multiaddr.resolvers": ("DNSResolver",),
-    "netaddr": (),
     "zeroconf": (),  # a daemon uses only its packets, and not its server
 }
 """Module -> the names that the library imports from it but a daemon never calls. These names get stand-ins."""

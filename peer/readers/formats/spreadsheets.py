@@ -65,7 +65,7 @@ def sheet_chunks(path: Path) -> tuple[dict[int, Declared], Iterator[str]]:
 
         def load(title: str) -> Any:
             surveys.get(title, SheetSurvey()).check_extent(file)  # before the library allocates all its cells
-            return book.get_sheet_by_name(title)
+            return book.get_sheet_by_name(title, load_merged_cells=False)
 
         sheet = load(_sheet_name(book, file, name)) if name else _only_table(book, file, load)
         if sheet.start is None:

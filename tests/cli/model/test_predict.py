@@ -114,7 +114,7 @@ def test_rows_without_what_is_to_be_predicted(says: Says, tmp_path: Path) -> Non
     (tmp_path / "new.csv").write_text("a,b\n1,2\n")
     line = CODE.splitlines().index(next(line for line in CODE.splitlines() if '"kind"' in line)) + 1
     assert says("predict", folder, tmp_path / "new.csv", code=EXIT_FAILED) == (
-        f"murmuration: KeyError: 'kind' (team.py:{line} in <listcomp>); if these rows lack the value to predict,"
+        f"murmuration: KeyError: 'kind' (team.py:{line} in data); if these rows lack the value to predict,"
         " define inputs(path) in team.py\n"
     )
 

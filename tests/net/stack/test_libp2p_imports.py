@@ -36,7 +36,6 @@ UNUSED = {
     "httpx",
     "libp2p.bitswap",
     "libp2p.transport.websocket",
-    "netaddr",
     "requests",
     "zeroconf._core",
 }
