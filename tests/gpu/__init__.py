@@ -1,4 +1,4 @@
-"""A pretend GPU, which a CPU build of torch takes for `cuda`, `mps` or `xpu`. It needs g++.
+"""A pretend GPU, which torch takes for `cuda`, `mps` or `xpu`. It needs g++.
 
 Its tensors have real values, CUDA's autocast rules apply, and its memory is counted and can run out. It rejects what
 real cards reject: mixed devices, CPU generators, float64 on `mps`, integer products on `cuda`, pinning a
@@ -64,8 +64,8 @@ def _library() -> Path:
     spec = importlib.util.find_spec("torch")
     assert spec is not None
     torch = Path(spec.submodule_search_locations[0])
-    if sys.platform != "linux" or any((torch / f"lib/libtorch_{gpu}.so").exists() for gpu in ("cuda", "hip", "xpu")):
-        raise NoGpuError("the pretend GPU needs Linux and a build of torch for the CPU alone")
+    if sys.platform != "linux" or any((torch / f"lib/libtorch_{gpu}.so").exists() for gpu in ("hip", "xpu")):
+        raise NoGpuError("the pretend GPU needs Linux and a build of torch for the CPU or for CUDA")
     digest = hashlib.sha256(SOURCE.read_bytes() + importlib.metadata.version("torch").encode()).hexdigest()
     library = Path(sys.prefix, "pretend-gpu", f"{digest[:16]}.so")
     library.parent.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-// Teaches a CPU build of torch the device in PRETEND_GPU, such as `cuda:0`: hooks, a device guard, and an allocator
+// Teaches torch the device in PRETEND_GPU, such as `cuda:0`: hooks, a device guard, and an allocator
 // that counts. The tensors are ordinary ones whose bytes lie in main memory. pretend_gpu.py supplies the kernels.
 #include <ATen/core/Tensor.h>
 #include <ATen/detail/CUDAHooksInterface.h>
@@ -98,7 +98,7 @@ HOOKS(CUDA, card.is_cuda())
 HOOKS(MPS, card.is_mps())
 HOOKS(XPU, card.is_xpu())
 REGISTER_XPU_HOOKS(XPUHooks);
-REGISTER_CUDA_HOOKS(CUDAHooks);
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, c10::REGISTRY_PREFERRED, CUDAHooks)
 REGISTER_MPS_HOOKS(MPSHooks);
 }  // namespace at
 

@@ -85,7 +85,7 @@ def test_a_missing_gpu_is_named(name: str) -> None:
         choose_device(name)
 
 
-@pytest.mark.skipif(torch.version.cuda is not None, reason="this torch may have a GPU that works")
+@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU that works")
 def test_auto_skips_a_gpu_that_cannot_compute(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
@@ -129,7 +129,7 @@ def test_the_kernels_of_a_build_are_those_that_torch_lists(monkeypatch, machine,
         assert build.supports(card) == any(card in torch.cuda.DEVICE_REQUIREMENT[one] for one in built), card
 
 
-@pytest.mark.skipif(torch.version.cuda is not None, reason="this torch may have a GPU that works")
+@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU that works")
 @pytest.mark.parametrize(
     ("driver", "capability", "remedy"),
     [

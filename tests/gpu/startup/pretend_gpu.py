@@ -23,6 +23,7 @@ limit.value = int(os.environ.get("PRETEND_GPU_MB", 0)) << 20
 counts, waits = collections.Counter(), collections.Counter()
 
 _CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
+_KEYS = ("CPU", KIND.upper())  # a build for CUDA has further kernels, which need a real card
 _VIEWS = {"view", "as_strided", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "set_", "is_set_to"}
 _WHOLE = ("copy_", "convolution", "convolution_backward", "native_layer_norm", "native_group_norm")
 _LOOK_UPS = {"index", "_index_put_impl_"}
@@ -123,13 +124,13 @@ with warnings.catch_warnings(action="ignore"):
         _name, _, _overload = _rest.partition(".")
         if _space != "aten" or any(word in _name for word in _NOT_ON_GPUS):
             continue
-        if _rest in _WHOLE or torch._C._dispatch_has_kernel_for_dispatch_key(_full, "CPU"):
+        if _rest in _WHOLE or any(torch._C._dispatch_has_kernel_for_dispatch_key(_full, key) for key in _KEYS):
             _op = getattr(getattr(torch.ops.aten, _name), _overload or "default")
             _library.impl(_op, functools.partial(_kernel, _op, _name), KIND.upper())
 
 
 def _attention(query, key, value, attn_mask=None, *args, **named):
-    """A CPU build chooses a kernel for attention only on `cuda`."""
+    """torch would ask a real card for its kernel of attention."""
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = query.new_zeros(attn_mask.shape).masked_fill(~attn_mask, -torch.inf)
     return torch.ops.aten._scaled_dot_product_attention_math(query, key, value, attn_mask, *args, **named)[0]
@@ -146,7 +147,6 @@ def _lstm_cell(input_gates, hidden_gates, cell, *biases):
 for _key in (KIND.upper(), f"Autograd{KIND.upper()}"):
     with warnings.catch_warnings(action="ignore"):
         _library.impl("_thnn_fused_lstm_cell", _lstm_cell, _key)
-    if KIND != "cuda":
         _library.impl("scaled_dot_product_attention", _attention, _key)
 
 

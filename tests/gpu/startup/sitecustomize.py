@@ -16,6 +16,7 @@ class Finder:
             run = spec.loader.exec_module
 
             def run_with_card(module):
+                ctypes.CDLL(Path(spec.origin).with_name("lib") / "libtorch.so")  # first, so that ours replaces CUDA
                 ctypes.CDLL(os.environ["PRETEND_GPU_LIBRARY"])  # before torch looks for its hooks
                 run(module)
                 sys.path.append(str(Path(__file__).parent))  # multiprocessing replaces the path

@@ -20,7 +20,10 @@ def test_two_sites_reach_a_version_and_a_report(source, devices, tmp_path, monke
     monkeypatch.delenv("PYTHONPATH", raising=False)
     environment = tmp_path / "environment"
     venv.create(environment, with_pip=True)
-    install = [environment / "bin/pip", "install", "--quiet", "--no-compile", "--constraint", ROOT / "constraints.txt"]
+    subprocess.run([environment / "bin/pip", "install", "--quiet", "uv"], check=True)
+    (tmp_path / "unused.txt").write_text("coincurve\nfastecdsa\n")
+    install = [environment / "bin/uv", "pip", "install", "--quiet", "--python", environment]
+    install += ["--excludes", "unused.txt", "--constraint", ROOT / "constraints.txt"]
     package = f"murmuration-swarm @ git+{ROOT.as_uri().replace('://', '://localhost')}"
     if source == "wheel":
         subprocess.run([sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", ROOT], check=True)
