@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import weakref
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -31,7 +30,6 @@ class Street:
 
     def __init__(self, folder: Path, *verdicts: str) -> None:
         self.store = ContentStore(folder / "content", max_bytes=10**6)
-        weakref.finalize(self, self.store.close)
         (folder / "model").write_bytes(b"weights")
         self.file = folder / "model"
         self.blamed: list[PeerId] = []

@@ -13,7 +13,7 @@ import re
 import statistics
 import struct
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -203,8 +203,7 @@ class MemorySwarm:
     family: tuple[str, dict[str, object]] = ("complete", {})
     hops: Hops | None = None
 
-    def __init__(self, folder: Path, nursery: trio.Nursery, stores: ExitStack, **exchange: object) -> None:
-        self._stores = stores
+    def __init__(self, folder: Path, nursery: trio.Nursery, **exchange: object) -> None:
         self.network = MemoryNetwork()
         self.peers: dict[str, InProcessPeer] = {}
         self._folder, self._nursery = folder, nursery
@@ -233,7 +232,6 @@ class MemorySwarm:
             random.Random(f"{name}/membership"),
         )
         store = ContentStore(folder / "content", max_bytes=1 << 30)
-        self._stores.callback(store.close)
         node = new_node(transport, links, membership, store, *self.family)
         node.announce_starting()
         learning = self._learning(node, executor, identity, incarnation, start_members, interval_s)
@@ -326,10 +324,9 @@ def _signer(identity: Identity, incarnation: int) -> Callable[[SnapshotWritten, 
 @asynccontextmanager
 async def memory_swarm(folder: Path, **exchange: object) -> AsyncIterator[MemorySwarm]:
     """Yield a swarm whose peers all end with the block."""
-    with ExitStack() as stores:
-        async with trio.open_nursery() as nursery:
-            yield MemorySwarm(folder, nursery, stores, **exchange)
-            nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        yield MemorySwarm(folder, nursery, **exchange)
+        nursery.cancel_scope.cancel()
 
 
 __all__ = ["InProcessPeer", "MemorySwarm", "ScriptedExecutor", "StoreError", "TrainerError", "memory_swarm"]

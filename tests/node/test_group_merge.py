@@ -6,6 +6,7 @@ import random
 from functools import partial
 from pathlib import Path
 
+import trio
 from trio.testing import MockClock
 
 from peer.learning.parts.endings import Freeze
@@ -13,7 +14,7 @@ from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.requests import TrainerOpened
-from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, memory_swarm
+from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor
 
 
 def merging(swarm: MemorySwarm, folder: Path, name: str, value: float) -> InProcessPeer:
@@ -37,7 +38,8 @@ def is_done(peer: InProcessPeer) -> bool:
 
 
 async def test_who_was_alone_at_the_end_merges_with_those_who_come(tmp_path: Path, autojump_clock: MockClock) -> None:
-    async with memory_swarm(tmp_path, total_rounds=1, exchanges=lambda round: False) as swarm:
+    async with trio.open_nursery() as nursery:
+        swarm = MemorySwarm(tmp_path, nursery, total_rounds=1, exchanges=lambda round: False)
         peers = [
             merging(swarm, tmp_path, name, value) for name, value in zip("abcd", (1.0, 2.0, 3.0, 10.0), strict=True)
         ]
@@ -48,3 +50,4 @@ async def test_who_was_alone_at_the_end_merges_with_those_who_come(tmp_path: Pat
             await swarm.start(peer)
         await swarm.until(lambda: {peer.executor.value for peer in peers} == {4.0})
         await swarm.until(lambda: all(map(is_done, peers)))
+        nursery.cancel_scope.cancel()
