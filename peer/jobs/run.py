@@ -118,6 +118,8 @@ class JobRun:
         check_site_privacy(peer, swarm)
         with claimed(peer, swarm, identity), memory_folder(peer.store.folder) as memory:
             self._executor = self.new_executor(peer, memory)
+            if isinstance(self._executor, ScriptExecutor):  # `samples=0` means the same in a job together and alone
+                self._executor.give_role(only_measures=True)
             host = Host(self._policy, site.node.server.uplink, site.pauses, is_alone=bool(self.job.mode))
             daemon = Daemon(
                 peer, swarm, identity, transport, self._executor, None, memory, offload=site.node.offload, host=host
@@ -158,5 +160,4 @@ class JobRun:
         kind = partial(ScriptExecutor, script=command, folder=self._folder / CODE)
         executor = new_executor(kind, peer, self._swarm, identity, memory)
         executor.environment["PATH"] = search_path(python)
-        executor.give_role(only_measures=True)  # so `samples=0` means the same in a job together and in one alone
         return executor

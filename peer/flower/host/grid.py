@@ -13,7 +13,7 @@ import os
 import threading
 from collections.abc import Iterable
 from types import SimpleNamespace
-from typing import IO, Any, NoReturn
+from typing import IO, Any
 
 import numpy as np
 from flwr.app import Error, Message, RecordDict
@@ -21,7 +21,7 @@ from flwr.serverapp import Grid
 
 from peer.flower import wire
 from peer.flower.host.client import RUN_ID, LocalClient
-from peer.flower.host.failures import fail, reporting
+from peer.flower.host.failures import reporting
 from peer.flower.host.records import ArrayOrder, are_close, unlike_replies
 from peer.flower.host.reports import replies_from
 from peer.flower.host.support import ADVICE, AppStrategy, UnsupportedError, running_driver
@@ -30,6 +30,7 @@ from peer.flower.wire import END, EVALUATE, TRAIN
 FIRST_NODE = 2  # Flower's server has the id 1
 CUSTOM_NODES = 5  # enough for a probe to tell the mean from other rules
 MANY_NODES = 100  # for a ServerApp that waits for nodes before it starts a strategy
+MESSAGE_ID = "instruction"  # of all messages, because the replies of the sites do not match the nodes
 OWN_LOOP = f"the ServerApp sends messages in a loop of its own, which needs a server; {ADVICE}"
 
 
@@ -47,6 +48,7 @@ class SwarmGrid(Grid):  # type: ignore[misc]  # Flower is not type-checked
         self._mixed: wire.Arrays = []
         self._current = ("", "")  # kind and group of the newest instruction
         self._unsent: dict[int, RecordDict | Error] = {}  # its replies, by node
+        self._unpulled: list[Message] = []
 
     @property
     def run(self) -> Any:
@@ -58,7 +60,7 @@ class SwarmGrid(Grid):  # type: ignore[misc]  # Flower is not type-checked
     def create_message(
         self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
     ) -> Message:
-        return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
+        return _with_id(Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id))
 
     def get_node_ids(self) -> list[int]:
         if threading.current_thread() is threading.main_thread():
@@ -66,11 +68,15 @@ class SwarmGrid(Grid):  # type: ignore[misc]  # Flower is not type-checked
                 self._find_strategy()
         return list(self._nodes)
 
-    def push_messages(self, messages: Iterable[Message]) -> NoReturn:  # noqa: ARG002  the interface
-        fail(self._stream, OWN_LOOP)
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        """Carry out an instruction, and keep its replies. The strategies of newer releases of Flower send this way."""
+        self._unpulled = self.send_and_receive([_with_id(message) for message in messages])
+        return [MESSAGE_ID] if self._unpulled else []
 
-    def pull_messages(self, message_ids: Iterable[str]) -> NoReturn:  # noqa: ARG002  the interface
-        fail(self._stream, OWN_LOOP)
+    def pull_messages(self, *_: object, **__: object) -> list[Message]:
+        """Return all replies to the last push. Its messages have one id, so there is nothing to filter."""
+        replies, self._unpulled = self._unpulled, []
+        return replies
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:  # noqa: ARG002  the swarm has its deadlines
         with self._lock, reporting(self._stream, self._folder):
@@ -154,6 +160,11 @@ class SwarmGrid(Grid):  # type: ignore[misc]  # Flower is not type-checked
         if not isinstance(request, wire.Proceed):  # the trainer has ended
             os._exit(0)
         return request
+
+
+def _with_id(message: Message) -> Message:
+    vars(message.metadata)["_message_id"] = MESSAGE_ID  # it has no setter, so Flower's own grids do the same
+    return message
 
 
 def _with_mean(content: RecordDict, mean: wire.Arrays, order: ArrayOrder) -> RecordDict:

@@ -47,10 +47,20 @@ def central_files(strategy: str, sites: list[dict[str, object]], rounds: int = R
         except (ValueError, OSError) as error:  # it has no evaluation, or fails
             return Message(Error(0, str(error)), reply_to=message)
 
+    replies: dict[str, Message] = {}
+
+    def push(messages: list[Message]) -> list[str]:
+        for message in messages:
+            number = vars(message.metadata)["_message_id"] = str(len(replies))
+            replies[number] = reply_to(message)
+        return [message.metadata.message_id for message in messages]
+
     grid = SimpleNamespace(
         run=SimpleNamespace(run_id=1),
         get_node_ids=lambda: list(nodes),
         send_and_receive=lambda messages, timeout=None: list(map(reply_to, messages)),
+        push_messages=push,
+        pull_messages=lambda numbers: [replies[number] for number in numbers],
     )
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         server(grid, Context(1, 1, {}, RecordDict(), config))
