@@ -3,6 +3,7 @@
 import os
 import signal
 
+import torch
 import torch.distributed as dist
 
 
@@ -23,6 +24,7 @@ def _start(train, rank):
     child = os.fork()
     if not child:
         os.setsid()
+        torch.set_num_threads(1)  # renews torch's pool after the fork; autograd's threads would race to do that
         os.environ |= {"RANK": str(rank), "WORLD_SIZE": "2"}
         _run(train, rank)
     return child
