@@ -106,9 +106,8 @@ def _are_independent(forward: Callable[..., Any], inputs: Any, count: int, size:
             return False
         if all(map(_are_close, together, apart, strict=False)):
             return True
-        return not all(
-            map(_are_close, together, outputs(begin, end), strict=False)
-        )  # a random model cannot be compared
+        # A random model cannot be compared.
+        return not all(map(_are_close, together, outputs(begin, end), strict=False))
     return False
 
 

@@ -77,9 +77,8 @@ def _candidates(present_P: Keys, earlier: Sequence[Keys]) -> Iterator[Keys]:
     """Yield all persons, then the `earlier` releases that are still present, then ever fewer persons."""
     yield present_P
     yield from (one for one in earlier if np.isin(one, present_P).all())
-    order_P = mixed_bits(
-        present_P ^ present_P.sum(dtype=np.uint64)
-    ).argsort()  # no other member knows it, and it never repeats
+    # No other member knows this order, and it never repeats.
+    order_P = mixed_bits(present_P ^ present_P.sum(dtype=np.uint64)).argsort()
     for num_left_out in range(MIN_GROUP - 1, len(present_P)):
         yield np.delete(present_P, order_P[:num_left_out])
 
