@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-VERSION = "0.11.0"
+VERSION = "0.12.0"
 AGENT = f"murmuration/{VERSION}"
 """How this software names itself to other peers (libp2p identify, `Hello`)."""
 

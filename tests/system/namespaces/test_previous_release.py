@@ -21,7 +21,7 @@ from tests.waiting import OTHERS_GUARD_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
-RELEASE, COMMIT = "0.10.0", "b81f8853"
+RELEASE, COMMIT = "0.11.0", "a668b435"
 
 SCRIPT = """
 import pathlib, sys, torch, murmuration, peer
