@@ -1,6 +1,6 @@
 # Murmuration in containers (docs/training/containers.md):
 #   docker build -t murmuration .                          learns; torch for CPUs
-#   docker build -t murmuration --build-arg TORCH=cu130 .  torch for NVIDIA's GPUs
+#   docker build -t murmuration --build-arg TORCH=cu132 .  torch for NVIDIA's GPUs
 #   docker build -t murmuration:relay --target relay .     connects and relays: no torch
 # Without PyPI or a registry: name a base image with Python, venv, iproute2 and nftables (BASE), an image that is a folder
 # of wheels (WHEELS), and PIP_NO_INDEX=1. Or another index: PIP_INDEX_URL.
@@ -21,11 +21,11 @@ RUN [ -n "$PIP_NO_INDEX" ] || { apt-get update -q && apt-get install -yq --no-in
 COPY --from=wheels / /wheels
 WORKDIR /source
 COPY pyproject.toml constraints.txt README.md LICENSE ./
-COPY deploy/install.py deploy/
+COPY deploy/bundle.py deploy/install.py deploy/
 COPY peer/release.py peer/
 COPY peer/train/hardware/drivers.py peer/train/hardware/
 RUN mkdir murmuration topology aggregation netsim examples && python3 -m venv /opt/murmuration
-RUN /opt/murmuration/bin/python deploy/install.py ''
+RUN /opt/murmuration/bin/pip install --no-compile --constraint constraints.txt .
 
 FROM needs-of-relay AS built-relay
 ARG PIP_INDEX_URL
@@ -59,7 +59,7 @@ ARG TORCH=cpu
 ARG EXTRAS=tables
 ARG PACKAGES=
 RUN TORCH_INDEX="https://download.pytorch.org/whl/$TORCH" \
-    /opt/murmuration/bin/python deploy/install.py "$EXTRAS" $PACKAGES
+    /opt/murmuration/bin/python deploy/install.py "$EXTRAS" --strict $PACKAGES
 
 FROM needs-of-trainer AS built-trainer
 ARG PIP_INDEX_URL
@@ -67,9 +67,15 @@ ARG PIP_NO_INDEX
 COPY . .
 RUN /opt/murmuration/bin/pip install --no-deps --force-reinstall .
 
-# The final image has no compiler, so the C code of mixing is compiled here. An offline base may lack one too.
+# Otherwise each container would compile the C code of mixing. An offline base may lack a compiler.
 RUN /opt/murmuration/bin/python -I -c "from peer.system.native import MIXING; MIXING.compiled()" \
     || [ -n "$PIP_NO_INDEX" ]
 
 FROM runtime AS trainer
+ARG PIP_NO_INDEX
+# torch.compile needs g++, and Triton needs gcc.
+USER root
+RUN [ -n "$PIP_NO_INDEX" ] || command -v g++ \
+    || { apt-get update -q && apt-get install -yq --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*; }
+USER murmuration
 COPY --from=built-trainer /opt/murmuration /opt/murmuration

@@ -1,5 +1,7 @@
 # The one list of commands. `make demo` and `make test` set up their own environment in .venv first.
-PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
+# The first Python that runs. Inside this folder, pyenv offers only the one in .python-version.
+WHERE  := -c 'import sys; print(sys.executable)' 2>/dev/null
+PYTHON ?= $(shell python$$(cat .python-version) $(WHERE) || (cd / && python3.15 $(WHERE) || python3 $(WHERE)) || echo python3)
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 DEMO   ?=
@@ -17,13 +19,13 @@ export PYTHONDONTWRITEBYTECODE :=
 
 # Installations share .venv, and the tests use all cores by themselves.
 .NOTPARALLEL:
-.PHONY: help setup dev setup-all kubo gcc-8 demo sim test check test-all test-system lint lint-async types collect unit quick lowest pretrained slow \
+.PHONY: help setup dev setup-all kubo gcc-8 demo sim test check test-all test-system lint lint-async types collect unit quick lowest installed pretrained slow \
 	methods soak experiments bench reference site docs clean
 
 help:            ## Show the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
 
-$(VENV)/.created: .python-version pyproject.toml constraints.txt deploy/install.py
+$(VENV)/.created: .python-version pyproject.toml constraints.txt deploy/install.py deploy/bundle.py
 	@$(PYTHON) -c 'import sys; sys.exit("Murmuration needs Python 3.14 or newer; this is " + sys.version.split()[0]) if sys.version_info < (3, 14) else None'
 	@PYTHON=$(PYTHON) sh deploy/system-packages.sh setup
 	@echo "Creating $(VENV)"
@@ -37,21 +39,21 @@ $(VENV)/.created: .python-version pyproject.toml constraints.txt deploy/install.
 
 # What `demo` and `sim` need. Python compiles each module when it is first imported; those of daemon and trainer here.
 $(VENV)/.demo: $(VENV)/.created
-	@echo "Installing torch, libp2p and the other packages: 1.4 GB on disk, or several GB more with CUDA"
-	@$(BIN)/python deploy/install.py demo,sim
+	@echo "Installing torch and the other packages: 1.4 GB on disk, or several GB more with CUDA"
+	@$(BIN)/python deploy/install.py demo,sim --strict
 	@$(BIN)/python -c 'import peer.daemon, peer.train.trainer.rounds'
 	@touch $@
 
 $(VENV)/.test: $(VENV)/.demo
 	@echo "Installing pytest"
-	@$(BIN)/python deploy/install.py demo,sim --group test
+	@$(BIN)/python deploy/install.py demo,sim --strict --group test
 	@touch $@
 
 $(VENV)/.installed: $(VENV)/.test
 	@echo "Installing all extras and the tools for contributors"
 	@$(BIN)/python deploy/install.py $(ALL_EXTRAS) --group dev
 	@$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --constraint constraints.txt --group flower
-	@# libp2p brings trio-typing: stubs of the trio of 2022, which hide trio's own types from mypy.
+	@# libp2p needs trio-typing, whose stubs of the trio of 2022 hide trio's own types from mypy.
 	@rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	@touch $@
 
@@ -114,17 +116,20 @@ quick: dev       ## Tests of what has changed since the branch main, for a minut
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.quick
 
 # An ordinary installation by uv.
-$(VENV)-lowest/.installed: pyproject.toml
+$(VENV)-lowest/.installed: pyproject.toml deploy/bundle.py
 	@PYTHON=$(PYTHON) sh deploy/system-packages.sh setup
 	$(PYTHON) -m venv --clear $(VENV)-lowest
 	$(VENV)-lowest/bin/pip install --quiet --disable-pip-version-check uv
 	$(VENV)-lowest/bin/uv pip install --quiet --python $(VENV)-lowest --resolution lowest-direct .
-	$(VENV)-lowest/bin/uv pip install --quiet --python $(VENV)-lowest pytest pytest-trio hypothesis cbor2
+	$(VENV)-lowest/bin/uv pip install --quiet --python $(VENV)-lowest pytest pytest-trio hypothesis
 	@touch $@
 
 lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions that pyproject.toml admits
 	$(VENV)-lowest/bin/python -m pytest -p no:cacheprovider tests/system/swarms/test_admission.py tests/cli/test_main.py \
 		tests/control/test_http.py tests/net/stack/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py
+
+installed: $(VENV)/.test ## Install the wheel by plain pip outside this folder, and run the demo and two sites there
+	$(PYTEST) -m slow tests/system/daemons/test_installed.py -k 'demo and wheel'
 
 pretrained: dev ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
 	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images
@@ -182,4 +187,4 @@ docs: reference  ## Also draw the pictures of the README and the manual (minutes
 	$(BIN)/python -m docs.pictures
 
 clean:           ## Remove what the targets above made
-	rm -rf $(VENV) $(VENV)-lowest build demo-output runs .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENV) $(VENV)-lowest $(VENV)-3.15 build demo-output runs .mypy_cache .pytest_cache .ruff_cache

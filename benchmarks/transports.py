@@ -29,7 +29,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
-import peer.net  # noqa: F401  before libp2p, which would need coincurve otherwise
+import peer.net  # noqa: F401  it makes our copy of libp2p importable
 
 # isort: split
 import trio

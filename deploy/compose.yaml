@@ -99,7 +99,7 @@ services:
     volumes: ["ticket:/swarm", "gpu-peer:/var/lib/murmuration"]
     networks: {swarm: {aliases: [peer]}} # so that Prometheus finds it
     image: murmuration:gpu
-    build: {context: .., args: {TORCH: "${TORCH:-cu130}"}}
+    build: {context: .., args: {TORCH: "${TORCH:-cu132}"}}
     shm_size: 2gb # data loaders pass batches through shared memory, of which Docker gives 64 MB
     deploy:
       resources:

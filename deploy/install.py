@@ -1,17 +1,19 @@
-"""Installs this checkout for the Python that runs this file: `python deploy/install.py EXTRAS [PIP_OPTION...]`.
+"""Chooses a build of torch, and then runs `pip install -c constraints.txt -e '.[EXTRAS]'` for this Python.
 
-The result is that of `pip install -c constraints.txt -e '.[EXTRAS]'` without two packages that libp2p requires and
-Murmuration never imports. pip has no option to leave a requirement out, so this file names all others.
+    python deploy/install.py EXTRAS [--strict] [PIP_OPTION...]
 
 PyPI's torch for Linux brings gigabytes of CUDA. So a machine without a GPU gets the CPU build from the index in the
 variable TORCH_INDEX, by default PyTorch's. An empty value leaves the choice to pip. That torch is built for CUDA 13,
 so an older driver or card of NVIDIA gets a build for CUDA 12.
 
 An installed torch stays if `pyproject.toml` admits it. A source that lacks the pinned one supplies an admitted one.
+
+An extra that pip cannot install is left out with one line. With `--strict`, it is an error.
 """
 
 from __future__ import annotations
 
+import argparse
 import importlib.metadata
 import itertools
 import os
@@ -21,16 +23,16 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))  # the project is not installed yet
-from peer.train.hardware.drivers import CUDA_13, build_for, numbers, nvidia_card, why_no_build  # noqa: E402
+from peer.train.hardware.drivers import CUDA_13_2, build_for, numbers, nvidia_card, why_no_build  # noqa: E402
 
-SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-PROJECT = SETTINGS["project"]
-UNUSED = SETTINGS["tool"]["uv"]["exclude-dependencies"]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+LEAST_TORCH = next(line.removeprefix("torch>=") for line in EXTRAS["train"] if line.startswith("torch>="))
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 PINS = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
@@ -44,20 +46,10 @@ def name_of(requirement: str) -> str:
     return re.split(r"[^\w.-]", requirement)[0].lower().replace("_", "-")
 
 
-def of_extras(extras: Iterable[str]) -> Iterator[str]:
-    """Yield the requirements of these extras, and of the extras that they include."""
-    for extra in extras:
-        for requirement in PROJECT["optional-dependencies"][extra]:
-            if name_of(requirement) == PROJECT["name"]:
-                yield from of_extras(re.findall(r"\w+", requirement.partition("[")[2]))
-            else:
-                yield requirement
-
-
-def requirements(extras: Iterable[str]) -> list[str]:
-    """Return all that the project and the installed libp2p need, but neither libp2p itself nor `UNUSED`."""
-    wanted = {*PROJECT["dependencies"], *of_extras(extras), *needs_of("libp2p")}
-    return sorted(line for line in wanted if name_of(line) not in ("libp2p", *UNUSED))
+def needs_torch(extra: str) -> bool:
+    """Return whether an extra is `train`, or includes it."""
+    included = re.findall(rf"{PROJECT['name']}\[(\w+)]", " ".join(EXTRAS[extra]))
+    return extra == "train" or any(map(needs_torch, included))
 
 
 def has_gpu() -> bool:
@@ -68,7 +60,7 @@ def has_gpu() -> bool:
 def index_for_gpu() -> str:
     """Return the index with a torch for this machine's NVIDIA GPU, or "" for the usual one. Say if that is unusable."""
     card = nvidia_card()
-    if card is None or (build := build_for(card)) is CUDA_13:
+    if card is None or (build := build_for(card)) is CUDA_13_2:
         return ""
     if build is None:
         show(f"The usual torch cannot use this GPU. {why_no_build(card)}")
@@ -98,21 +90,15 @@ def torch_index() -> str:
     return "" if has_own_sources() else CPU_INDEX
 
 
-def least_torch(extras: Iterable[str]) -> str:
-    """Return the lowest torch that these extras admit, or "" if they need none."""
-    bounds = [line.removeprefix("torch>=") for line in of_extras(extras) if name_of(line) == "torch"]
-    return max(bounds, key=numbers, default="")
-
-
 def installed_torch() -> str:
     """Return the version of the installed torch, or ""."""
     importlib.invalidate_caches()
     return next((one.version for one in importlib.metadata.distributions(name="torch")), "")
 
 
-def needs_of(package: str) -> list[str]:
-    """Return the requirements of an installed package, without those of its extras."""
-    return [line for line in importlib.metadata.requires(package) or [] if "extra ==" not in line]
+def needs_of_torch() -> list[str]:
+    """Return the requirements of the installed torch, without those of its extras."""
+    return [line for line in importlib.metadata.requires("torch") or [] if "extra ==" not in line]
 
 
 def offered_torch(*source: str) -> str:
@@ -120,7 +106,7 @@ def offered_torch(*source: str) -> str:
     command = [*PIP, "index", "versions", "torch", *source]
     listed = subprocess.run(command, capture_output=True, text=True, check=False).stdout  # noqa: S603  pip
     newest_first = "".join(re.findall(r"Available versions: (.*)", listed)).split(", ")
-    admitted = [one for one in newest_first if numbers(one) >= numbers(least_torch(["train"]))]
+    admitted = [one for one in newest_first if numbers(one) >= numbers(LEAST_TORCH)]
     older = [one for one in admitted if numbers(one) <= numbers(PINNED_TORCH)]
     return next(iter(older or reversed(admitted)), "")
 
@@ -136,7 +122,7 @@ def install_torch(*pip_options: str) -> str:
         show("That failed, so torch comes from pip's usual source. With CUDA, this can be about 3 GB.")
     if not (version := offered_torch()):
         sys.exit(
-            f"pip finds no torch {least_torch(['train'])} or newer for this machine and Python (Intel Macs have none);"
+            f"pip finds no torch {LEAST_TORCH} or newer for this machine and Python (Intel Macs have none);"
             " `make setup EXTRAS=` installs a device that only connects and relays"
         )
     if complaints := pip_install("--no-deps", f"torch=={version}", *pip_options, pins=()):
@@ -146,34 +132,24 @@ def install_torch(*pip_options: str) -> str:
 
 def provide_torch() -> None:
     """Keep the installed torch, or install one with the packages that only its index has."""
-    present, least = installed_torch(), least_torch(["train"])
-    if numbers(present) >= numbers(least):
+    present = installed_torch()
+    if numbers(present) >= numbers(LEAST_TORCH):
         show(f"Keeping the installed torch {present}")
         return
     if present.partition("+")[2] not in ("", "cpu"):
-        sys.exit(f"torch {present} is too old; install {least} or newer for your GPU, or uninstall it, and try again")
+        sys.exit(f"torch {present} is too old; install {LEAST_TORCH} or newer for your GPU, or uninstall it")
     index = install_torch()
     show(f"Installed torch {installed_torch()}" + (f" in place of {present}, which is too old" if present else ""))
     pinned = set(map(name_of, PINS))
-    for line in needs_of("torch") if index else ():
+    for line in needs_of_torch() if index else ():
         if name_of(line) not in pinned:  # if this fails, pip's usual source may have the package
             pip_install("--index-url", index, *ONE_TRY, line, pins=())
 
 
 def pins_for(torch: str) -> list[str]:
     """Return the pins that keep the installed `torch`. Another release of it chooses its own requirements."""
-    freed = {"torch"} if numbers(torch) == numbers(PINNED_TORCH) else {"torch", *map(name_of, needs_of("torch"))}
+    freed = {"torch"} if numbers(torch) == numbers(PINNED_TORCH) else {"torch", *map(name_of, needs_of_torch())}
     return [*(line for line in PINS if name_of(line) not in freed), f"torch=={torch}"]
-
-
-def extras_for(torch: str, extras: Iterable[str]) -> Iterator[str]:
-    """Yield the extras that admit the installed `torch`, and name the others."""
-    for extra in extras:
-        if numbers(least := least_torch([extra])) <= numbers(torch):
-            yield extra
-        else:
-            show(f"Leaving out the extra {extra}, which needs torch {least} or newer")
-            yield "train"
 
 
 def show(text: str, *, stays: bool = True) -> None:
@@ -224,22 +200,46 @@ def run_pip(command: list[str]) -> str:
         return f"{''.join(kept)}pip failed with status {pip.returncode}" if pip.wait() else ""
 
 
-def main(extras: str, *pip_options: str) -> None:
-    """Install the project and libp2p alone, then torch, and then all other requirements."""
-    chosen = extras.replace(",", " ").split()
-    known = PROJECT["optional-dependencies"]
-    if unknown := [extra for extra in chosen if extra not in known]:
-        sys.exit(f"EXTRAS: there is no extra {unknown[0]!r}; choose from {', '.join(known)}")
-    if complaints := pip_install("--no-deps", "libp2p", "--editable", "."):
+def install_project(extras: Iterable[str], *pip_options: str) -> str:
+    """Install this checkout beside the installed torch. Return pip's complaints if it fails, and otherwise ""."""
+    torch = installed_torch()
+    listed = ",".join(extras)
+    project = f".[{listed}]" if listed else "."
+    return pip_install("--editable", project, *pip_options, pins=pins_for(torch) if torch else PINS)
+
+
+def install_one_by_one(extras: Sequence[str], *pip_options: str) -> None:
+    """Install the project with torch, and then each extra that pip can install."""
+    essential = ["train"] if any(map(needs_torch, extras)) else []
+    if complaints := install_project(essential, *pip_options):
         sys.exit(complaints)
-    if least_torch(chosen):
+    for extra in extras:
+        if complaints := install_project([extra]):
+            show(f"Leaving out the extra {extra}, because pip cannot install it here: {cause_in(complaints)}")
+
+
+def cause_in(complaints: str) -> str:
+    """Return pip's first error, which names the package."""
+    found = re.search(r"^ERROR: (.{1,160})", complaints, re.MULTILINE)
+    return found[1] if found else complaints.splitlines()[-1]
+
+
+def main(*arguments: str) -> None:
+    """Install torch, and then the project with its extras."""
+    parser = argparse.ArgumentParser(description="Install this checkout. pip gets other options.", allow_abbrev=False)
+    parser.add_argument("extras", metavar="EXTRAS", help="extras of pyproject.toml, with commas")
+    parser.add_argument("--strict", action="store_true", help="fail if an extra cannot be installed")
+    options, pip_options = parser.parse_known_args(arguments)
+    extras = options.extras.replace(",", " ").split()
+    if unknown := [extra for extra in extras if extra not in EXTRAS]:
+        sys.exit(f"EXTRAS: there is no extra {unknown[0]!r}; choose from {', '.join(EXTRAS)}")
+    if any(map(needs_torch, extras)):
         provide_torch()
-    pins = PINS
-    if torch := installed_torch():
-        chosen = list(extras_for(torch, chosen))
-        pins = pins_for(torch)
-    if complaints := pip_install(*requirements(chosen), *pip_options, pins=pins):
+    complaints = install_project(extras, *pip_options)
+    if complaints and (options.strict or not extras):
         sys.exit(complaints)
+    if complaints:
+        install_one_by_one(extras, *pip_options)
 
 
 if __name__ == "__main__":

@@ -11,10 +11,12 @@ need() { missing="$missing $1"; }
 
 case $purpose in
 setup | pip)  # miniupnpc has no wheel
-    python_runs 'import ensurepip' || need python3-venv
+    # Each Python has its own packages, such as python3.14-venv.
+    python=$(python_runs 'print("python%d.%d" % sys.version_info[:2])' || echo python3)
+    python_runs 'import ensurepip' || need "$python-venv"
     has_program cc || need gcc
     has_program make || need make
-    python_runs 'assert os.path.exists(sysconfig.get_path("include") + "/Python.h")' || need python3-dev
+    python_runs 'assert os.path.exists(sysconfig.get_path("include") + "/Python.h")' || need "$python-dev"
     ;;
 test-all)  # for the pretend GPU, and for the tests behind real NATs, which only root can run
     [ "$(id -u)" = 0 ] || exit 0

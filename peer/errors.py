@@ -25,11 +25,10 @@ from __future__ import annotations
 
 import importlib.machinery
 import importlib.util
-import shlex
-import shutil
-import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+
+from peer.installation import pip_install
 
 NEEDS_UPDATE = "the swarm has settings of a newer release; update Murmuration on this device"
 MAY_NEED_UPDATE = "If a newer release has written this, update Murmuration on this device"
@@ -213,19 +212,6 @@ def not_installed(modules: Sequence[str]) -> str:
     companions = _missing(other for name in modules for other in COMPANIONS.get(name, ()))
     packages = [PACKAGES.get(name, name) for name in dict.fromkeys([*modules, *companions])]
     return f"{_listed(packages)} not installed here; run: {pip_install(packages)}"
-
-
-def pip_install(packages: Iterable[str]) -> str:
-    """Return the command that installs packages for this interpreter, even if the shell finds another `pip`."""
-    python = Path(sys.executable)
-    # `importlib.util.find_spec` would also ask a hook of setuptools, which then can no longer be imported.
-    if importlib.machinery.PathFinder.find_spec("pip") is None:  # as in environments that uv makes
-        command = f"uv pip install --python {shlex.quote(str(python))}"
-    elif (pip := shutil.which("pip")) and Path(pip).parent == python.parent:
-        command = "pip install"
-    else:
-        command = f"{shlex.quote(str(python))} -m pip install"
-    return f"{command} {shlex.join(packages)}"
 
 
 def _listed(names: list[str]) -> str:

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from tests.processes.devices import Devices
 
 pytest_plugins = [
-    "tests.workers",
     "tests.leftovers",
     "tests.scheduler",
     "tests.shares",

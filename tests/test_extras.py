@@ -5,8 +5,6 @@ from __future__ import annotations
 import importlib.metadata
 import importlib.util
 import re
-import shutil
-import subprocess
 import sys
 import tomllib
 from collections.abc import Callable
@@ -83,24 +81,6 @@ def test_every_package_of_an_extra_is_known() -> None:
     for module, package in errors.PACKAGES.items():
         providers = installed.get(module, [package])
         assert package in [name.lower().removesuffix("-skinny") for name in providers]  # `make slow` has mlflow-skinny
-
-
-def test_the_command_is_for_the_python_that_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    python = tmp_path / "my env" / "python"
-    monkeypatch.setattr(sys, "executable", str(python))
-    monkeypatch.setattr(shutil, "which", lambda _: str(python.with_name("pip")))
-    assert errors.pip_install(["torch"]) == "pip install torch"
-    monkeypatch.setattr(shutil, "which", lambda _: "/usr/bin/pip")
-    assert errors.pip_install(["torch", "pyarrow"]) == f"'{python}' -m pip install torch pyarrow"
-    monkeypatch.setattr(sys, "path", [str(tmp_path)])
-    assert errors.pip_install(["torch"]) == f"uv pip install --python '{python}' torch"
-
-
-def test_setuptools_can_be_imported_after_the_search_for_pip() -> None:
-    """torch imports it to build extensions."""
-    pytest.importorskip("setuptools")
-    code = "from peer.errors import pip_install; pip_install([]); import setuptools"
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 def test_what_is_there_is_not_complained_about() -> None:

@@ -1,4 +1,4 @@
-"""`make setup` installs only what the manual names, and all that the project requires but two packages."""
+"""`make setup` chooses a Python and a build of torch, and installs only system packages that the manual names."""
 
 from __future__ import annotations
 
@@ -25,19 +25,16 @@ from tests.manual import ROOT, text_of
 
 PROJECT = """
 build-system = { requires = [], build-backend = "backend", backend-path = ["."] }
-tool.uv.exclude-dependencies = []
 [project]
 name = "empty"
 version = "1"
 dependencies = []
-optional-dependencies = { train = ["torch>=2.6"], onnx = ["torch>=2.7"] }
+optional-dependencies = { train = ["torch>=2.9"], onnx = ["empty[train]", "solver"] }
 """
 
 
-def test_all_requirements_but_the_unused_ones_are_installed() -> None:
-    names = set(map(install.name_of, install.requirements(["demo"])))
-    assert {"click", "pandas", "pyarrow", "torch", "noiseprotocol"} <= names  # also of included extras, and of libp2p
-    assert not names & {"coincurve", "fastecdsa", "libp2p", "murmuration-swarm", "transformers", "pytest"}
+def test_torch_is_installed_only_for_the_extras_that_need_it() -> None:
+    assert [extra for extra in install.EXTRAS if not install.needs_torch(extra)] == ["optimal", "curves"]
 
 
 @pytest.fixture
@@ -112,6 +109,7 @@ def test_gpu_keeps_the_usual_torch_unless_an_index_is_named(index: Path, monkeyp
 def test_an_older_driver_or_card_gets_a_build_for_cuda_12(index, monkeypatch, driver, capability, build):
     monkeypatch.setattr(install, "has_gpu", lambda: True)
     monkeypatch.setattr(platform, "machine", lambda: "x86_64")
+    monkeypatch.setattr("peer.train.hardware.drivers.OLDEST_TORCH", "2.9.0")
     monkeypatch.setenv("PATH", nvidia_driver(index, driver, capability)["PATH"])
     assert install.torch_index().rpartition("/")[2] == build
 
@@ -125,10 +123,9 @@ class Checkout:
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, folder / name)
         (folder / "pyproject.toml").write_text(PROJECT)
-        built = self.offer("built", "empty", "1")
+        built = self.offer("built", "empty", "1", 'torch>=2.9; extra == "train"', 'solver; extra == "onnx"')
         copy = f"os.path.basename(shutil.copy({str(built)!r}, folder))"
         (folder / "backend.py").write_text(f"import os, shutil\nbuild_editable = lambda folder, *_, **__: {copy}")
-        self.offer("usual", "libp2p", re.search(r"^libp2p==(.*)", text_of("constraints.txt"), re.MULTILINE)[1])
         venv.create(folder / "env", symlinks=True)
         (self.packages,) = folder.glob("env/lib/*/site-packages")
         (self.packages / "pip").symlink_to(Path(importlib.machinery.PathFinder.find_spec("pip").origin).parent)
@@ -138,6 +135,7 @@ class Checkout:
         path.parent.mkdir(parents=True, exist_ok=True)
         about = f"{name}-{version}.dist-info"
         lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
+        lines += ["Provides-Extra: train", "Provides-Extra: onnx"]
         with zipfile.ZipFile(path, "w") as wheel:
             wheel.writestr(f"{about}/METADATA", "\n".join([*lines, *(f"Requires-Dist: {one}" for one in needs)]))
             wheel.writestr(f"{about}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true")
@@ -146,13 +144,13 @@ class Checkout:
         path.with_name("index.html").write_text("".join(links))
         return path
 
-    def setup(self, **variables: str) -> subprocess.CompletedProcess[str]:
+    def setup(self, *options: str, **variables: str) -> subprocess.CompletedProcess[str]:
         pip = {
             "PIP_CONFIG_FILE": os.devnull,
             "PIP_NO_CACHE_DIR": "1",
             "PIP_INDEX_URL": (self.folder / "usual").as_uri(),
         }
-        command = [self.folder / "env/bin/python", self.folder / "deploy/install.py", "train,onnx"]
+        command = [self.folder / "env/bin/python", self.folder / "deploy/install.py", "train,onnx", *options]
         return subprocess.run(command, env=pip | variables, capture_output=True, text=True, check=False)
 
     def installed(self) -> set[str]:
@@ -164,11 +162,11 @@ def test_a_gpu_build_stays_with_its_own_requirements(tmp_path: Path) -> None:
     checkout = Checkout(tmp_path)
     checkout.offer("usual", "torch", install.PINNED_TORCH)
     checkout.offer("usual", "sympy", "1.13.1")
-    checkout.offer("amd", "torch", "2.6.0+rocm6.2", "triton==3.2", "sympy==1.13.1")
+    checkout.offer("amd", "torch", "2.9.0+rocm6.4", "triton==3.2", "sympy==1.13.1")
     checkout.offer("amd", "triton", "3.2")
     for variables in ({"TORCH_INDEX": (tmp_path / "amd").as_uri()}, {}):
         done = checkout.setup(**variables)
-        assert checkout.installed() == {"torch-2.6.0+rocm6.2", "triton-3.2", "sympy-1.13.1"}, done.stderr
+        assert checkout.installed() == {"torch-2.9.0+rocm6.4", "triton-3.2", "sympy-1.13.1"}, done.stderr
         assert (done.returncode, "Leaving out the extra onnx" in done.stdout) == (0, True)
 
 
@@ -178,10 +176,25 @@ def test_a_platform_without_the_pinned_torch_gets_an_admitted_one_or_one_line(tm
     checkout.offer("usual", "torch", install.PINNED_TORCH, platform="other_system")
     checkout.offer("usual", "torch", "2.2.2")
     (line,) = checkout.setup().stderr.splitlines()
-    assert "no torch 2.6 or newer" in line
+    assert "no torch 2.9 or newer" in line
     for version in ("2.9.1", "2.11.0"):
         checkout.offer("usual", "torch", version)
     assert (checkout.setup().returncode, checkout.installed()) == (0, {"torch-2.11.0"})
+
+
+@pytest.mark.slow
+def test_an_extra_that_cannot_be_installed_is_left_out_with_one_line(tmp_path: Path) -> None:
+    checkout = Checkout(tmp_path)
+    checkout.offer("usual", "torch", install.PINNED_TORCH)
+    strict = checkout.setup("--strict")
+    assert (strict.returncode, "solver" in strict.stderr) == (1, True)
+    done = checkout.setup()
+    (line,) = [line for line in done.stdout.splitlines() if "solver" in line]
+    assert (done.returncode, done.stderr, line.startswith("Leaving out the extra onnx")) == (0, "", True)
+    assert list(checkout.packages.glob("empty-*"))
+    checkout.offer("usual", "solver", "1")
+    assert "Leaving out" not in checkout.setup().stdout
+    assert "solver-1" in checkout.installed()
 
 
 def test_unknown_extra_is_named() -> None:
@@ -189,12 +202,32 @@ def test_unknown_extra_is_named() -> None:
         install.main("sim,table")
 
 
-def check_packages(purpose: str, user: int, folder: Path) -> subprocess.CompletedProcess[str]:
-    """Run the script on a system that lacks every package. Its apt-get only prints its arguments."""
-    programs = {"id": f"echo {user}", "apt-get": 'echo apt-get "$@"', "python3": "exit 1", "find": ":", "head": ":"}
+def write_programs(folder: Path, programs: dict[str, str]) -> None:
     for name, body in programs.items():
         (folder / name).write_text(f"#!/bin/sh\n{body}\n")
         (folder / name).chmod(0o755)
+
+
+@pytest.mark.parametrize(
+    ("programs", "chosen"),
+    [
+        ({"python3.14": "echo old", "python3.15": "echo new", "python3": "echo usual"}, "old"),
+        ({"python3.15": "echo new", "python3": "echo usual"}, "new"),
+        ({"python3": "echo usual"}, "usual"),
+        ({"python3.14": "exit 127", "python3": "[ ! -e .python-version ] && echo usual"}, "usual"),  # as pyenv's do
+    ],
+)
+def test_make_takes_a_python_that_runs(programs: dict[str, str], chosen: str, tmp_path: Path) -> None:
+    write_programs(tmp_path, programs | {"cat": "echo 3.14"})
+    command = [str(shutil.which("make")), "--dry-run", f"VENV={tmp_path}/env", f"{tmp_path}/env/.created"]
+    done = subprocess.run(command, cwd=ROOT, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=True)
+    assert f"|| {chosen} -m venv" in done.stdout
+
+
+def check_packages(purpose: str, user: int, folder: Path) -> subprocess.CompletedProcess[str]:
+    """Run the script on a system that lacks every package. Its apt-get only prints its arguments."""
+    python = "case $2 in *version_info*) echo python3.15;; *) exit 1;; esac"
+    write_programs(folder, {"id": f"echo {user}", "apt-get": 'echo apt-get "$@"', "python3": python})
     command = [str(shutil.which("sh")), str(ROOT / "deploy" / "system-packages.sh"), purpose]
     return subprocess.run(command, env={"PATH": str(folder)}, capture_output=True, text=True, check=False)
 
@@ -211,5 +244,5 @@ def test_root_gets_only_system_packages_that_the_manual_names(purpose: str, tmp_
 def test_another_user_is_told_the_command(tmp_path: Path) -> None:
     done = check_packages("setup", 1000, tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
-    assert "sudo apt-get install python3-venv" in done.stderr
+    assert "sudo apt-get install python3.15-venv" in done.stderr
     assert check_packages("test-all", 1000, tmp_path).returncode == 0

@@ -21,6 +21,9 @@ from _pytest.runner import runtestprotocol
 from netsim.experiments.cores import usable_cores
 from peer.system.platforms import die_with_parent
 
+# A process with threads cannot be forked safely, and importing pyarrow would start one. pytest loads this file first.
+os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+
 FORK = get_context("fork")
 CLEAN_UP_S = 60.0
 Items = list[pytest.Item]

@@ -10,7 +10,7 @@ for an interrupt. A traceback means a bug.
 
 from __future__ import annotations
 
-import peer.net  # noqa: F401  before a plugin imports libp2p, which would need coincurve otherwise
+import peer.net  # noqa: F401  before a plugin imports libp2p, so that it gets our copy
 
 try:
     import ast

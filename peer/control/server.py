@@ -23,8 +23,7 @@ from typing import NamedTuple
 
 import trio
 from hypercorn.config import Config, Sockets
-from hypercorn.trio.run import worker_serve
-from hypercorn.utils import wrap_app
+from hypercorn.trio import serve
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -39,7 +38,7 @@ from peer.control.calls import (
     Empty,
 )
 from peer.control.routing import LoopbackOnly, Routes
-from peer.control.sockets import listening_loopback_socket, listening_tcp_socket, listening_unix_socket
+from peer.control.sockets import BACKLOG, listening_loopback_socket, listening_tcp_socket, listening_unix_socket
 from peer.status.device import Status
 from peer.status.prometheus import DaemonMetrics
 from peer.status.readiness import why_not_ready
@@ -103,15 +102,26 @@ async def serve_control(
 
 
 def http_server(app: ASGIApp, listener: socket.socket, read_timeout_s: int | None) -> Callable[..., Awaitable[None]]:
-    """Return hypercorn's trio worker for `app` on a listening socket. The worker takes `task_status`.
+    """Return hypercorn's server for `app` on a listening socket. The server takes `task_status`.
 
     `read_timeout_s` also cuts off a slow answer, because hypercorn counts a waiting client as silent.
     """
-    config = Config()
+    config = _OnSocket(listener)
+    config.backlog = BACKLOG
     config.accesslog = None
     config.errorlog = logging.getLogger("hypercorn.error")  # hypercorn's default handler would bypass our logs
     config.read_timeout = read_timeout_s
     config.graceful_timeout = 1.0
     config.include_server_header = False
-    wrapped = wrap_app(app, config.wsgi_max_body_size, "asgi")  # type: ignore[arg-type]  # ASGI types of two libraries
-    return partial(worker_serve, wrapped, config, sockets=Sockets([], [listener], []))
+    return partial(serve, app, config, mode="asgi")  # type: ignore[arg-type]  # ASGI types of two libraries
+
+
+class _OnSocket(Config):
+    """Gives hypercorn a socket that we have opened, in place of an address."""
+
+    def __init__(self, listener: socket.socket) -> None:
+        super().__init__()
+        self._listener = listener
+
+    def create_sockets(self) -> Sockets:
+        return Sockets([], [self._listener], [])

@@ -19,20 +19,43 @@ from packaging.utils import canonicalize_name
 from peer.config.components import has_flower_app
 from peer.config.peer_file import PeerFile
 from peer.core.messages import PeerId
-from peer.errors import pip_install
+from peer.installation import OLDEST_PYTHON, how_to_install_ours, is_ours, pip_install
 from peer.jobs.code import Code
 from peer.jobs.job import Job
+from peer.release import numbers
 from peer.train.client.worker_process import search_path
-from peer.train.team.task_files import OURS, dependencies_of, path_exists
+from peer.train.team.task_files import dependencies_of, path_exists
 
 REQUIREMENTS = "requirements.txt"
 CHECK_S = 600.0  # reading a large table takes long
 CHECK = (sys.executable, "-P", "-m", "peer.cli.main", "job", "check")
 LIST_PACKAGES = """
-import importlib.metadata, importlib.util, json, sys
-found = {one.metadata["Name"] or "": one.version for one in reversed(list(importlib.metadata.distributions()))}
-print(json.dumps([found, importlib.util.find_spec(sys.argv[1]) is not None]))
+import json, platform, sys
+described = {"python": platform.python_version()}
+if sys.version_info >= (3, 8):
+    import importlib.metadata, importlib.util
+    found = reversed(list(importlib.metadata.distributions()))
+    described["packages"] = {one.metadata["Name"] or "": one.version for one in found}
+    described["has_module"] = importlib.util.find_spec(sys.argv[1]) is not None
+print(json.dumps(described))
 """
+
+
+class Environment(msgspec.Struct, frozen=True):
+    """The answer of `LIST_PACKAGES`."""
+
+    python: str
+    packages: dict[str, str] = {}
+    has_module: bool = False
+
+    def lacks(self, requirement: Requirement) -> bool:
+        """Return whether a requirement applies to this Python, and is not met."""
+        markers = {"python_full_version": self.python, "python_version": self.python.rpartition(".")[0]}
+        if requirement.marker is not None and not requirement.marker.evaluate(markers):
+            return False
+        name = canonicalize_name(requirement.name)
+        version = next((version for other, version in self.packages.items() if canonicalize_name(other) == name), None)
+        return version is None or not requirement.specifier.contains(version, prereleases=True)
 
 
 class Obstacle(NamedTuple):
@@ -62,10 +85,7 @@ async def obstacle_of(job: Job, code: Code, own: PeerId, site: PeerFile, folder:
     program = job.command_at(str(python), "")[0] if job.command else str(python)
     if program.removeprefix("./") not in code and not shutil.which(program, path=search_path(python)):
         return Obstacle(f"the program {Path(program).name}", f"{program} was not found; check jobs.python.")
-    if missing := await _missing_packages(job, code, python, folder):
-        install = pip_install(missing).replace(sys.executable, str(python), 1)
-        return Obstacle(f"the packages {', '.join(missing)}", f"Install them: {install}")
-    return None
+    return await _obstacle_of_python(job, code, python, folder)
 
 
 async def _obstacle_of_task(folder: Path) -> Obstacle | None:
@@ -82,27 +102,36 @@ async def _obstacle_of_task(folder: Path) -> Obstacle | None:
     return Obstacle("a check of its data", f"The check took more than {CHECK_S:.0f} s.")
 
 
-async def _missing_packages(job: Job, code: Code, python: Path, folder: Path) -> list[str]:
-    needed = [one for one in requirements_of(job, code) if one.marker is None or one.marker.evaluate()]
-    needed = [one for one in needed if one.name not in OURS]
-    module = "flwr" if has_flower_app(job.swarm) else "murmuration"
-    if not needed and module in OURS and python == Path(sys.executable):
-        return []
+async def _obstacle_of_python(job: Job, code: Code, python: Path, folder: Path) -> Obstacle | None:
+    """A script needs Murmuration in its Python, and a Flower app needs Flower."""
+    needed = [one for one in requirements_of(job, code) if not is_ours(one.name)]
+    is_app = has_flower_app(job.swarm)
+    if not needed and not is_app and python == Path(sys.executable):
+        return None
+    environment = await _environment_of(python, "flwr" if is_app else "murmuration", folder)
+    if environment is None:
+        return Obstacle("a Python that works", f"{python} cannot list its packages; check jobs.python.")
+    if not is_app and numbers(environment.python) < numbers(OLDEST_PYTHON):
+        advice = f"{python} is Python {environment.python}, which is too old. Name a newer one in jobs.python."
+        return Obstacle(f"Python {OLDEST_PYTHON} or newer", advice)
+    if not is_app and not environment.has_module:
+        return Obstacle("Murmuration in the Python of its jobs", how_to_install_ours(python))
+    missing = [] if environment.has_module else ["flwr"]
+    missing += [str(one) for one in needed if environment.lacks(one)]
+    if missing:
+        return Obstacle(f"the packages {', '.join(missing)}", f"Install them: {pip_install(missing, python)}")
+    return None
+
+
+async def _environment_of(python: Path, module: str, folder: Path) -> Environment | None:
     empty = folder / "state" / "empty"  # Python imports from its working folder
     empty.mkdir(exist_ok=True)
     command = [str(python), "-c", LIST_PACKAGES, module]
     listed = await trio.run_process(command, cwd=empty, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
     try:
-        found, has_module = msgspec.json.decode(listed.stdout, type=tuple[dict[str, str], bool])
+        return msgspec.json.decode(listed.stdout, type=Environment)
     except msgspec.DecodeError:
-        return [module]
-    versions = {canonicalize_name(name): version for name, version in found.items()}
-    missing = [str(one) for one in needed if not _is_met(one, versions.get(canonicalize_name(one.name)))]
-    return missing if has_module else [module, *missing]
-
-
-def _is_met(requirement: Requirement, version: str | None) -> bool:
-    return version is not None and requirement.specifier.contains(version, prereleases=True)
+        return None
 
 
 def requirements_of(job: Job, code: Code) -> Iterator[Requirement]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 
@@ -23,7 +24,8 @@ from peer.core.routing.addresses import endpoint_of, is_websocket, scope_of
 from peer.core.routing.kademlia import ip_of
 from peer.core.routing.proxy import DialObstacle
 from peer.core.routing.reachability import ReachStatus
-from peer.errors import PACKAGES, pip_install
+from peer.errors import PACKAGES
+from peer.installation import OLDEST_PYTHON, how_to_install_ours, is_ours, pip_install
 from peer.quoting import capitalised
 from peer.release import VERSION, numbers, version_in
 from peer.status.device import Finding, Level, Status
@@ -501,6 +503,9 @@ def _help_for_trainer(error: str) -> str:
     missing = re.search(r"No module named '(\w+)", error)
     if missing is None:
         return "The daemon's log has the lines that the trainer printed."
+    if is_ours(missing[1]):
+        advice = how_to_install_ours(Path("PYTHON"))
+        return f"PYTHON is the Python of the script, and must be {OLDEST_PYTHON} or newer. {advice}"
     if missing[1] in PACKAGES:
         return f"`{pip_install([PACKAGES[missing[1]]])}`"
     return f"Install the package that provides the module {missing[1]}, in the Python environment of Murmuration."

@@ -3,6 +3,7 @@
 Read `transport.py` first, then `links.py`. This file runs before any module that imports libp2p.
 """
 
-from peer.net.stack.imports import defer_unused
+from peer.net.stack.imports import defer_unused, use_bundled
 
+use_bundled()
 defer_unused()

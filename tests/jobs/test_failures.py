@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from peer.config.peer_file import DataSettings, JobSettings, PeerFile
 from peer.core.jobs.posts import JobFailure, Place
+from peer.installation import how_to_install_ours
 from peer.jobs.code import CodeFile
 from peer.jobs.failures import failure_of
 from peer.jobs.readiness import obstacle_of, requirements_of
@@ -70,7 +71,7 @@ async def test_what_a_job_lacks(tmp_path):
     (tmp_path / "state").mkdir()
     site = PeerFile(data=DataSettings(path=tmp_path))
     listing = {**CODE, "requirements.txt": CodeFile(LISTED.encode() + b"old; python_version < '3'\nclick<1\n")}
-    metadata = {**listing, "train.py": CodeFile(b'# /// script\n# dependencies = ["numpy", "murmuration"]\n# ///\n')}
+    metadata = {**listing, "train.py": CodeFile(b'# /// script\n# dependencies = ["numpy", "Murmuration"]\n# ///\n')}
 
     async def lacking(job, code=CODE, site=site):
         obstacle = await obstacle_of(job, code, job.sites[0], site, tmp_path)
@@ -84,4 +85,10 @@ async def test_what_a_job_lacks(tmp_path):
     bare = tmp_path / "python"
     bare.write_text(f'#!/bin/sh\nexec {sys.executable} -I -S "$@"\n')
     bare.chmod(0o700)
-    assert await lacking(job_of(), site=replace(site, jobs=JobSettings(python=bare))) == "the packages murmuration"
+    job, site = job_of(), replace(site, jobs=JobSettings(python=bare))
+    obstacle = await obstacle_of(job, CODE, job.sites[0], site, tmp_path)
+    assert obstacle == ("Murmuration in the Python of its jobs", how_to_install_ours(bare))
+    bare.write_text("""#!/bin/sh\necho '{"python": "3.12.1"}'\n""")
+    assert await lacking(job, site=site) == "Python 3.14 or newer"
+    bare.write_text("#!/bin/sh\nexit 1\n")
+    assert await lacking(job, site=site) == "a Python that works"

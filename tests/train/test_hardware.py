@@ -103,37 +103,66 @@ def test_auto_skips_a_gpu_that_cannot_compute(monkeypatch: pytest.MonkeyPatch) -
         ("x86_64", "550.54.15", "8.0", "2.12.1", "torch==2.12.1+cu126"),
         ("x86_64", "550.54.15", "8.0", "2.16.0", "torch==2.14.1+cu126"),
         ("x86_64", "550.54.15", "8.0", "2.13.0a0+git1234", "torch==2.14.1+cu126"),
-        ("x86_64", "580.65.06", "12.0", "2.6.0+cu124", "torch==2.14.1+cu130"),
+        ("x86_64", "580.65.06", "12.0", "2.9.0+cu126", "torch==2.16.0+cu132"),
         ("x86_64", "580.65.06", "8.9", "2.13.0+cu130", "That build suits this GPU"),
+        ("x86_64", "580.65.06", "9.0", "2.16.0+cu132", "That build suits this GPU"),
+        ("x86_64", "580.65.06", "9.0", "2.14.1+cu126", "That build suits this GPU"),
+        ("aarch64", "595.45.04", "8.7", "2.14.1+cu130", "torch==2.14.1+cu132"),
         ("x86_64", "470.256.02", "6.1", "2.13.0", "from 470 to 525"),
         ("x86_64", "470.256.02", "3.7", "2.13.0", "No known build"),
         ("aarch64", "580.65.06", "7.5", "2.13.0", "No known build"),
         ("aarch64", "540.4.0", "8.7", "2.13.0+cu126", "JetPack"),
-        ("aarch64", "580.65.06", "12.1", "2.13.0", "torch==2.13.0+cu130"),
+        ("aarch64", "580.65.06", "12.1", "2.13.0", "torch==2.13.0+cu132"),
     ],
 )
 def test_the_advice_names_a_build_that_exists(tmp_path, monkeypatch, machine, driver, capability, installed, advice):
     monkeypatch.setenv("PATH", nvidia_driver(tmp_path, driver, capability)["PATH"])
     monkeypatch.setattr(platform, "machine", lambda: machine)
-    monkeypatch.setattr(drivers, "version", lambda _: installed)
+    monkeypatch.setattr(drivers, "version", lambda _: installed.partition("+")[0])  # as PyPI's metadata have it
+    monkeypatch.setattr(drivers, "installed_build", lambda: installed.partition("+")[2])
+    monkeypatch.setattr(drivers, "OLDEST_TORCH", "2.9.0")
     assert advice in drivers.remedy("NVIDIA")
+
+
+@pytest.mark.parametrize(
+    ("driver", "capability", "advice"),
+    [
+        ("550.54.15", "8.0", "from 550 to 580 or newer, or use Python 3.14."),
+        ("470.256.02", "8.0", "from 470 to 580 or newer."),
+        ("580.65.06", "7.0", "Use Python 3.14"),
+    ],
+)
+def test_python_3_15_has_no_build_for_cuda_12(tmp_path, monkeypatch, driver, capability, advice):
+    monkeypatch.setenv("PATH", nvidia_driver(tmp_path, driver, capability)["PATH"])
+    monkeypatch.setattr(platform, "machine", lambda: "x86_64")
+    monkeypatch.setattr(drivers, "OLDEST_TORCH", "2.15.0")
+    assert advice in drivers.remedy("NVIDIA")
+
+
+def test_the_installed_build_is_the_one_that_torch_reports():
+    assert drivers.installed_build() == torch.__version__.partition("+")[2]
 
 
 @pytest.mark.skipif(not hasattr(torch.cuda, "PYTORCH_RELEASES_CODE_CC"), reason="this torch has no table of kernels")
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
-@pytest.mark.parametrize(("build", "cuda"), [(drivers.CUDA_12_6, "12.6"), (drivers.CUDA_13, "13.0")])
+@pytest.mark.parametrize(
+    ("build", "cuda"), [(drivers.CUDA_12_6, "12.6"), (drivers.CUDA_13_0, "13.0"), (drivers.CUDA_13_2, "13.2")]
+)
 def test_the_kernels_of_a_build_are_those_that_torch_lists(monkeypatch, machine, build, cuda):
     monkeypatch.setattr(platform, "machine", lambda: machine)
     built = torch.cuda.PYTORCH_RELEASES_CODE_CC[cuda][machine]
+    runs_on = torch.cuda.DEVICE_REQUIREMENT
+    if cuda == "13.2":
+        runs_on = torch.cuda.DEVICE_REQUIREMENT_POST_JETSON_SBSA_UNIFICATION
     for card in (35, 50, 52, 53, 60, 61, 62, 70, 72, 75, 80, 86, 87, 89, 90, 100, 103, 110, 120, 121):
-        assert build.supports(card) == any(card in torch.cuda.DEVICE_REQUIREMENT[one] for one in built), card
+        assert build.supports(card) == any(card in runs_on[one] for one in built), card
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU that works")
 @pytest.mark.parametrize(
     ("driver", "capability", "remedy"),
     [
-        ("580.65.06", "8.6", "pip install torch==.*cu130 --index-url"),
+        ("580.65.06", "8.6", "pip install torch==.*cu132 --index-url"),
         ("550.163.01", "8.6", "whl/cu126"),
         ("580.65.06", "6.1", "whl/cu126"),
         ("470.256.02", "7.0", "Update the driver"),
@@ -144,6 +173,8 @@ def test_status_names_the_torch_for_a_gpu_that_is_not_found(tmp_path, monkeypatc
     monkeypatch.setattr(platform, "machine", lambda: "x86_64")
     monkeypatch.setenv("PATH", nvidia_driver(tmp_path, driver, capability)["PATH"])
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(drivers, "installed_build", lambda: "cpu")
+    monkeypatch.setattr(drivers, "OLDEST_TORCH", "2.9.0")
     said = []
     notices = SimpleNamespace(say=lambda topic, says, do: said.append(says))
     assert choose_device("auto", with_gpu_notice(partial(note_report, notices))).type == "cpu"

@@ -1,10 +1,8 @@
-"""Imports only those parts of py-libp2p that a daemon uses.
+"""Finds our copy of py-libp2p, and imports only those parts of it that a daemon uses.
 
 The library's packages import all their modules: each transport, three HTTP clients, a DNS resolver and a second DHT.
-After `defer_unused`, each module in `DEFERRED` runs only when a name from it is used. So all of the library still
-works. `tests/net/stack/test_libp2p_imports.py` fails if a release of the library loads the unused parts in another way.
-
-A daemon therefore needs neither coincurve nor fastecdsa, and `deploy/install.py` leaves them out.
+After `defer_unused`, each module in `DEFERRED` runs only when a name from it is used. So `pyproject.toml` requires
+only the packages of the used parts. `tests/net/stack/test_libp2p_imports.py` fails if a daemon loads an unused one.
 
 The hook changes imports in the whole process. `peer.net` installs it, because libp2p cannot be imported otherwise.
 """
@@ -45,6 +43,12 @@ DEFERRED: dict[str, tuple[str, ...]] = {
     "zeroconf": (),  # a daemon uses only its packets, and not its server
 }
 """Module -> the names that the library imports from it but a daemon never calls. These names get stand-ins."""
+
+
+def use_bundled() -> None:
+    """Import libp2p from the copy in our wheel (`deploy/bundle.py`), unless the process has loaded another one."""
+    if "libp2p" not in sys.modules and (spec := PathFinder.find_spec("murmuration_bundled")):
+        sys.path[1:1] = spec.submodule_search_locations or ()  # programs expect their own folder first
 
 
 def defer_unused() -> None:

@@ -34,7 +34,7 @@ def has_bfloat16(device: torch.device) -> bool:
     if device.type == "xpu":
         return bool(torch.xpu.is_bf16_supported(including_emulation=False))
     if device.type == "cpu":
-        found: Mapping[str, Any] = getattr(torch.cpu, "get_capabilities", dict)()  # torch 2.6 has none
+        found: Mapping[str, Any] = getattr(torch.cpu, "get_capabilities", dict)()  # older releases have none
         return any(found.get(unit, False) for unit in _CPU_UNITS)
     return False
 

@@ -17,11 +17,12 @@ import shlex
 import sys
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, TrainerError, UnavailableError
+from peer.installation import is_ours, pip_install
 from peer.release import VERSION
 from peer.system.file_changes import split_part
 from peer.train.local_task import LocalTask, check_hash
@@ -29,6 +30,9 @@ from peer.train.task import tasks
 from peer.train.team.modules import NAME as MODULE_NAME
 from peer.train.team.modules import code_hash, import_name
 from topology.errors import ComponentError
+
+if TYPE_CHECKING:
+    from packaging.requirements import Requirement
 from topology.nesting import parse_toml
 from topology.registry import ComponentSpec
 
@@ -48,7 +52,6 @@ MAX_MODULES_BYTES = 4 * 1024**2  # all modules together
 
 PLAIN_NAME = re.compile(r"[^\W_][\w .+-]{0,99}")
 MIN_PREFIX = 16  # hex digits of a hash that `--trust` needs
-OURS = ("murmuration", "murmuration-swarm")  # in a file's dependencies, both names mean this program
 _BLOCK = re.compile(r"(?m)^# /// script\s*$\s(?P<content>(^#(| .*)$\s)+)^# ///\s*$")
 
 
@@ -198,8 +201,10 @@ def missing_for(source: bytes, own: Collection[str] = ()) -> str:
     `own` are the names under which it imports the task's modules.
     """
     needed = [text for text in dependencies_of(source) if not _is_installed(text)]
+    if ours := [one for one in map(_requirement, needed) if is_ours(one.name)]:
+        return f"needs Murmuration {ours[0].specifier}, but this is {VERSION}; install that release from its repository"
     if needed:
-        return f"needs packages that are not installed here; run: pip install {shlex.join(needed)}"
+        return f"needs packages that are not installed here; run: {pip_install(needed)}"
     if dependencies_of(source):
         return ""
     at_once = {name.partition(".")[0] for node in _tree(source).body for name in _imported(node)} - set(own)
@@ -228,16 +233,20 @@ def dependencies_of(source: bytes) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _is_installed(text: str) -> bool:
+def _requirement(text: str) -> Requirement:
     from packaging.requirements import InvalidRequirement, Requirement
 
     try:
-        requirement = Requirement(text)
+        return Requirement(text)
     except InvalidRequirement as error:
         raise ValueError(f"its script metadata names {text!r}, which is not a valid requirement") from error
+
+
+def _is_installed(text: str) -> bool:
+    requirement = _requirement(text)
     if requirement.marker is not None and not requirement.marker.evaluate():
         return True
-    if requirement.name in OURS:
+    if is_ours(requirement.name):
         return requirement.specifier.contains(VERSION, prereleases=True)
     try:
         version = importlib.metadata.version(requirement.name)

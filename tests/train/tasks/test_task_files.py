@@ -183,6 +183,8 @@ def test_packages_that_are_missing_are_named_with_the_command(prefix: bytes, end
 
 
 def test_a_version_that_is_too_old_is_missing() -> None:
+    newer = missing_for(b"# /// script\n# dependencies = ['Murmuration>=999']\n# ///\n")
+    assert ("Murmuration >=999" in newer, "pip install" in newer) == (True, False)
     assert "pip install 'torch>=999'" in missing_for(b"# /// script\n# dependencies = ['torch>=999']\n# ///\n")
 
 
