@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,10 +19,12 @@ from peer.script.joining import join_swarm
 from peer.script.metrics import Evaluate
 from peer.script.moving_average import averages_of, is_copy_of, is_named_average
 from peer.script.observer.batches import TrainerLosses
+from peer.script.observer.interpreter import running_variables
 from peer.script.position.loaders import length_of
 from peer.script.process import swapped
 from peer.script.session import RoundsOver, ScriptSession
 from peer.script.state import Stateful
+from peer.train.data.splits import is_indexable
 from peer.train.failures import Attempt
 from peer.train.oracles.base import ignore
 
@@ -176,7 +178,8 @@ class TransformersSwarm(SwarmCallback):
         swarm = self._join(model, loop)
         self._loads_best = args.load_best_model_at_end and swarm.is_fitted
         # The Trainer stops when this reaches `max_steps`, also with epochs.
-        state.global_step = swarm.skip_missed(resumed_steps=state.global_step, turns=state.max_steps)
+        steps = swarm.skip_missed(resumed_steps=state.global_step, turns=state.max_steps)
+        _move_trainer(state, steps)
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._show_local()
@@ -224,6 +227,61 @@ class TransformersSwarm(SwarmCallback):
             self._finish()
         self._loads_best = False
         self._losses.close()
+
+
+def _move_trainer(state: Any, steps: int) -> None:
+    """Let the Trainer of `state` continue after `steps`. Callbacks do not get it, so the stack is searched."""
+    from transformers import Trainer, TrainerCallback
+
+    has_jumped, state.global_step = steps != state.global_step, steps
+    found = (one for _, one in running_variables() if issubclass(type(one), Trainer))
+    trainer = next((one for one in found if getattr(one, "state", None) is state), None)
+    if trainer is None:
+        return
+    handler = trainer.callback_handler
+    handler.callbacks = [one for one in handler.callbacks if not isinstance(one, _EpochsBySteps)]
+    if has_jumped:
+        # Its mean losses and speeds count from these steps. No public hook reaches the loss that `train` returns.
+        vars(trainer).update(_globalstep_last_logged=steps, _initial_global_step=steps)
+        epochs = type(_EpochsBySteps.__name__, (_EpochsBySteps, TrainerCallback), {})
+        handler.callbacks.insert(0, epochs(trainer.args, state, handler.train_dataloader))
+
+
+class _EpochsBySteps:
+    """Derives a Trainer's epoch and data order from `global_step`, because its own count of epochs cannot be moved.
+
+    It is the first callback, so that all others see the right epoch.
+    """
+
+    def __init__(self, args: Any, state: Any, loader: Any) -> None:
+        self._state, self._loader = state, loader
+        self._accumulated: int = args.gradient_accumulation_steps
+        self._num_batches = length_of(loader)
+        self._epoch_steps: int = _epoch_steps(self._num_batches, self._accumulated) or state.max_steps
+        if self._num_batches and hasattr(loader, "set_epoch"):
+            loader.set_epoch = partial(self._set_order, loader.set_epoch)
+        self._set_epoch()
+
+    def _set_order(self, set_epoch: Callable[[int], None], _counted: int) -> None:
+        epoch = self._state.global_step // self._epoch_steps
+        set_epoch(epoch)
+        with suppress(AttributeError):  # accelerate leaves out a batch sampler that it has split among processes
+            self._loader.batch_sampler.batch_sampler.set_epoch(epoch)
+
+    def _set_epoch(self) -> None:
+        epochs, steps = divmod(self._state.global_step, self._epoch_steps)
+        num_batches = self._num_batches or self._epoch_steps * self._accumulated  # as the Trainer counts a stream
+        self._state.epoch = epochs + steps * self._accumulated / num_batches
+
+    def on_epoch_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+        """Skip to the batches that the rest of this epoch needs. A stream may have fewer than it claims."""
+        if self._num_batches and is_indexable(self._loader.dataset) and not args.ignore_data_skip:
+            steps_left = self._epoch_steps - state.global_step % self._epoch_steps
+            self._loader.skip_batches = max(0, self._num_batches - steps_left * self._accumulated)
+
+    def on_step_end(self, _args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._set_epoch()
+        control.should_epoch_stop |= state.global_step % self._epoch_steps == 0
 
 
 def _monitors_score(args: Any) -> bool:
@@ -454,6 +512,7 @@ def _move_fit_loop(trainer: Any, steps: int, epoch_steps: int | None) -> None:
     epoch = trainer.fit_loop.epoch_loop
     _set_counter(epoch.automatic_optimization.optim_progress.optimizer.step.total, steps)
     _set_counter(epoch.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers))
+    epoch.on_load_checkpoint({**epoch.on_save_checkpoint(), "_batches_that_stepped": steps})  # the step of its loggers
     _begin_epoch(trainer, steps // epoch_steps if epoch_steps else trainer.current_epoch)
 
 
