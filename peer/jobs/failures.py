@@ -10,7 +10,7 @@ from pathlib import Path
 
 from peer.core.jobs.posts import MAX_MESSAGE, MAX_NAME, MAX_PLACES, JobFailure, Place
 from peer.jobs.code import Code
-from peer.train.failures import TracebackEntry, tracebacks_in
+from peer.train.failures import NO_GUARD, TracebackEntry, tracebacks_in
 from peer.train.out_of_memory import reports_shortage
 
 BY_SHELL = 128  # a shell adds a signal's number to this exit code
@@ -44,6 +44,8 @@ def failure_of(error: str, output: Iterable[str], code: Code, folder: Path, *, s
         places = _places_in(error, code)
     if reports_shortage(error):
         kind = MemoryError.__name__
+    elif NO_GUARD in error:
+        kind = "no guard for __main__"
     return JobFailure(
         kind=(kind or _cause_in(error))[:MAX_NAME],
         places=tuple(places[-MAX_PLACES:]),

@@ -24,7 +24,7 @@ from peer.script.process import Modules, ScriptProcess, as_one_module, is_distri
 from peer.script.ranks import FollowerRank, LeaderRank
 from peer.script.scores import function_name
 from peer.script.script import Script
-from peer.script.session import FollowerSession, ScriptSession, local_score
+from peer.script.session import FollowerSession, ScriptSession, WorkerSession, local_score
 from peer.script.state import LoopState, Stateful
 from peer.train.client.notices import LATER_JOIN
 from peer.train.client.script_socket import connect_to_daemon, take_socket_path
@@ -32,6 +32,7 @@ from peer.train.hardware.defaults import own_defaults
 from peer.train.models.changes import check_sizes_known
 from peer.train.models.layout import unwrapped
 from peer.train.models.watch import trained_parameters
+from peer.train.team.workers import is_importing_script
 from peer.train.trainer.worker import end_with_daemon
 
 if TYPE_CHECKING:
@@ -69,6 +70,8 @@ def join_swarm(
         raise TrainerError(f'murmuration.join: `statistics` is "shared", "frozen" or "local", not {statistics!r}')
     averages = [] if average is None else averages_of(average, as_one_module(model))
     private = _private_steps_of(model)
+    if is_importing_script():
+        return WorkerSession(LoopState(keep, private=private), local_score(model, evaluate))
     address = _address_of_leader(take_socket_path()) if is_distributed() else take_socket_path()
     if not address:
         _warn_of_training_alone()

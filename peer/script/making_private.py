@@ -22,6 +22,7 @@ from peer.script.private.steps import PrivateSteps
 from peer.script.process import is_distributed
 from peer.train.client.script_budget import BudgetPlace, take_budget_place
 from peer.train.private.budget import PrivacyBudget
+from peer.train.team.workers import is_importing_script
 
 MAX_EPOCHS = 100_000
 NO_GUARANTEE = (
@@ -35,9 +36,12 @@ def make_private(
     """Make the steps private, with the budget that the daemon has named. `private_steps` describes the `options`."""
     if any(one.budget.folder for one in private_calls):
         raise _error("a script has one budget, so call it once, with the epochs of all phases")
-    place = take_budget_place()
+    is_worker = is_importing_script()  # the budget belongs to its parent
+    place = None if is_worker else take_budget_place()
+    if is_worker:
+        options["epsilon"] = options.get("epsilon") or MIN_EPSILON
     steps = private_steps(model, optimizer, loader, place, **options)
-    if place is None:
+    if place is None and not is_worker:
         warnings.warn(NO_GUARANTEE, stacklevel=3)
     private_calls.append(steps)
     return model, optimizer, steps.loader

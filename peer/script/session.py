@@ -25,6 +25,7 @@ from peer.script.position.way_back import WayBack
 from peer.script.process import Modules, RankCommand, as_one_module, measured, unwrap_model
 from peer.script.ranks import FollowerRank
 from peer.script.state import LoopState
+from peer.train.failures import WORKER_TRAINS
 
 NO_EVALUATE = "swarm.score needs a function `evaluate`; pass it to murmuration.join or its callback"
 
@@ -228,6 +229,13 @@ class ScriptSession:
         if self._state.private is not None:
             self._state.private.remove_hooks()
         return isinstance(error, RoundsOver)
+
+
+class WorkerSession(ScriptSession):
+    """The handle of a script that a worker process imports again. Only its loop needs a guard for `__main__`."""
+
+    def _take_step(self, loss: Tensor | float) -> None:  # noqa: ARG002  the base class
+        raise TrainerError(WORKER_TRAINS)
 
 
 class FollowerSession(ScriptSession):

@@ -24,6 +24,11 @@ _HINTS = {
 }
 _MAX_LINE = 500
 
+GUARD = 'if __name__ == "__main__":'
+NO_GUARD = f"each worker process of the script runs it again; put its top-level code under `{GUARD}`"
+WORKER_TRAINS = f"a worker process has run the script's top level up to a training step; it needs `{GUARD}`"
+_WORKER_STARTS_WORKERS = "An attempt has been made to start a new process before the"  # Python's words
+
 _BROUGHT_BY = {"huggingface_hub": "transformers", "scipy": "sklearn", "threadpoolctl": "sklearn"}
 _PACKAGES = ("aggregation", "murmuration", "netsim", "peer", "topology")
 _NOT_OF_TEAM = (
@@ -103,6 +108,11 @@ def describe_script_end(script: Sequence[str], returncode: int, printed: Iterabl
         return f"{name} ended and never called murmuration.join"
     words = f": {lines[-1][:_MAX_LINE]}" if lines and returncode > 0 else ""
     return f"{name} {describe_exit(returncode)}{words}"
+
+
+def proves_missing_guard(line: str) -> bool:
+    """Return whether a printed line is the error of a worker process that has run its script's main part again."""
+    return _WORKER_STARTS_WORKERS in line or WORKER_TRAINS in line
 
 
 def tracebacks_in(printed: Iterable[str]) -> Iterator[tuple[list[TracebackEntry], str]]:

@@ -13,7 +13,7 @@ from peer.core.jobs.posts import JobFailure, Place
 from peer.jobs.code import CodeFile
 from peer.jobs.failures import failure_of
 from peer.jobs.readiness import obstacle_of, requirements_of
-from peer.train.failures import describe_script_end
+from peer.train.failures import NO_GUARD, describe_script_end
 from tests.jobs.examples import CODE, job_of
 
 FOLDER = Path("/site/jobs/wide/code")
@@ -42,6 +42,7 @@ def traceback_ending(last_line, file=f"{FOLDER}/train.py", prefix=""):
         ("TypeError: Smith (train.py:4711)", [], JobFailure("TypeError")),
         (describe_script_end(["train.py"], 2, ["SmithError: 1"]), ["SmithError: 1"], JobFailure("exit code 2")),
         (describe_script_end(["train.py"], 0, []), [], JobFailure("no call of murmuration.join")),
+        (NO_GUARD, traceback_ending("RuntimeError: "), JobFailure("no guard for __main__", HERE)),
         ("Smith has no date", [], JobFailure()),
         (describe_script_end(["train.py"], -9, []), [], JobFailure(signal=9)),
         ("run.sh exited with code 139: Smith", [], JobFailure("exit code 139", signal=11)),

@@ -37,6 +37,7 @@ from peer.train.data.seeding import all_seeded
 from peer.train.failures import as_trainer_error
 from peer.train.models.personal import PersonalLayers
 from peer.train.oracles.base import Count, GradientOracle, PublicOfRows, PublicSamples
+from peer.train.team.running import has_started_workers
 from topology.registry import ComponentSpec
 
 MIN_S = 0.1  # work that is worth forking for; forking takes about a tenth of this
@@ -64,7 +65,8 @@ class Forks:
             began = time.perf_counter()
             yield work(0)
             done, self._each_s = 1, time.perf_counter() - began
-        if self._count > 1 and (total - done) * self._each_s > MIN_S:
+        may_fork = self._count > 1 and not has_started_workers()  # a fork cannot use this process's pools
+        if may_fork and (total - done) * self._each_s > MIN_S:
             yield from _forked(work, range(done, total), self._count)
         else:
             yield from map(work, range(done, total))
@@ -78,7 +80,7 @@ def _forked[T](work: Callable[[int], T], numbers: range, count: int) -> list[T]:
     try:
         for part in (numbers[first::count] for first in range(min(count, len(numbers)))):
             here, there = fork.Pipe(duplex=False)
-            children.append(fork.Process(target=_work, args=(work, part, there), daemon=True))
+            children.append(fork.Process(target=_work, args=(work, part, there)))  # a daemon could start no workers
             children[-1].start()
             there.close()
             awaited[here] = len(part)

@@ -25,6 +25,7 @@ class OutputSplitter:
         self.notice = on_notice
         self.num_dropped = 0
         self.kept: deque[str] = deque(maxlen=KEPT_LINES)
+        self.watch: Callable[[str], None] = lambda _: None  # gets the dropped lines too
         self._on_line = on_line
         self._unfinished = bytearray()
         self._allowance = BURST_LINES
@@ -57,6 +58,7 @@ class OutputSplitter:
         if not line:
             return
         self.kept.append(line)
+        self.watch(line)
         if self._allowance < 1.0:
             self.num_dropped += 1
             return

@@ -33,7 +33,7 @@ from peer.train.client.script_budget import budget_variables
 from peer.train.client.script_runner import with_runner
 from peer.train.client.settings import TrainConfig
 from peer.train.client.worker_process import Answer, WorkerProcess
-from peer.train.failures import describe_script_end
+from peer.train.failures import NO_GUARD, describe_script_end, proves_missing_guard
 
 STAND_IN = ("-P", "-u", "-m", "peer.script.stand_in")
 VERSION_WAIT_S = 60.0  # a version may need members that are failing, and the last lines must not wait for those
@@ -81,6 +81,8 @@ class ScriptExecutor(ProcessExecutor):
         self._is_over = False  # the script was told that the model is final
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
         self._last_position: Position | None = None  # it counts only if the script has finished
+        self._lacks_guard = False
+        self.output.watch = self._note_line
 
     @property
     def pid(self) -> int | None:
@@ -224,7 +226,7 @@ class ScriptExecutor(ProcessExecutor):
         if self._has_stand_in:
             return await WorkerProcess.start(self.output, STAND_IN)
         self.num_starts += 1
-        self.is_restarting = False
+        self.is_restarting = self._lacks_guard = False
         self.output.kept.clear()
         self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
         command = with_runner(self._command, self._folder)
@@ -236,6 +238,22 @@ class ScriptExecutor(ProcessExecutor):
 
     async def _open(self, worker: WorkerProcess, patience: SilenceTimeout, handover: bytes = b"") -> TrainerOpened:
         return await super()._open(worker, patience, handover if worker is self._script else self._report.handover)
+
+    async def _call(
+        self, worker: WorkerProcess, command: protocol.Command, kind: Any, patience: SilenceTimeout | None = None
+    ) -> Any:
+        try:
+            return await super()._call(worker, command, kind, patience)
+        except TrainerError as error:
+            if self._lacks_guard and not self._has_ended:
+                raise self._unfit_error(NO_GUARD) from error
+            raise
+
+    def _note_line(self, line: str) -> None:
+        """End a script whose workers cannot start, because a Pool would replace them without end."""
+        if self._script is not None and not self._lacks_guard and proves_missing_guard(line):
+            self._lacks_guard = True
+            self._script.kill()
 
     async def _end_training(self, script: WorkerProcess) -> None:
         total_rounds, self._is_over = self._config.total_rounds, True
@@ -334,6 +352,8 @@ class ScriptExecutor(ProcessExecutor):
             self.output.notice("script_not_saved", str(error))
 
     def _describe_exit(self, returncode: int) -> str:
+        if self._lacks_guard:
+            return NO_GUARD
         if self._report.failure:
             return self._report.failure
         if self._report.handover and not returncode:

@@ -199,16 +199,22 @@ class WorkerProcess:
         except OSError:  # the process is ending, but its last reports may still be unread
             self._unsent.clear()
 
+    def kill(self) -> None:
+        """Kill the process and its descendants, if it still runs."""
+        if self.returncode is not None:
+            return
+        family = [*process_tree(self.pid), *self._other_processes()]
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left
+            os.killpg(self.pid, signal.SIGKILL)  # it leads a session, so the group has no other processes
+        for process in family:  # some have a separate session, such as torchrun's workers
+            with contextlib.suppress(psutil.Error):
+                process.kill()
+
     async def end(self) -> int | None:
         """Kill the process and its descendants, read its last output, and close the pipes. Cannot be cancelled."""
         with trio.CancelScope(shield=True):
             if self.returncode is None:
-                family = [*process_tree(self.pid), *self._other_processes()]
-                with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left
-                    os.killpg(self.pid, signal.SIGKILL)  # it leads a session, so the group has no other processes
-                for process in family:  # some have a separate session, such as torchrun's workers
-                    with contextlib.suppress(psutil.Error):
-                        process.kill()
+                self.kill()
                 with trio.move_on_after(_REAP_S):
                     await self._process.wait()
             with trio.move_on_after(_DRAIN_S):

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
-import os
 import pickle
 import sys
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
@@ -20,7 +18,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 from peer.errors import TrainerError
 from peer.train.data.seeding import all_seeded
 from peer.train.failures import describe_error
-from peer.train.team.running import UserFile, files_named_in, run_user_file
+from peer.train.team.workers import end_with_parent
 
 Collate = Callable[[list[Any]], Any]
 MAX_KEPT_BYTES = 1 << 28
@@ -151,15 +149,7 @@ def _loader(
 
 
 def _end_with_trainer(worker: int) -> None:  # noqa: ARG001  the interface of loaders
-    """End this worker when the trainer dies. torch watches only the fork server."""
-
-    def watch() -> None:
-        trainer = multiprocessing.parent_process()
-        assert trainer is not None
-        trainer.join()
-        os._exit(1)
-
-    threading.Thread(target=watch, name="end with trainer", daemon=True).start()
+    end_with_parent()
 
 
 class _Unpinned:
@@ -190,31 +180,27 @@ def _unchanged(batch: Any) -> Any:
 
 
 class _Payload:
-    """Samples and their collate function, for a worker process. The worker runs the team's files before unpickling."""
+    """Samples and their collate function, for a worker process. It unpickles them late, to report any error."""
 
     def __init__(self, samples: Any, collate: Collate) -> None:
-        self._packed: tuple[list[UserFile], bytes] | None = None
+        self._packed: bytes | None = None
         self._content = samples, collate
 
-    def __getstate__(self) -> tuple[list[UserFile], bytes]:
+    def __getstate__(self) -> bytes:
         try:
-            content = pickle.dumps(self._content)
+            return pickle.dumps(self._content)
         except Exception as error:  # the team's objects may raise anything
             raise TrainerError(
                 f"train.workers: the result of data() cannot be sent to other processes ({error}); define classes and"
                 " functions at the top of the file, open files when samples are read, or set train.workers = 0"
             ) from error
-        return files_named_in(content), content
 
-    def __setstate__(self, packed: tuple[list[UserFile], bytes]) -> None:
+    def __setstate__(self, packed: bytes) -> None:
         self._packed = packed
 
     def unpacked(self) -> tuple[Any, Collate]:
         if self._packed is not None:
-            files, content = self._packed
-            for file in files:
-                run_user_file(*file)
-            self._content, self._packed = pickle.loads(content), None  # noqa: S301  from the trainer
+            self._content, self._packed = pickle.loads(self._packed), None  # noqa: S301  from the trainer
         return self._content
 
 

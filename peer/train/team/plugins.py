@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
+import hashlib
 from collections.abc import Sequence
 from pathlib import Path
 
 from peer.errors import TrainerError
+from peer.train.team.running import run_as_module
 
 
 def run_plugins(paths: Sequence[Path]) -> None:
     """Run each Python file once per process, so that it can register components. Its exceptions propagate."""
     for path in map(Path.resolve, paths):
-        name = f"murmuration_plugin:{path}"
-        if name in sys.modules:
-            continue
-        spec = importlib.util.spec_from_file_location(name, path) if path.is_file() else None
-        if spec is None or spec.loader is None:
+        if not (path.suffix == ".py" and path.is_file()):
             raise TrainerError(f"plug-in {path}: no such Python file")
-        module = importlib.util.module_from_spec(spec)
-        sys.modules[name] = module
-        try:
-            spec.loader.exec_module(module)
-        except BaseException:
-            del sys.modules[name]
-            raise
+        run_as_module(f"murmuration_plugin_{hashlib.sha256(bytes(path)).hexdigest()[:16]}", path, path.read_bytes())

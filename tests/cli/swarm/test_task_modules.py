@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import sys
 from pathlib import Path
 
@@ -17,7 +16,7 @@ from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
 from peer.train.task import tasks
 from peer.train.team.modules import modules_beside
-from peer.train.team.running import files_named_in, run_user_file
+from peer.train.team.running import run_user_file
 from peer.train.team.task_files import check_local_data, content_to_send, untrusted_file, with_absolute_paths
 from tests.cli.clinic import FOUND, SHA256, SOURCE, write_modules
 from tests.cli.conftest import Says
@@ -90,8 +89,6 @@ def test_another_version_of_a_module_replaces_the_first_in_one_process(tmp_path:
     (tmp_path / "clinic_sizes.py").write_text("CLASSES = 3\n")
     model = run_user_file(tmp_path / "patients.py", "").model()
     assert model.out_features == 3
-    (file,) = files_named_in(pickle.dumps(model))  # a loader process runs it before it unpickles
-    assert (file.path, list(file.modules)) == (tmp_path / "patients.py", NAMES)
 
 
 def test_a_module_replaces_neither_the_standard_library_nor_an_imported_package(tmp_path: Path) -> None:
