@@ -1,4 +1,4 @@
-"""Turns data frames into the files that devices read, and results into data frames. Imports pandas late."""
+"""Turns data frames into the files that devices read, and results into data frames. Imports pandas and pyarrow late."""
 
 from __future__ import annotations
 
@@ -20,8 +20,6 @@ from peer.config.units import DAYS
 from peer.errors import ConfigError, need
 from peer.evaluation.tables import Cells
 from peer.readers.formats.declared import Declared, as_metadata, by_name
-from peer.readers.formats.layout import CsvLayout
-from peer.readers.formats.other_rows import only_samples
 from peer.system.atomic import atomic_write
 
 if TYPE_CHECKING:
@@ -151,6 +149,9 @@ def _only_samples(table: Any) -> Any:
     """Leave out the rows that a CSV file would lose. An empty cell stands for the index, which may say "Total"."""
     import pyarrow
     import pyarrow.compute as pc
+
+    from peer.readers.formats.layout import CsvLayout
+    from peer.readers.formats.other_rows import only_samples
 
     names = [*table.column_names, ""]
     layout = CsvLayout(",", names, 0, ",".join(names))

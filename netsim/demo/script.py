@@ -8,7 +8,6 @@ A real daemon restarts a script that fails. The demo ends at the first failure i
 from __future__ import annotations
 
 import contextlib
-import importlib
 import io
 import os
 import re
@@ -51,7 +50,6 @@ from peer.status.device import Notice, Status
 from peer.status.versions import VersionRow
 from peer.store.privacy_ledger import open_ledger
 from peer.system.atomic import atomic_write
-from peer.system.imports import long_lived_objects
 
 SITE = "{site}"
 NO_SITE = f"The command has no {SITE}, so all sites run the same command, probably on the same data."
@@ -211,8 +209,6 @@ def _until_finished(run: DemoRun, sites: Sequence[ScriptSite], console: Console)
         _show_news(run, sites, console)
         _show_progress(run, sites, statuses)
         online = [status for status in statuses if status is not None]
-        if any(status.state == "done" for status in online) or common_version(statuses):
-            _import_export()
         if len(online) == len(sites) and _is_resting(online):
             unfinished = [(site, status) for site, status in zip(sites, online, strict=True) if not site.has_finished]
             if not unfinished:
@@ -228,12 +224,6 @@ def _until_finished(run: DemoRun, sites: Sequence[ScriptSite], console: Console)
         elif now_s > last_change[1] + VERSION_LIMIT_S:
             raise SwarmError(f"no progress for {VERSION_LIMIT_S:.0f} s; logs are in {sites[0].daemon.folder.parent}")
     raise AssertionError("the polls never end")
-
-
-def _import_export() -> None:
-    """Import torch for the export, while the daemons agree on their version and the scripts end."""
-    with long_lived_objects():
-        importlib.import_module("peer.export.card")
 
 
 def _is_resting(statuses: Sequence[Status]) -> bool:

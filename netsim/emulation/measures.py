@@ -27,8 +27,8 @@ from netsim.virtual.models.work import Evaluation
 from netsim.virtual.run import TAIL_GROWTH, measured_peers
 from peer.config.protocols import traits_of
 from peer.core.messages import PeerId
-from peer.store.snapshots import SnapshotHeader
-from peer.train.trainer.checkpoint import LOCAL, MIXED
+from peer.store.snapshots import MIXED, SnapshotHeader
+from peer.train.trainer.checkpoint import LOCAL
 from topology.graph import Graph
 from topology.spectra import connectivity
 

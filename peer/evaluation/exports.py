@@ -1,6 +1,11 @@
-"""The names of export formats and of their files."""
+"""The names of export formats and of their files, and the check for the packages that a format needs."""
 
 from __future__ import annotations
+
+import importlib.util
+
+from peer.errors import PACKAGES, ConfigError, TrainerError, pip_install
+from peer.quoting import escape_unprintable
 
 HUGGINGFACE = "huggingface"  # the folder format of transformers or peft
 ONNX = "onnx"
@@ -26,3 +31,14 @@ EXPORT_MARK = "murmuration-export"
 
 PROVENANCE_FILE = "murmuration.json"
 """The model's origin in machine-readable form. This file also marks a folder as an export."""
+
+
+def need_only(purpose: str, *modules: str) -> None:
+    """Raise `ConfigError` if modules are missing. Unlike `need`, it names no packages that only training uses."""
+    if missing := [PACKAGES[name] for name in modules if importlib.util.find_spec(name) is None]:
+        raise ConfigError(f"{purpose} needs {' and '.join(missing)}; run: {pip_install(missing)}")
+
+
+def not_rebuilt(cause: str) -> TrainerError:
+    """Return the error for a script's model that cannot be written as `HUGGINGFACE`."""
+    return TrainerError(escape_unprintable(f"{cause}; use --as safetensors, and load that into the script's model"))

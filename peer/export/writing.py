@@ -1,4 +1,4 @@
-"""Writes a trained model as a file or a folder. Imports torch."""
+"""Writes a task's trained model as a file or a folder. Imports torch."""
 
 from __future__ import annotations
 
@@ -13,14 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from peer.config.peer_file import DataSettings
-from peer.errors import ConfigError, TrainerError
+from peer.errors import TrainerError
 from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX, PROGRAM
 from peer.export.onnx_file import Batch, example_batches, write_onnx
-from peer.export.script_folder import rebuilt_model, why_incomplete, write_configuration
-from peer.quoting import listed
-from peer.script.adapters import adapter_file
 from peer.stored.model import StoredModel
-from peer.stored.script_model import MAX_NAMED, ScriptWeights
 from peer.tasks.pretrained.tasks import PretrainedTask, TextTask
 from peer.tasks.table.task import TableTask
 from peer.train.local_task import LocalTask
@@ -36,7 +32,6 @@ class PreparedExport(NamedTuple):
     is_merged: bool = False
     notice: str = ""
     examples: Sequence[Batch] = ()  # for ONNX
-    is_of_script: bool = False
 
 
 def prepare_export(
@@ -53,8 +48,6 @@ def prepare_export(
         stored = stored._replace(model=model)
     if merge and not has_adapters(model):
         raise TrainerError("the model has no adapters to merge; leave --merge out")
-    if isinstance(stored.task, ScriptWeights):
-        return _prepare_script(stored.task, model, form or "safetensors")
     is_pretrained = hasattr(model, "save_pretrained") or is_sentence_classifier(stored.task)
     if form == HUGGINGFACE and not is_pretrained:
         name = type(model).__name__
@@ -70,29 +63,6 @@ def prepare_export(
             form = "safetensors"
     examples = example_batches(stored.task, data or DataSettings()) if form == ONNX else ()
     return PreparedExport(model, form, merge, notice, examples)
-
-
-def _prepare_script(task: ScriptWeights, weights: nn.Module, form: str) -> PreparedExport:
-    model = task.as_exported(weights)
-    if form != HUGGINGFACE:
-        return PreparedExport(model, form, notice=task.buffer_note, is_of_script=True)
-    described, exported = task.pretrained, model.state_dict(keep_vars=True)
-    if task.adapter is not None and task.adapter.lacking == () and adapter_file(task.adapter, exported):
-        return PreparedExport(model, HUGGINGFACE, notice=task.statistics_note, is_of_script=True)
-    needs_no_class = described is not None and described.is_own_class and not why_incomplete(described, exported)
-    if task.adapter is not None or needs_no_class:  # the usual folder has the files of `save_pretrained`
-        return PreparedExport(model, "safetensors", notice=task.buffer_note, is_of_script=True)
-    if described is None:
-        raise ConfigError(
-            "this device knows no transformers model of the script; use --as safetensors, or start the script once "
-            "with `murmuration run` if it has last run before version 0.11.0"
-        )
-    rebuilt = rebuilt_model(described, exported)
-    notes = [task.statistics_note]
-    if outside := [name for name in exported if not name.startswith(described.prefix)]:
-        names = listed(outside, MAX_NAMED)
-        notes.append(f"The folder has only the {described.kind}. --as safetensors also has {names}.")
-    return PreparedExport(rebuilt, HUGGINGFACE, notice=" ".join(filter(None, notes)), is_of_script=True)
 
 
 def is_sentence_classifier(task: LocalTask) -> bool:
@@ -113,8 +83,6 @@ def write_file(ready: PreparedExport, path: Path, classes: Sequence[str]) -> Non
     if ready.form == "state-dict":
         state = ready.model.state_dict()
         metadata = getattr(state, "_metadata", {})
-        if ready.is_of_script:  # its layers are placeholders, whose versions would select old formats of the real ones
-            metadata.clear()
         metadata[EXPORT_MARK] = {}  # `load_state_dict` ignores entries of unknown modules
         torch.save(state, path)
         return
@@ -125,12 +93,7 @@ def write_file(ready: PreparedExport, path: Path, classes: Sequence[str]) -> Non
         raise TrainerError(f"{sparse[0]} is a sparse tensor, which safetensors cannot store; use --as state-dict")
     path.touch()
     usual_mode = path.stat().st_mode
-    metadata = {"format": "pt", EXPORT_MARK: "1"}
-    if ready.is_of_script:  # `load_state_dict` needs a tied tensor under each of its names
-        tensors = {name: tensor.clone() for name, tensor in ready.model.state_dict().items()}
-        safetensors.torch.save_file(tensors, str(path), metadata=metadata)
-    else:
-        safetensors.torch.save_model(ready.model, str(path), metadata=metadata)
+    safetensors.torch.save_model(ready.model, str(path), metadata={"format": "pt", EXPORT_MARK: "1"})
     path.chmod(usual_mode)  # safetensors ignores the umask, and lets only the owner read
     _sort_metadata(path)
 
@@ -150,9 +113,6 @@ def _sort_metadata(path: Path) -> None:
 def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_class: bool) -> None:
     """Write the model into the existing `folder`, with all that turns data into its inputs."""
     model: Any = ready.model
-    if isinstance(task, ScriptWeights):
-        _write_script_folder(ready, folder, task)
-        return
     _name_classes(model, task.classes)
     if is_sentence_classifier(task):
         from peer.export.sentence_model import write_definition
@@ -175,20 +135,6 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
         task.processor.model_max_length = task.config.max_tokens  # `truncation=True` then cuts as in training
     if task.processor is not None:
         task.processor.save_pretrained(folder)
-
-
-def _write_script_folder(ready: PreparedExport, folder: Path, task: ScriptWeights) -> None:
-    described = task.pretrained
-    task.write_adapter(ready.model, folder)
-    if ready.form != HUGGINGFACE:
-        write_file(ready, folder / FILES[ready.form], ())
-    if described is None:
-        return
-    if ready.form == HUGGINGFACE:
-        _save_pretrained(ready.model, folder)
-        write_configuration(described, folder)  # the rebuilt model lacks the script's settings for generation
-    elif ready.form == "safetensors" and not why_incomplete(described, ready.model.state_dict()):
-        write_configuration(described, folder)
 
 
 def _save_pretrained(model: Any, folder: Path) -> None:

@@ -11,11 +11,8 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from peer.errors import TrainerError
-from peer.script.files import PeftAdapter
+from peer.script.files import PROMPT, PeftAdapter
 from peer.train.models.layout import unwrapped
-
-PROMPT = "prompt_embeddings"  # in peft's file
 
 
 def adapter_of(model: nn.Module) -> PeftAdapter | None:
@@ -54,17 +51,6 @@ def adapter_of(model: nn.Module) -> PeftAdapter | None:
     )
 
 
-def adapter_file(adapter: PeftAdapter, exchanged: Mapping[str, Tensor]) -> bytes | None:
-    """Return the content of peft's file for these weights, or None if they lack a part of the adapter."""
-    state = {**(safetensors.torch.load(adapter.constants) if adapter.constants else {}), **exchanged}
-    if not all(name in state for _, name in (*adapter.names, *adapter.encoder)):
-        return None
-    tensors = {key: state[name] for key, name in adapter.names}
-    if adapter.encoder:
-        tensors[PROMPT] = _prompt(adapter.config, {key: state[name] for key, name in adapter.encoder})
-    return safetensors.torch.save(_separate(tensors), metadata={"format": "pt"})
-
-
 def _holds_adapters(layer: nn.Module) -> bool:
     """Return whether `layer` is a model of peft, or a model into which adapters were added."""
     configs = vars(layer).get("peft_config")  # the script's own module may keep its settings under this name
@@ -95,29 +81,6 @@ def _saved_tensors(holder: Any, name: str, config: Any) -> dict[str, Tensor]:
         holder.peft_config[name] = own
     prefix = "" if is_a(holder, "PeftModel") else "base_model.model."
     return {prefix + key: tensor for key, tensor in saved.items()}
-
-
-@torch.no_grad()
-def _prompt(config_text: str, state: Mapping[str, Tensor]) -> Tensor:
-    """Run peft's prompt encoder with the tensors `state`. Raises `TrainerError` without peft."""
-    if state.keys() == {"embedding.weight"}:
-        return state["embedding.weight"]
-    try:
-        import peft
-    except ImportError:
-        raise TrainerError("only peft can compute the file of this adapter: pip install peft") from None
-    config: Any = peft.PeftConfig.from_peft_type(**json.loads(config_text) | {"inference_mode": False})
-    kind: Any = peft.PEFT_TYPE_TO_TUNER_MAPPING[config.peft_type]
-    if config.peft_type == peft.PeftType.CPT:  # it starts from the base's embeddings, which `state` replaces
-        config.token_dim = state["embedding.weight"].shape[1]
-        encoder = kind(config, nn.Embedding(max(config.cpt_token_ids) + 1, config.token_dim))
-    else:
-        encoder = kind(config)
-    encoder.load_state_dict(state)
-    is_prefix = config.peft_type in (peft.PeftType.PREFIX_TUNING, "CARTRIDGE")
-    num_tokens = config.num_virtual_tokens * (1 if is_prefix else config.num_transformer_submodules)
-    prompt: Tensor = encoder.eval()(torch.arange(num_tokens)[None])[0]
-    return prompt
 
 
 def _separate(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

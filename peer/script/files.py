@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 import pickle
 import re
@@ -27,7 +28,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated, cast
+from typing import Annotated, Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -48,6 +49,8 @@ NEW_RUN = "new-run"  # an empty file; the next script that is accepted removes t
 LAYOUT_COPIES = "layouts"  # beside the trainer's folder
 WAYPOINT, PHASE_START, ABOUT = ".waypoint-", ".phase-", ".about"
 ATTEMPT_BYTES = 8
+CHOOSING_CODE = ("_implementation", "_implementation_internal", "auto_map")  # endings of fields of a configuration
+PROMPT = "prompt_embeddings"  # in the file of a peft adapter
 LOCAL_BASE = re.compile(r'("base_model_name_or_path": )"/(?:[^"\\]|\\.)*"')  # in the JSON of an adapter
 
 ArrayTypes = tuple[tuple[str, str], ...]
@@ -81,6 +84,15 @@ class PretrainedModel(msgspec.Struct, frozen=True, array_like=True):
     dtypes: dict[str, str] = {}  # of all its tensors, by their names without `prefix`
     checksums: dict[str, int] = {}  # of those that are frozen and not exchanged
     source: str = ""  # the name or the absolute path from which the script has loaded it
+
+    @property
+    def harmless_config(self) -> Any:
+        """The configuration. It may be from another member, so it must not choose code to load."""
+
+        def harmless(fields: dict[str, Any]) -> dict[str, Any]:
+            return {name: value for name, value in fields.items() if not name.endswith(CHOOSING_CODE)}
+
+        return json.loads(self.config, object_hook=harmless)
 
 
 class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):

@@ -51,6 +51,8 @@ from peer.system.hashing import FileDigest, FileHash
 
 Kind = Literal["snapshot", "checkpoint"]
 KINDS: tuple[Kind, ...] = ("snapshot", "checkpoint")
+STORE = "store."  # the prefix of a checkpoint's tensors from the trainer's store
+MIXED = "trainer.mixed"  # its model without later local steps, if the store has another one
 LOCAL_PREFIX = "local."  # of a checkpoint's tensors that are not exchanged
 
 _NAME = re.compile(r"(snapshot|checkpoint)-(\d{10})")

@@ -19,28 +19,20 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from aggregation.algorithms import registry as algorithms
-from aggregation.algorithms.shared_squares import SharedSquares
-from aggregation.codecs import registry as codecs
-from aggregation.codecs.exact_tensors import with_exact_tensors
-from aggregation.codecs.models import ModelCodec
 from aggregation.method import Composition
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
-from aggregation.store import MessageLayout
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.editions import EDITIONS, Edition, edition_of
-from peer.config.features import features_of
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
 from peer.errors import IntegrityError, TrainerError
 from peer.evaluation.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
-from peer.store.content_folder import space_of_object
-from peer.store.snapshots import StoredSnapshot, checkpoint_space, committed, verify_file
-from peer.store.tensor_file import snapshot_layout
-from peer.stored.script_model import ScriptWeights
+from peer.store.snapshots import STORE, committed, verify_file
+from peer.stored.loading import TRIES, GivenSnapshot, Vector, VectorLoader
+from peer.stored.script_model import load_script
 from peer.tasks.table.task import TableTask
 from peer.train.batches import SQUASHED, Answers, Score
 from peer.train.conventions.recognition import layout_of, recognise
@@ -51,18 +43,16 @@ from peer.train.evaluation.micro_batches import in_micro_batches
 from peer.train.failures import Attempt
 from peer.train.hardware.devices import choose_device, device_for
 from peer.train.local_task import LocalConfig, LocalTask, note
-from peer.train.models.layout import space_of
+from peer.train.models.layout import module_for, space_of
 from peer.train.models.local_state import LocalState
 from peer.train.models.modes import in_evaluation
 from peer.train.models.personal import PersonalLayers
 from peer.train.models.watch import named
 from peer.train.oracles.base import MAX_EVAL_SAMPLES
-from peer.train.script_settings import with_codec_for
 from peer.train.task import Task, tasks
 from peer.train.team.task_files import with_absolute_paths
-from peer.train.trainer.checkpoint import LOCAL, MIXED, SORTED, STORE
+from peer.train.trainer.checkpoint import LOCAL, SORTED
 from peer.train.trainer.optimizer_state import moments_of
-from peer.train.trainer.snapshots import PlainFormat, SnapshotFormat, snapshot_form
 
 
 class PublicSet(LocalTask):
@@ -99,12 +89,23 @@ class PublicSet(LocalTask):
         return Score(self.task.metric(model(batch[0]), batch[1]), len(batch[1]))
 
 
+class _ScriptTask(LocalTask):
+    """Stands in for a script, because only the script has the code of its model and its data."""
+
+    def __init__(self, space: ParamSpace) -> None:
+        super().__init__(LocalConfig())
+        self._space = space
+
+    def model(self) -> nn.Module:
+        return module_for(self._space.segments)
+
+    def data(self, path: str) -> Any:
+        raise TrainerError(f"{path}: only the script can read this swarm's data")
+
+
 def as_local(task: Task | LocalTask, name: str) -> LocalTask:
     """Return `task` as a `LocalTask`. `name` is its name in swarm files."""
     return task if isinstance(task, LocalTask) else PublicSet(task, name)
-
-
-TRIES = 5  # attempts to list the folder, because a running trainer may prune a file before it is read
 
 
 class StoredModel(NamedTuple):
@@ -133,14 +134,6 @@ class StoredModel(NamedTuple):
         return self._replace(model=self.model.to(device), device=device)
 
 
-class GivenSnapshot(NamedTuple):
-    """A snapshot file from any member."""
-
-    path: Path
-    round: int | None = None
-    version: Version | None = None  # that this file is
-
-
 def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = None) -> StoredModel:
     """Return this device's newest model, or the one in `given`, in evaluation mode on the CPU.
 
@@ -148,14 +141,11 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     if there is no model. Exceptions from the team's code propagate.
     """
     if swarm.task.name == SCRIPT_TASK:
-        folder = peer.store.folder / "snapshots"
-        weights = ScriptWeights(
-            folder, space_of_object(given.path) if given else checkpoint_space(folder, swarm_id(swarm))
-        )
-        model = weights.model()
-        space = with_exact_tensors(weights.space) if swarm.method.exact_tensors else weights.space
-        round = _WeightLoader(peer, swarm, weights, model, space).load(given)
-        return StoredModel(weights, model, space, round, version=given.version if given else None)
+        script = load_script(peer, swarm, given)
+        stand_in = _ScriptTask(script.space)
+        model = stand_in.model()
+        script.space.unflatten_(model, torch.from_numpy(script.x))
+        return StoredModel(stand_in, model, script.space, script.round, version=script.version)
     spec = with_absolute_paths(swarm.task, peer.swarm.file.parent, peer.train.model)
     task = as_local(tasks.build(spec.name, spec.params), spec.name)
     task.own_columns = peer.data.column_map
@@ -200,79 +190,22 @@ def load_moments(peer: PeerFile, swarm: SwarmFile) -> dict[str, Tensor]:
     raise TrainerError(f"{folder}: no checkpoint yet; `murmuration run` saves one after its first round")
 
 
-class _WeightLoader:
+class _WeightLoader(VectorLoader):
     """Loads stored weights into `model`."""
 
     def __init__(self, peer: PeerFile, swarm: SwarmFile, task: LocalTask, model: nn.Module, space: ParamSpace) -> None:
-        self._folder = peer.store.folder / "snapshots"
+        super().__init__(peer, swarm, space)
         self._data, self._trains = peer.data, peer.train.enabled
-        self._swarm, self._task, self._model, self._space = swarm, task, model, space
-
-    def load(self, given: GivenSnapshot | None) -> int | None:
-        """Load `given` or the newest model, and return its round."""
-        if given is None:
-            found = self._load_newest(with_snapshots=True)
-            if found is None:
-                raise TrainerError(f"{self._folder}: no model yet; `murmuration run` saves one after its first round")
-            return found.header.round // self._swarm.method.gossip_steps
-        self._take_snapshot(given.path)
-        return given.round
-
-    def _load_newest(self, *, with_snapshots: bool) -> StoredSnapshot | None:
-        """Load the newest valid file and return it, or None if there is none."""
-        for _ in range(TRIES):
-            found = list(self._candidates(with_snapshots=with_snapshots))
-            for stored in found:
-                try:
-                    verify_file(stored.path, stored.header)
-                    self._take(stored)
-                except IntegrityError:  # damaged or pruned, so try the next older one
-                    continue
-                return stored
-            if found == list(self._candidates(with_snapshots=with_snapshots)):
-                break
-        return None
-
-    def _candidates(self, *, with_snapshots: bool) -> Iterator[StoredSnapshot]:
-        """Yield the files in order of preference: checkpoints from the newest, then snapshots.
-
-        Local steps bias a model towards the local data. Snapshots contain them, and so do some checkpoints of earlier
-        versions. So a checkpoint from before the steps is preferred.
-        """
-        found = committed(self._folder) if self._folder.exists() else []
-        if not with_snapshots or not self._format.is_whole or self._swarm.method.pieces:
-            found = [stored for stored in found if stored.header.kind == "checkpoint"]
-        yield from sorted(
-            found,
-            key=lambda stored: (stored.header.kind == "checkpoint", stored.header.round, not stored.header.trained),
-            reverse=True,
-        )
-
-    def _take(self, stored: StoredSnapshot) -> None:
-        if stored.header.swarm != swarm_id(self._swarm).hex():
-            raise TrainerError(f"{self._folder} holds the model of another swarm than {self._swarm.name!r}")
-        if stored.header.space != self._space.space_hash.hex():
-            raise TrainerError(f"{stored.path} does not fit the task's model; has its code or a package changed?")
-        if stored.header.kind == "checkpoint":
-            self._take_checkpoint(stored.path)
-        else:
-            self._take_snapshot(stored.path)
+        self._task, self._model = task, model
 
     @torch.no_grad()
-    def _take_checkpoint(self, path: Path) -> None:
-        """Copy the model out of a checkpoint, without reading the optimizer's state."""
-        try:
-            with safetensors.safe_open(path, "pt") as file:
-                names = set(file.keys())
-                x = file.get_tensor(MIXED if MIXED in names else f"{STORE}x")[0]
-                places = None if SORTED in names else self._places_in(x)
-                self._space.unflatten_(self._model, x if places is None else x[places])
-                if isinstance(self._task, ScriptWeights):  # it has only the exchanged tensors
-                    return
-                local = {name.removeprefix(LOCAL): file.get_tensor(name) for name in names if name.startswith(LOCAL)}
-                LocalState(self._model, self._space).load(local)
-        except (OSError, safetensors.SafetensorError) as error:
-            raise IntegrityError(f"{path.name}: {error}") from error
+    def _take_checkpoint(self, x: Vector, path: Path) -> None:
+        with safetensors.safe_open(path, "pt") as file:
+            names, values = set(file.keys()), torch.from_numpy(x)
+            places = None if SORTED in names else self._places_in(values)
+            self._space.unflatten_(self._model, values if places is None else values[places])
+            local = {name.removeprefix(LOCAL): file.get_tensor(name) for name in names if name.startswith(LOCAL)}
+            LocalState(self._model, self._space).load(local)
 
     def _places_in(self, x: Tensor) -> Tensor | None:
         """Return the permutation for a model from before version 0.3.0, or None. See `trainer/migration.py`."""
@@ -289,23 +222,11 @@ class _WeightLoader:
             losses.append(float(self._task.loss(self._model, batch)))
         return places if losses[1] < losses[0] else None
 
-    def _take_snapshot(self, path: Path) -> None:
+    def _take_snapshot(self, x: Vector, path: Path) -> None:
         """Load a snapshot, and the tensors that it lacks from the newest checkpoint."""
-        if not path.is_file():
-            raise IntegrityError(f"{path}: no such file")
-        form = self._format
-        if not snapshot_layout(self._space.width).check(path):  # as versions and the history are
-            form = PlainFormat(self._space.width)
-        if not form.is_whole:
-            raise TrainerError("snapshots of this swarm hold no whole model; only checkpoints do")
-        reason, _ = form.look(path, self._space)
-        if reason:
-            raise TrainerError(f"{path}: no model of this swarm ({reason.replace('_', ' ')})")
-        if not isinstance(self._task, ScriptWeights) and self._load_newest(with_snapshots=False) is None:
+        if self._load_newest(with_snapshots=False) is None:
             self._check_complete(path)
-        own = torch.empty(0)  # not used, because the snapshot is whole
-        width = self._space.width
-        self._space.unflatten_(self._model, form.read([path], own).models.slot(0, slice(0, width), own.device)[0])
+        self._space.unflatten_(self._model, torch.from_numpy(x))
 
     def _check_complete(self, path: Path) -> None:
         """Reject a snapshot if the model has personal layers, which only a checkpoint contains."""
@@ -316,16 +237,6 @@ class _WeightLoader:
                 f"{path}: without {missing[0]}, which each device keeps to itself, and this one has no checkpoint yet;"
                 f" {remedy}"
             )
-
-    @property
-    def _format(self) -> SnapshotFormat:
-        spec = with_codec_for(self._swarm.method, self._swarm.protocol.name, self._space.width).codec
-        codec = None if spec is None else ModelCodec(codecs.build(spec.name, spec.params), self._space)
-        algorithm = self._swarm.method.algorithm
-        channels = algorithms.build(algorithm.name, algorithm.params).channels
-        if every := features_of(self._swarm).squares_every:
-            channels = SharedSquares(every, None, self._swarm.method.squares_packed).channels
-        return snapshot_form(codec, MessageLayout(channels, self._space))
 
 
 def _is_trained(tensor: Tensor) -> bool:

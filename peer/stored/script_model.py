@@ -1,37 +1,38 @@
-"""Stands in for a script's model, whose code only the script has, so that `export` can write its weights."""
+"""Loads the weights of a script's model, whose code only the script has. Imports no torch."""
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
-import safetensors.torch
-import torch
-from torch import nn
+import numpy as np
 
+from aggregation.codecs.exact_tensors import with_exact_tensors
+from aggregation.param_space import UNSEEN, ParamSpace, Segment
+from peer.config.peer_file import PeerFile
+from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.core.versions.log import Version
 from peer.errors import TrainerError
 from peer.quoting import listed
-from peer.script.adapters import adapter_file
 from peer.script.files import find_layout, read_layout
-from peer.train.local_task import LocalConfig, LocalTask
-from peer.train.models.layout import add_tensor, module_for
-from peer.train.models.pruning import settle_mask_
+from peer.store.content_folder import space_of_object
+from peer.store.snapshots import checkpoint_space
+from peer.stored.loading import GivenSnapshot, Vector, VectorLoader
+from peer.stored.raw_tensors import RawTensor, raw_tensor, read_tensors
+from peer.train.models.pruning import MAJORITY
 from peer.train.models.quantizers import COUNTER, INTEGERS
 
 MAX_NAMED = 30
-ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"  # the names that peft expects
 
 
-class ScriptWeights(LocalTask):
+class ScriptWeights:
     """The tensors that the script of the trainer in `folder` exchanges, or has exchanged under the hash `space`.
 
     Raises `TrainerError` if no such script has run.
     """
 
-    is_conventional = True
-
     def __init__(self, folder: Path, space: bytes = b"") -> None:
-        super().__init__(LocalConfig())
         layout = find_layout(folder, space) if space else read_layout(folder)
         if layout is None and read_layout(folder):
             raise TrainerError(
@@ -55,7 +56,7 @@ class ScriptWeights(LocalTask):
         self._tied = layout.tied
         self._masks = layout.masks
         self._knows_losses = bool(layout.losses)
-        self._losses = safetensors.torch.load(layout.losses) if layout.losses and not layout.arrays else {}
+        self._losses = {} if layout.arrays else read_tensors(layout.losses)
         self._kind = "buffers without noise" if layout.keeps_buffers else "buffers of the loss"
         self._lacking = [name for name in layout.local if name not in self._losses]
         self._unmixed, self._has_local_statistics = layout.unmixed, layout.has_local_statistics
@@ -94,37 +95,60 @@ class ScriptWeights(LocalTask):
             )
         return " ".join(notes)
 
-    def model(self) -> nn.Module:
-        return module_for(self.space.segments)
-
-    def as_exported(self, model: nn.Module) -> nn.Module:
-        """Return `model` with the names and types of a Flower app's arrays, or else with all names of tied tensors.
+    def exported(self, x: Vector) -> dict[str, RawTensor]:
+        """Return `x` [D] with the names and types of a Flower app's arrays, or else with all names of tied tensors.
 
         Only this adds the local buffers of losses and quantizers, so that they reach no other use of the model.
         """
-        if not self.arrays:
-            tensors = model.state_dict(keep_vars=True)
-            for name in self._masks:  # the last mix may have had unlike ones
-                settle_mask_(tensors[name])
-            for alias, original in self._tied:
-                if original in tensors:
-                    add_tensor(model, alias, tensors[original])
-            for name, buffer in sorted(self._losses.items()):
-                add_tensor(model, name, buffer)
-            return model
-        arrays = {}
-        for (name, kind), values in zip(self.arrays, model.state_dict().values(), strict=True):
-            dtype = getattr(torch, kind)
-            arrays[name] = (values if dtype.is_floating_point else values.round()).to(dtype)
-        named = nn.Module()  # its names need not be those of layers
-        named.register_state_dict_post_hook(lambda _module, state, *_: state.update(arrays))  # type: ignore[no-untyped-call]  # in torch
-        return named
+        values = {one.name: _as_in_model(one, x) for one in self.space.segments}
+        if self.arrays:
+            pairs = zip(self.arrays, values.values(), strict=True)
+            return {name: _in_type(array, kind) for (name, kind), array in pairs}
+        for name in self._masks:  # the last mix may have had unlike ones
+            values[name] = np.asarray(values[name] > MAJORITY, np.float32)
+        tensors = {name: raw_tensor(array) for name, array in values.items()}
+        aliases = {alias: tensors[original] for alias, original in self._tied if original in tensors}
+        return tensors | aliases | dict(sorted(self._losses.items()))
 
-    def write_adapter(self, model: nn.Module, folder: Path) -> None:
-        """Write the files that peft loads, if the script has an adapter."""
-        if self.adapter is not None and (content := adapter_file(self.adapter, model.state_dict())) is not None:
-            (folder / ADAPTER_WEIGHTS).write_bytes(content)
-            (folder / ADAPTER_CONFIG).write_text(self.adapter.config, encoding="utf-8")
 
-    def data(self, path: str) -> Any:
-        raise TrainerError(f"{path}: only the script can read this swarm's data")
+def _as_in_model(segment: Segment, x: Vector) -> Vector:
+    """Return a tensor of `x` as `ParamSpace.unflatten_` writes it."""
+    values = x[segment.span].reshape(segment.shape)
+    if not (sign := segment.unseen_sign):
+        return values
+    return np.where(np.abs(values - sign * UNSEEN) < UNSEEN / 2, sign * math.inf, values)
+
+
+def _in_type(values: Vector, kind: str) -> RawTensor:
+    return raw_tensor(np.asarray(values if np.dtype(kind).kind == "f" else values.round()).astype(kind))
+
+
+class StoredScript(NamedTuple):
+    """The trained vector [D] of a script. `peer.stored.model.StoredModel` describes the other fields."""
+
+    weights: ScriptWeights
+    x: Vector
+    space: ParamSpace
+    round: int | None
+    version: Version | None = None
+    awaits_merge: bool = False
+    notes: tuple[str, ...] = ()
+
+
+class _ScriptLoader(VectorLoader):
+    x: Vector
+
+    def _take_snapshot(self, x: Vector, path: Path) -> None:  # noqa: ARG002  the base class
+        self.x = x
+
+    _take_checkpoint = _take_snapshot  # it has only the exchanged tensors
+
+
+def load_script(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = None) -> StoredScript:
+    """Return this device's newest model, or the one in `given`. Raises `TrainerError` if there is none."""
+    folder = peer.store.folder / "snapshots"
+    weights = ScriptWeights(folder, space_of_object(given.path) if given else checkpoint_space(folder, swarm_id(swarm)))
+    space = with_exact_tensors(weights.space) if swarm.method.exact_tensors else weights.space
+    loader = _ScriptLoader(peer, swarm, space)
+    round = loader.load(given)
+    return StoredScript(weights, loader.x, space, round, given.version if given else None)

@@ -20,8 +20,7 @@ from safetensors.torch import load_file
 from aggregation.stages.momentum import LAST_MEAN
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings
-from peer.store.snapshots import SnapshotStore
-from peer.train.trainer.checkpoint import STORE
+from peer.store.snapshots import STORE, SnapshotStore
 from tests.node import worlds
 from topology.registry import ComponentSpec
 

@@ -18,8 +18,7 @@ from safetensors.torch import load_file
 
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import RoundSettings
-from peer.store.snapshots import SnapshotStore
-from peer.train.trainer.checkpoint import STORE
+from peer.store.snapshots import STORE, SnapshotStore
 from tests.node import hop_worlds, worlds
 from topology.registry import ComponentSpec
 

@@ -34,7 +34,8 @@ from peer.admission.keyring import MembershipCard, write_card
 from peer.cli.swarm.new import new
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.reading import read_swarm_file
-from peer.stored.model import GivenSnapshot, evaluate_set, load_model
+from peer.stored.loading import GivenSnapshot
+from peer.stored.model import evaluate_set, load_model
 from peer.train.data.splits import split_data
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import version_worlds, worlds

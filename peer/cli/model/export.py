@@ -29,15 +29,18 @@ from peer.cli.terminal import folder_argument
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import swarm_id
 from peer.control.client import NoAnswerError, RequestRefusedError
-from peer.errors import ConfigError, need
-from peer.evaluation.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES
+from peer.errors import ConfigError
+from peer.evaluation.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES, need_only
 from peer.evaluation.metrics import EvaluationResult
 from peer.system.atomic import atomic_path, is_taken
 from peer.train.failures import describe_error
 
 if TYPE_CHECKING:
+    from peer.export.card import Provenance
+    from peer.export.script_folder import ScriptExport
     from peer.export.writing import PreparedExport
     from peer.stored.model import StoredModel
+    from peer.stored.script_model import StoredScript
     from peer.versions.origin import Origin
 
 
@@ -63,23 +66,27 @@ def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite:
     A swarm that trains with a script exports the weights. A folder also gets its pooled scales and categories, and the
     configuration of a transformers model. `--as huggingface` writes such a model as `save_pretrained` does.
     """
+    from peer.stored.script_model import StoredScript
+
     form = _form_of(output, form)
-    if form == ONNX:
-        need("onnx", "onnxscript", "onnxruntime")
     _check_output(output, overwrite=overwrite)
     device = device_in(folder, *choice, only_weights=form != ONNX)
+    is_script = device.swarm.task.name == SCRIPT_TASK
+    if not is_script:
+        need_only("this export", "torch", *(("onnx", "onnxscript", "onnxruntime") if form == ONNX else ()))
     with running_user_code():
-        stored = device.load_fitted()
+        stored = device.load_script() if is_script else device.load_fitted()
         with atomic_path(output, replaces=overwrite or _is_export(output)) as path:
-            if output.suffix in SUFFIXES:
-                ready = _write_file(device, stored, path, form, merge=merge)
-            else:
+            if output.suffix not in SUFFIXES:
                 path.mkdir()
-                ready = _write_folder(device, stored, path, form, merge=merge)
+            if isinstance(stored, StoredScript):
+                ready: ScriptExport | PreparedExport = _write_script(device, stored, path, form, merge=merge)
+            else:
+                ready = (_write_folder if path.is_dir() else _write_file)(device, stored, path, form, merge=merge)
     show_origin(stored, folder, with_round=False)
     if ready.notice:
         click.echo(ready.notice, err=True)
-    if stored.statistics == "local":
+    if not isinstance(stored, StoredScript) and stored.statistics == "local":
         click.echo("the model has means and variances of this device's data, for batch normalisation", err=True)
     at = "" if stored.round is None else f", round {stored.round}"
     if stored.version is not None:
@@ -145,29 +152,44 @@ def _header_of(file: Path) -> bytes:
     return b""
 
 
+def _write_script(
+    device: ModelSource, stored: StoredScript, path: Path, form: str | None, *, merge: bool
+) -> ScriptExport:
+    from peer.export.card import write_card
+    from peer.export.pooled import exported_results
+    from peer.export.script_folder import prepare_script
+    from peer.store.pooled import read_pooled
+
+    ready, pooled = prepare_script(stored, form, merge=merge), read_pooled(device.peer.store.folder)
+    if path.is_dir():
+        usage = ready.write_folder(path, pooled)
+        write_card(path, _provenance(device, stored, ready.form), usage)
+        return ready
+    ready.write_file(path)
+    if exported_results(pooled):
+        click.echo("this file lacks the pooled values that the model needs; a folder has them: -o model", err=True)
+    return ready
+
+
 def _write_file(
     device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
 ) -> PreparedExport:
     from peer.export.onnx_file import is_large
-    from peer.export.pooled import exported_results
     from peer.export.writing import prepare_export, write_file
-    from peer.store.pooled import read_pooled
 
     if form == ONNX and is_large(stored.model):
         raise click.UsageError(f"{path.name}: the model is too large for one ONNX file; name a folder, with --as onnx")
     ready = prepare_export(stored, form, merge=merge, data=device.peer.data)
     write_file(ready, path, stored.task.classes)
-    if exported_results(read_pooled(device.peer.store.folder)):
-        click.echo("this file lacks the pooled values that the model needs; a folder has them: -o model", err=True)
     return ready
 
 
 def _write_folder(
     device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
 ) -> PreparedExport:
-    from peer.export.card import Provenance, write_card
+    from peer.export.card import write_card
+    from peer.export.task_usage import task_usage
     from peer.export.writing import prepare_export, write_folder
-    from peer.store.pooled import read_pooled
 
     task, swarm = stored.task, device.swarm
     measured = _measured(device, stored)  # first, because merging destroys the model
@@ -178,25 +200,31 @@ def _write_folder(
         copy = path / code.relative_to(sources[0].parent)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(code, copy)
-    provenance = Provenance(
-        swarm=swarm.name,
-        swarm_id=swarm_id(swarm).hex(),
+    common = _provenance(device, stored, ready.form)
+    measured += common.measured  # programs find the local figure first
+    provenance = msgspec.structs.replace(common, classes=task.classes, measured=measured, statistics=stored.statistics)
+    write_card(path, provenance, task_usage(path, ready, swarm.task, task, stored.statistics))
+    return ready
+
+
+def _provenance(device: ModelSource, stored: StoredModel | StoredScript, form: str) -> Provenance:
+    from peer.export.card import Provenance
+
+    return Provenance(
+        swarm=device.swarm.name,
+        swarm_id=swarm_id(device.swarm).hex(),
         round=stored.round,
-        form=ready.form,
-        classes=task.classes,
-        measured=(*measured, *_of_all_members(device, stored)),  # programs find the local figure first
-        statistics=stored.statistics,
+        form=form,
+        measured=tuple(_of_all_members(device, stored)),
         awaits_merge=stored.awaits_merge,
         version=stored.version.number or None if stored.version else None,
         notes=stored.notes,
         version_hash=stored.version.sha256.hex() if stored.version else "",
         origin=_origin(device, stored),
     )
-    write_card(path, provenance, ready, swarm.task, task, read_pooled(device.peer.store.folder))
-    return ready
 
 
-def _origin(device: ModelSource, stored: StoredModel) -> Origin | None:
+def _origin(device: ModelSource, stored: StoredModel | StoredScript) -> Origin | None:
     from peer.versions.ledger import SavedVersions
     from peer.versions.origin import exported, origin_of
 
@@ -210,7 +238,7 @@ def _origin(device: ModelSource, stored: StoredModel) -> Origin | None:
         return None
 
 
-def _of_all_members(device: ModelSource, stored: StoredModel) -> Iterator[EvaluationResult]:
+def _of_all_members(device: ModelSource, stored: StoredModel | StoredScript) -> Iterator[EvaluationResult]:
     """Yield the figure of all members: that of the version, or the newest one if the daemon runs."""
     from peer.versions.ledger import SavedVersions
 
@@ -237,8 +265,6 @@ def _measured(device: ModelSource, stored: StoredModel) -> tuple[EvaluationResul
     """Measure the model on the first available data set, as a round does. Returns nothing without data."""
     from peer.export.figures import exported_figures
 
-    if device.swarm.task.name == SCRIPT_TASK:
-        return ()
     try:
         stored = stored.moved_to(device.peer.train.device)
         return tuple(exported_figures(stored, device.peer, device.swarm, device.batch_size))

@@ -37,7 +37,11 @@ from peer.train.team.task_files import MIN_PREFIX, TaskFile, check_file, check_p
 
 if TYPE_CHECKING:
     from peer.core.versions.log import Version
-    from peer.stored.model import GivenSnapshot, StoredModel
+    from peer.stored.loading import GivenSnapshot
+    from peer.stored.model import StoredModel
+    from peer.stored.script_model import StoredScript
+
+type Loader[S] = Callable[[PeerFile, SwarmFile, GivenSnapshot | None], S]
 
 
 class ModelSource(NamedTuple):
@@ -54,31 +58,41 @@ class ModelSource(NamedTuple):
 
     def load(self) -> StoredModel:
         """Return the model that all members share, on the CPU."""
-        from peer.stored.model import GivenSnapshot, load_model
+        from peer.stored.model import load_model
+
+        return self._load(load_model)
+
+    def load_script(self) -> StoredScript:
+        """Do the same for the weights of a script, without torch."""
+        from peer.stored.script_model import load_script
+
+        return self._load(load_script)
+
+    def _load[S: (StoredModel, StoredScript)](self, load: Loader[S]) -> S:
+        from peer.stored.loading import GivenSnapshot
         from peer.versions.ledger import SavedVersions
 
         if self.snapshot or self.version == "newest":
-            return self._load_other()
+            return self._load_other(load)
         saved = SavedVersions.of(self.peer)
         if self.cid:
-            stored = self._load_other()
+            stored = self._load_other(load)
             if self.cid != saved.joint.cid:
                 return stored
             return stored._replace(round=saved.joint.round, notes=(JOINT_MODEL_NOTE, *stored.notes))
         if (found := version_file(self.peer, self.version)) is None:
-            stored = self._load_other()
+            stored = self._load_other(load)
             return stored._replace(notes=(*saved.notes_on_newest_model(), *stored.notes))
         version, path = found
-        stored = load_model(self.peer, self.swarm, GivenSnapshot(path, version.round, version))
+        stored = load(self.peer, self.swarm, GivenSnapshot(path, version.round, version))
         spent = saved.row(version).privacy_note.strip()
         return stored._replace(notes=(*saved.notes(version), *filter(None, [spent]), *stored.notes))
 
-    def _load_other(self) -> StoredModel:
+    def _load_other[S: (StoredModel, StoredScript)](self, load: Loader[S]) -> S:
         from peer.learning.trainer_setup import round_of_secret_mean
-        from peer.stored.model import load_model
 
         if (given := self._given()) is not None:
-            return load_model(self.peer, self.swarm, given)
+            return load(self.peer, self.swarm, given)
         if not self.peer.train.enabled and not any(self.peer.store.folder.glob("snapshots/checkpoint-*")):
             raise StoreError(
                 f"{self.peer.store.folder}: this device does not train, so it has no model of its own; "
@@ -86,7 +100,7 @@ class ModelSource(NamedTuple):
             )
         self._have_it_saved()
         merged = round_of_secret_mean(self.peer.store.folder, self.swarm)  # first, because the merge may end meanwhile
-        stored = load_model(self.peer, self.swarm)
+        stored = load(self.peer, self.swarm, None)
         return stored._replace(awaits_merge=is_secret(self.swarm.protocol) and stored.round != merged)
 
     def _have_it_saved(self) -> None:
@@ -150,7 +164,7 @@ class ModelSource(NamedTuple):
 
     def _given(self) -> GivenSnapshot | None:
         from peer.store.content_index import EXCHANGE, newest_for
-        from peer.stored.model import GivenSnapshot
+        from peer.stored.loading import GivenSnapshot
 
         if self.snapshot is not None:
             return GivenSnapshot(self.snapshot)
@@ -251,7 +265,7 @@ def device_in(
     if swarm.task.name == SCRIPT_TASK and not only_weights:
         raise ConfigError(
             f"{peer.swarm.file}: the members' scripts have the model's code; get its weights with "
-            f"`{command_for('export', folder)} -o model.pt`"
+            f"`{command_for('export', folder)} -o model.safetensors`"
         )
     check_components(swarm, peer.swarm.file)
     _check_code(peer, swarm, folder)
@@ -290,7 +304,7 @@ def running_user_code() -> Iterator[None]:
         raise as_trainer_error(error) from error
 
 
-def show_origin(stored: StoredModel, folder: Path, *, with_round: bool = True) -> None:
+def show_origin(stored: StoredModel | StoredScript, folder: Path, *, with_round: bool = True) -> None:
     """Show on standard error which model is used."""
     if (version := stored.version) is not None:
         digits = version.sha256.hex()[:HASH_DIGITS]

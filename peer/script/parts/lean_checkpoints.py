@@ -27,10 +27,11 @@ from aggregation.store import SPAN_MARK, Store
 from aggregation.vector_pool import in_pieces
 from peer.config.editions import edition_of
 from peer.config.peer_file import StoreSettings
+from peer.store.snapshots import STORE
 from peer.store.tensor_file import TensorData, TensorFile
 from peer.train.client.settings import TrainConfig
 from peer.train.tensors import tensor_data
-from peer.train.trainer.checkpoint import STORE, TrainerState, checkpoint_file, checkpoint_tensors
+from peer.train.trainer.checkpoint import TrainerState, checkpoint_file, checkpoint_tensors
 from peer.train.trainer.part import Part
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.saving import is_large_script

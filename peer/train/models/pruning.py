@@ -1,4 +1,4 @@
-"""Keeps the masks of `torch.nn.utils.prune` binary. Imports torch.
+"""Keeps the masks of `torch.nn.utils.prune` binary.
 
 A mask is a buffer of floats, so a mix averages it. Sites prune by their local weights, so their masks differ. The mean
 would only scale the disputed weights, and torch's next pruning would skip each entry that is not exactly 1.
@@ -6,13 +6,16 @@ would only scale the disputed weights, and torch's next pruning would skip each 
 
 from __future__ import annotations
 
-import torch
-from torch import Tensor, nn
+from typing import TYPE_CHECKING
 
 from aggregation.param_space import ParamSpace
 
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
 ORIGINAL, MASK = "_orig", "_mask"  # torch adds these to the name of a pruned parameter
 ROUNDING = 1e-5  # of a weighted sum
+MAJORITY = 0.5 + ROUNDING
 
 
 def binary_masks(model: nn.Module, space: ParamSpace) -> dict[str, str]:
@@ -36,8 +39,8 @@ def settle_mask_(mask: Tensor) -> bool:
 
     A tie prunes the entry, because one of two equal sites may reach its pruning later than the other.
     """
-    majority = (mask > 0.5 + ROUNDING).to(mask.dtype)
-    have_differed = not torch.allclose(mask, majority, rtol=0, atol=ROUNDING)
+    majority = (mask > MAJORITY).to(mask.dtype)
+    have_differed = not mask.allclose(majority, rtol=0, atol=ROUNDING)
     mask.copy_(majority)
     return have_differed
 

@@ -1,4 +1,4 @@
-"""The layers that `prepare_qat` adds for quantization-aware training. Imports torch.
+"""The layers that `prepare_qat` adds for quantization-aware training.
 
 A *quantizer* rounds its input by a scale and a zero point, which it derives from the range that its observer has seen.
 Ranges and scales are floats, so mixes average them. Zero points and flags are integers, and stay at their site.
@@ -8,9 +8,10 @@ Quantizers are known by their attributes, because torchao has its own copies of 
 from __future__ import annotations
 
 from collections.abc import Set
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from torch import Tensor, nn
+if TYPE_CHECKING:
+    from torch import Tensor, nn
 
 INTEGERS = ("zero_point", "observer_enabled", "fake_quant_enabled")
 COUNTER = "num_batches_tracked"

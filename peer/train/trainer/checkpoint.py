@@ -33,7 +33,7 @@ from aggregation.store import Store
 from peer.errors import StoreError, TrainerError
 from peer.store.content_folder import MAX_BYTES
 from peer.store.dag import chunk_bytes_for
-from peer.store.snapshots import LOCAL_PREFIX, Draft, Origin, SnapshotStore, StoredSnapshot
+from peer.store.snapshots import LOCAL_PREFIX, MIXED, STORE, Draft, Origin, SnapshotStore, StoredSnapshot
 from peer.store.tensor_file import TensorFile
 from peer.system.memory import is_ample
 from peer.train.client.notices import NoticeHook
@@ -73,10 +73,8 @@ def heartbeats(on_progress: ProgressHook, stage: str) -> Iterator[None]:
         thread.join()
 
 
-STORE = "store."
 LOCAL = LOCAL_PREFIX
 SORTED = "trainer.sorted"
-MIXED = "trainer.mixed"
 NUM_CHANGES = "trainer.changes"  # a key of the store
 _LOSS = "trainer.loss"
 _ALONE = "trainer.alone"

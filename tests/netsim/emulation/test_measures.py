@@ -13,8 +13,7 @@ from netsim.emulation.population import LivePopulation
 from netsim.emulation.stage import LivePeer
 from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.event_queue import EventQueue
-from peer.store.snapshots import SnapshotHeader
-from peer.train.trainer.checkpoint import MIXED
+from peer.store.snapshots import MIXED, SnapshotHeader
 from tests.netsim.virtual.test_run import Rows
 from tests.netsim.virtual.worlds import scenario
 

@@ -10,8 +10,9 @@ import torch
 import transformers
 from torch import nn
 
-from peer.export.writing import prepare_export, write_folder
+from peer.export.script_folder import prepare_script
 from peer.script.adapters import adapter_of
+from peer.store.pooled import PoolRecord
 from peer.train.models.replica import replica_of
 from tests.train.script.test_exports import stored_model
 from tests.wording import mentions
@@ -71,7 +72,7 @@ def exported(folder, model, *, inside=None, form=None):
             parameter.add_(0.3 * torch.randn_like(parameter) * parameter.requires_grad)
     stored = stored_model(folder, inside or model, adapter)
     (folder / "export").mkdir()
-    write_folder(prepare_export(stored, form, merge=False), folder / "export", stored.task, each_class=False)
+    prepare_script(stored, form).write_folder(folder / "export", PoolRecord())
     return peft.PeftModel.from_pretrained(base(), folder / "export")
 
 
@@ -123,5 +124,5 @@ def test_a_notice_names_the_trained_weights_that_peft_does_not_load(tmp_path):
     model = peft.get_peft_model(base(), config_of("LORA", modules_to_save=["norm"]))
     assert not adapter_of(model).lacking
     model.lm_head.requires_grad_(True)
-    ready = prepare_export(stored_model(tmp_path, model, adapter_of(model)), "huggingface", merge=False)
+    ready = prepare_script(stored_model(tmp_path, model, adapter_of(model)), "huggingface")
     assert mentions(ready.notice, "peft does not load … lm_head.weight")

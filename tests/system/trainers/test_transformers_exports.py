@@ -11,11 +11,11 @@ from torch import nn
 
 from peer.errors import TrainerError
 from peer.export.card import Provenance, write_card
-from peer.export.writing import prepare_export, write_folder
+from peer.export.script_folder import prepare_script
 from peer.script.files import read_layout
+from peer.store.pooled import PoolRecord
 from tests.train.script.test_exports import stored_model
 from tests.wording import mentions
-from topology.registry import ComponentSpec
 
 SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
 TOKENS = {"input_ids": torch.arange(6)[None]}
@@ -70,12 +70,11 @@ def with_frozen_base(folder):
 
 def exported(folder, model, form):
     stored = stored_model(folder, model)
-    ready = prepare_export(stored, form, merge=False)
+    ready = prepare_script(stored, form)
     out = folder / (form or "plain")
     out.mkdir()
-    write_folder(ready, out, stored.task, each_class=False)
     provenance = Provenance(swarm="lab", swarm_id="00", round=1, form=ready.form)
-    write_card(out, provenance, ready, ComponentSpec("script"), stored.task)
+    write_card(out, provenance, ready.write_folder(out, PoolRecord()))
     return out
 
 

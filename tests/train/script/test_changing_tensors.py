@@ -11,7 +11,7 @@ from torch.ao import quantization
 from torch.nn.utils import parametrizations, prune
 
 from peer.errors import ConfigError, TrainerError
-from peer.export.writing import prepare_export, write_file
+from peer.export.script_folder import prepare_script
 from peer.script import joining
 from peer.script.local_buffers import ConstantBuffers
 from peer.script.resuming import SavedLoop
@@ -131,9 +131,9 @@ def test_sites_with_unlike_masks_continue_with_one_binary_mask(tmp_path, samples
 
 def test_the_export_has_a_binary_mask_after_a_last_mix_of_unlike_ones(tmp_path):
     stored = stored_model(tmp_path, with_masks(network()))
-    stored.model.get_buffer("1.weight_mask")[:3] = 0.5
-    exported = prepare_export(stored, None, merge=False).model
-    assert exported.get_buffer("1.weight_mask").flatten().tolist() == [0] * 12 + [1] * 12
+    stored.space.views(torch.from_numpy(stored.x)[None])["1.weight_mask"][0, :3] = 0.5
+    exported = prepare_script(stored, None).tensors
+    assert exported["1.weight_mask"].data.cast("f").tolist() == [0] * 12 + [1] * 12
 
 
 def test_a_mask_with_fractions_keeps_them(tmp_path):
@@ -203,8 +203,8 @@ def test_the_export_of_a_quantization_aware_model_loads_strictly_and_converts(tm
     trained, fresh = prepared(fused(network())), prepared(fused(network(1)))
     trained(INPUTS)
     trained.apply(quantization.disable_observer).eval()
-    ready = prepare_export(stored_model(tmp_path, trained), form, merge=False)
-    write_file(ready, tmp_path / "model", ())
+    ready = prepare_script(stored_model(tmp_path, trained), form)
+    ready.write_file(tmp_path / "model")
     fresh.load_state_dict(load(tmp_path / "model"))
     torch.testing.assert_close(fresh.state_dict(), trained.state_dict())
     assert torch.equal(quantization.convert(fresh.eval())(INPUTS), quantization.convert(trained)(INPUTS))

@@ -8,13 +8,12 @@ from torch import nn
 
 from peer.config.peer_file import PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.export.writing import prepare_export, write_file
+from peer.export.script_folder import prepare_script
 from peer.script.files import ScriptFiles, read_layout
 from peer.script.resuming import SavedLoop
 from peer.script.script import Script
 from peer.script.trainer import ScriptTrainer
-from peer.stored.model import load_model
-from peer.stored.script_model import ScriptWeights
+from peer.stored.script_model import ScriptWeights, load_script
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.settings import TrainConfig
 from tests.train.script.sites import Site, new_swarm
@@ -39,7 +38,7 @@ def stored_model(folder, model, adapter=None):
     files = ScriptFiles(config.folder, b"script")
     files.open(has_checkpoint=True)
     files.write_layout(trainer.layout)
-    return load_model(PeerFile(store=StoreSettings(folder=folder)), swarm)
+    return load_script(PeerFile(store=StoreSettings(folder=folder)), swarm)
 
 
 def tied_network():
@@ -57,7 +56,7 @@ in_each_form = pytest.mark.parametrize(
 @in_each_form
 def test_tied_weights_load_strictly(tmp_path, form, load):
     trained, fresh = tied_network(), tied_network()
-    write_file(prepare_export(stored_model(tmp_path, trained), form, merge=False), tmp_path / "model", ())
+    prepare_script(stored_model(tmp_path, trained), form).write_file(tmp_path / "model")
     fresh.load_state_dict(load(tmp_path / "model"))
     assert torch.equal(fresh["head"].weight, trained["embedding"].weight)
 
@@ -81,9 +80,9 @@ def with_losses(value):
 def test_the_export_has_this_sites_buffers_of_losses(tmp_path, form, load):
     trained = with_losses(7.0)
     stored = stored_model(tmp_path, nn.DataParallel(trained))
-    assert list(stored.model.state_dict()) == ["layer.weight", "layer.bias"], "`swarm new --from` sends this model"
-    ready = prepare_export(stored, form, merge=False)
-    write_file(ready, tmp_path / "model", ())
+    assert [one.name for one in stored.space.segments] == ["layer.weight", "layer.bias"], "`swarm new --from` sends it"
+    ready = prepare_script(stored, form)
+    ready.write_file(tmp_path / "model")
     torch.testing.assert_close(dict(load(tmp_path / "model")), dict(trained.state_dict()), rtol=0, atol=0)
     assert mentions(ready.notice, "exporting site … first.weight … lacks … focal.scratch")
 
@@ -95,7 +94,7 @@ def test_a_checkpoint_saves_class_weights_that_the_loop_has_set(tmp_path):
     model["criterion"].weight = torch.tensor([1.0, 3.0])
     saved.copy(ScriptEndRecord(), with_state=True)()
     weights = ScriptWeights(tmp_path / "snapshots")
-    assert weights.as_exported(weights.model()).state_dict()["criterion.weight"].tolist() == [1, 3]
+    assert weights.exported(torch.zeros(8).numpy())["criterion.weight"].data.cast("f").tolist() == [1, 3]
 
 
 def test_the_files_of_0_9_export_without_the_buffers_of_losses(tmp_path):

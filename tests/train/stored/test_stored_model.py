@@ -11,7 +11,8 @@ from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
-from peer.stored.model import GivenSnapshot, StoredModel, load_model
+from peer.stored.loading import GivenSnapshot
+from peer.stored.model import StoredModel, load_model
 from peer.train.trainer.kinds import new_trainer
 from tests.cli.trained_device import make_device, trained
 from topology.registry import ComponentSpec
