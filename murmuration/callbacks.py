@@ -385,7 +385,7 @@ class LightningSwarm(SwarmCallback):
         saved_steps = swarm.saved_steps
         if saved_steps and trainer.fit_loop.epoch_loop.batch_progress.is_last_batch:
             # Lightning would begin the next epoch without its hooks and counters, and repeat it after another restart.
-            _begin_epoch(trainer, trainer.current_epoch + 1)
+            _begin_epoch(trainer, trainer.current_epoch + 1, saved_steps)
         if loop.epoch_steps or not loop.by_epochs:
             turns = (trainer.max_epochs or 0) if loop.by_epochs else trainer.max_steps
             steps = swarm.skip_missed(loop.epoch_steps if loop.by_epochs else None, turns=turns)
@@ -512,12 +512,12 @@ def _move_fit_loop(trainer: Any, steps: int, epoch_steps: int | None) -> None:
     epoch = trainer.fit_loop.epoch_loop
     _set_counter(epoch.automatic_optimization.optim_progress.optimizer.step.total, steps)
     _set_counter(epoch.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers))
-    epoch.on_load_checkpoint({**epoch.on_save_checkpoint(), "_batches_that_stepped": steps})  # the step of its loggers
-    _begin_epoch(trainer, steps // epoch_steps if epoch_steps else trainer.current_epoch)
+    _begin_epoch(trainer, steps // epoch_steps if epoch_steps else trainer.current_epoch, steps)
 
 
-def _begin_epoch(trainer: Any, epoch: int) -> None:
+def _begin_epoch(trainer: Any, epoch: int, steps: int) -> None:
     fit = trainer.fit_loop
+    fit.epoch_loop.on_load_checkpoint({"_batches_that_stepped": steps})  # the step of its loggers
     _set_counter(fit.epoch_progress.total, epoch)
     _set_counter(fit.epoch_progress.current, epoch)
     fit.epoch_loop.batch_progress.reset_on_run()
