@@ -37,7 +37,7 @@ from peer.train.data.seeding import all_seeded
 from peer.train.failures import as_trainer_error
 from peer.train.models.personal import PersonalLayers
 from peer.train.oracles.base import Count, GradientOracle, PublicOfRows, PublicSamples
-from peer.train.team.running import has_started_workers
+from peer.train.team.workers import end_workers_with_this_process, forget_fork_server
 from topology.registry import ComponentSpec
 
 MIN_S = 0.1  # work that is worth forking for; forking takes about a tenth of this
@@ -65,7 +65,7 @@ class Forks:
             began = time.perf_counter()
             yield work(0)
             done, self._each_s = 1, time.perf_counter() - began
-        may_fork = self._count > 1 and not has_started_workers()  # a fork cannot use this process's pools
+        may_fork = self._count > 1 and not multiprocessing.active_children()  # a fork cannot use the team's pools
         if may_fork and (total - done) * self._each_s > MIN_S:
             yield from _forked(work, range(done, total), self._count)
         else:
@@ -109,6 +109,8 @@ def _received(end: Connection) -> tuple[int, Any]:
 
 def _work(work: Callable[[int], Any], numbers: range, there: Connection) -> None:
     die_with_parent()
+    forget_fork_server()
+    end_workers_with_this_process()
     for number in numbers:
         try:
             result = work(number)

@@ -47,7 +47,6 @@ class _Importer(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         self.owner = ""  # the file of `modules`
         self.running: set[str] = set()  # their top level has not ended
         self.unfinished: frozenset[str] = frozenset()  # those of the parent, when it started this worker
-        self.has_workers = False
 
     def install(self) -> object:
         """Serve this process and its workers. Return the setting that they inherit."""
@@ -56,7 +55,6 @@ class _Importer(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         return call_in_new_workers(self._for_worker)
 
     def _for_worker(self) -> Call:
-        self.has_workers = True
         return _inherit, (self.files, self.modules, self.owner, self.unfinished | self.running)
 
     def offer(self, owner: str, folder: Path, modules: Mapping[str, bytes]) -> None:
@@ -121,11 +119,6 @@ def _fill_with_errors(module: ModuleType) -> None:
         return Unusable
 
     vars(module).update(__getattr__=attribute)
-
-
-def has_started_workers() -> bool:
-    """Return whether this process has started a worker without a fork, since it has run a team file."""
-    return _importer.has_workers
 
 
 def run_user_file(path: Path, sha256: str, modules: Mapping[str, str] = MappingProxyType({})) -> ModuleType:

@@ -7,6 +7,7 @@ unpickles its `Process`: first the settings that all processes inherit, and then
 from __future__ import annotations
 
 import multiprocessing
+import multiprocessing.forkserver
 import os
 import threading
 import time
@@ -47,6 +48,16 @@ def end_with_parent() -> None:
         os._exit(1)
 
     threading.Thread(target=watch, name="end with parent", daemon=True).start()
+
+
+def end_workers_with_this_process() -> None:
+    """Let each new worker call `end_with_parent`."""
+    call_in_new_workers(lambda: (end_with_parent, ()))
+
+
+def forget_fork_server() -> None:
+    """Call this in a forked process. Otherwise it cannot start workers, because the server is its parent's child."""
+    vars(multiprocessing.forkserver)["_forkserver"].__init__()
 
 
 def is_importing_script() -> bool:

@@ -37,7 +37,7 @@ from peer.train.client.notices import Topic
 from peer.train.client.prewarming import environment_for
 from peer.train.client.trial import TrialRequest
 from peer.train.failures import describe_error, traceback_tail
-from peer.train.team.workers import call_in_new_workers, end_with_parent
+from peer.train.team.workers import end_workers_with_this_process
 
 if TYPE_CHECKING:
     from peer.train.client.requests import TrainerOpened, TrainerRequest
@@ -194,7 +194,7 @@ def main(arguments: list[str], new_trainer: NewTrainer | None = None) -> int:
     temporary: list[Path] = []
     end_with_daemon(connection, temporary)
     multiprocessing.set_forkserver_preload(["torch"])  # so that the team's workers start at once
-    call_in_new_workers(lambda: (end_with_parent, ()))
+    end_workers_with_this_process()
     channel = DaemonChannel(connection)
     with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # the daemon has ended while we were answering
         if len(arguments) > 1:

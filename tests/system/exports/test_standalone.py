@@ -199,6 +199,7 @@ def test_a_classifier_with_ridges_and_no_categories_answers_alike(form: str, say
 
 def test_onnx_names_the_missing_packages(says: Says, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "onnxscript", None)
+    make_device(tmp_path, ComponentSpec("digits-mlp"))
     assert "onnxscript" in says("export", tmp_path, "-o", tmp_path / "model.onnx", code=EXIT_CONFIG)
 
 

@@ -73,11 +73,21 @@ def test_the_simulators_forks_may_start_workers(method):
     assert printed_by(f"{lines}print(*sequential.Forks(2).each(lambda _: task.in_pool({method!r}), 3))") == "7 7 7\n"
 
 
+def test_the_simulator_does_not_fork_an_open_pool():
+    lines = """
+from netsim.virtual.cohorts import sequential
+sequential.MIN_S = 0
+with task.ProcessPoolExecutor(1) as pool:
+    print(*sequential.Forks(2).each(lambda number: pool.submit(task.read, number).result(), 3))
+"""
+    assert printed_by(lines) == "1 3 5\n"
+
+
 def test_a_worker_ends_with_its_killed_trainer():
     lines = """
 import os
-from peer.train.team.workers import call_in_new_workers, end_with_parent
-call_in_new_workers(lambda: (end_with_parent, ()))
+from peer.train.team.workers import end_workers_with_this_process
+end_workers_with_this_process()
 pool = task.ProcessPoolExecutor(1)
 print(pool.submit(os.getpid).result(), flush=True)
 os._exit(0)
