@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import click
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from peer.stored.model import StoredModel
     from peer.stored.script_model import StoredScript
 
-type Loader[S] = Callable[[PeerFile, SwarmFile, GivenSnapshot | None], S]
+type Loader = Callable[[PeerFile, SwarmFile, GivenSnapshot | None], StoredModel | StoredScript]
 
 
 class ModelSource(NamedTuple):
@@ -60,15 +60,15 @@ class ModelSource(NamedTuple):
         """Return the model that all members share, on the CPU."""
         from peer.stored.model import load_model
 
-        return self._load(load_model)
+        return cast("StoredModel", self._load(load_model))
 
     def load_script(self) -> StoredScript:
         """Do the same for the weights of a script, without torch."""
         from peer.stored.script_model import load_script
 
-        return self._load(load_script)
+        return cast("StoredScript", self._load(load_script))
 
-    def _load[S: (StoredModel, StoredScript)](self, load: Loader[S]) -> S:
+    def _load(self, load: Loader) -> StoredModel | StoredScript:
         from peer.stored.loading import GivenSnapshot
         from peer.versions.ledger import SavedVersions
 
@@ -88,7 +88,7 @@ class ModelSource(NamedTuple):
         spent = saved.row(version).privacy_note.strip()
         return stored._replace(notes=(*saved.notes(version), *filter(None, [spent]), *stored.notes))
 
-    def _load_other[S: (StoredModel, StoredScript)](self, load: Loader[S]) -> S:
+    def _load_other(self, load: Loader) -> StoredModel | StoredScript:
         from peer.learning.trainer_setup import round_of_secret_mean
 
         if (given := self._given()) is not None:
