@@ -215,13 +215,14 @@ def install_one_by_one(extras: Sequence[str], *pip_options: str) -> None:
         sys.exit(complaints)
     for extra in extras:
         if complaints := install_project([extra]):
-            show(f"Leaving out the extra {extra}, because pip cannot install it here: {cause_in(complaints)}")
+            show(f"Leaving out the extra {extra}, because pip cannot install {failed_package(complaints)} here")
 
 
-def cause_in(complaints: str) -> str:
-    """Return pip's first error, which names the package."""
-    found = re.search(r"^ERROR: (.{1,160})", complaints, re.MULTILINE)
-    return found[1] if found else complaints.splitlines()[-1]
+def failed_package(complaints: str) -> str:
+    """Return the package that pip could not find or build, as far as its words show that."""
+    before = "for your environment:|No matching distribution found for|Failed building wheel for|Failed to build '"
+    found = re.search(rf"(?:{before})\s*([\w.-]+)", complaints)
+    return found[1] if found else "its packages"
 
 
 def main(*arguments: str) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 
-from peer.errors import PACKAGES, ConfigError, TrainerError, pip_install
+from peer.errors import PACKAGES, ConfigError, TrainerError
+from peer.installation import pip_install
 from peer.quoting import escape_unprintable
 
 HUGGINGFACE = "huggingface"  # the folder format of transformers or peft
