@@ -19,11 +19,15 @@ from peer.errors import TrainerError
 from peer.script.joining import private_calls
 from peer.script.private.loader import PrivateLoader
 from peer.script.private.steps import PrivateSteps
+from peer.script.private.trial import check_on_made_up_inputs
 from peer.script.process import is_distributed
 from peer.train.client.script_budget import BudgetPlace, take_budget_place
 from peer.train.private.budget import PrivacyBudget
 
 MAX_EPOCHS = 100_000
+RECURRENT = {kind: f"DP{kind.__name__}(...)" for kind in (nn.LSTM, nn.GRU, nn.RNN)} | {
+    kind: f"DP{kind.__name__}(..., bias=True)" for kind in (nn.LSTMCell, nn.GRUCell, nn.RNNCell)
+}
 NO_GUARANTEE = (
     "make_private gives no guarantee for a swarm's messages here; that needs a swarm, a job or a demo with --epsilon"
 )
@@ -64,6 +68,7 @@ def private_steps(
         privacy = PrivacySettings(epsilon=epsilon)
     else:
         raise _error("no swarm with --epsilon has started this script; pass an ε, such as epsilon=3")
+    check_on_made_up_inputs(model, loader)
     records: Any = loader.dataset
     budget = PrivacyBudget(privacy, place.folder if place else None, len(records), batch_size, int(epochs))
     return PrivateSteps(model, optimizer, loader, budget, clip=float(max_grad_norm), loss_reduction=loss_reduction)
@@ -96,12 +101,19 @@ def _check_model(model: object, optimizer: object) -> None:
     for name, layer in model.named_modules():
         if not any(one.requires_grad for one in layer.parameters(recurse=False)):
             continue
+        if (kind := next((kind for kind in RECURRENT if isinstance(layer, kind)), None)) is not None:
+            raise _error(
+                f"Opacus has no gradient for each record of the layer {name or 'model'!r}; add `from"
+                f" opacus.layers.dp_rnn import DP{kind.__name__}`, and replace nn.{kind.__name__}(...) by"
+                f" {RECURRENT[kind]}"
+            )
         errors = [one for one in ModuleValidator.validate(layer) if type(one) is not IllegalModuleConfigurationError]
         if errors or any(True for _ in layer.buffers()):
             raise _error(
                 f"the layer {name or 'model'!r} ({type(layer).__name__}) has running statistics, other buffers or no"
-                " gradient for each record; use GroupNorm for BatchNorm, freeze the layer, or call"
-                " opacus.validators.ModuleValidator.fix(model) before you make the optimizer"
+                " gradient for each record; use GroupNorm for BatchNorm, freeze the layer, or add `from"
+                " opacus.validators import ModuleValidator` and `model = ModuleValidator.fix(model)` before you make"
+                " the optimizer"
             )
 
 

@@ -28,6 +28,7 @@ from peer.train.client.notices import (
     SCRIPT_FITTED,
     SPENT_BUDGET,
     UNCOMPARED_BUFFERS,
+    UNUSABLE_RECORDS,
     NoticeHook,
 )
 from peer.train.client.settings import TrainConfig
@@ -124,6 +125,7 @@ def guard_of(config: TrainConfig, script: Script, space: ParamSpace, on_notice: 
     private = script.private
     if private is not None:
         private.on_spent = partial(on_notice, SPENT_BUDGET)
+        private.on_not_finite = partial(on_notice, UNUSABLE_RECORDS)
     if private is not None and not config.privacy.epsilon:
         on_notice(NO_GUARANTEE, "The script calls make_private, but this swarm's messages have no guarantee.")
     if not config.privacy.epsilon or script.only_measures:

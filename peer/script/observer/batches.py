@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -139,11 +139,6 @@ class TrainerLosses:
             return total / len(losses)
         scale: float = args.world_size if args.average_tokens_across_devices else 1 / max(1, args.n_gpu)
         return total * scale
-
-
-def before_calls(layer: nn.Module, check: Callable[[nn.Module, tuple[Any, ...]], None]) -> None:
-    """Let `check` see the inputs of each call of `layer`. Only a private script gets such a lasting hook."""
-    layer.register_forward_pre_hook(check)
 
 
 def _innermost(layer: nn.Module) -> nn.Module:

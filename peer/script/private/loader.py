@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
 from aggregation.privacy import uniform
+from peer.errors import UnsafeScriptError
 from peer.train.private import budget
 
 KEPT_OPTIONS = (
@@ -32,6 +33,10 @@ class Drawn(NamedTuple):
     num_rows: int
 
 
+class NoSamplerError(UnsafeScriptError, AttributeError):
+    """A script wants to draw the batches itself. `hasattr` takes this for a missing attribute."""
+
+
 class PrivateLoader:
     """Yields `length` batches of `loader.dataset`. A record is in a batch with the chance `sample_rate`."""
 
@@ -42,6 +47,13 @@ class PrivateLoader:
         self._on_batch = on_batch
         self._sample_rate, self._length = sample_rate, length
         self._options = {name: getattr(loader, name) for name in KEPT_OPTIONS}
+
+    @property
+    def batch_sampler(self) -> NoReturn:
+        raise NoSamplerError(
+            "the loader of make_private has no batch_sampler, so BatchMemoryManager cannot split it; remove that line,"
+            " write `for batch in swarm.batches(loader):`, and lower batch_size if a batch does not fit into memory"
+        )
 
     def __len__(self) -> int:
         return self._length

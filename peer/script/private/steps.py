@@ -13,19 +13,16 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from opacus import GradSampleModule  # type: ignore[import-untyped]  # it has no stubs
-from opacus.layers.dp_rnn import DPRNNBase  # type: ignore[import-untyped]  # ditto
 from torch import Tensor, nn
-from torch.nn.utils.rnn import PackedSequence
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 from aggregation.privacy import normal
 from peer.errors import UnsafeScriptError
-from peer.script.observer.batches import before_calls
 from peer.script.observer.optimizers import before_steps, live_objects
 from peer.script.private.loader import Drawn, PrivateLoader
+from peer.script.private.records import RecordGradients
 from peer.store.privacy_ledger import NoisePlan
 from peer.train.private import budget
 from peer.train.private.budget import PrivacyBudget
@@ -34,12 +31,15 @@ from peer.train.private.gradients import clipped_sums
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 NO_PLAN = NoisePlan(count=1, count_epsilon=0.0, sample_rate=0.0, noise_multiplier=0.0, max_steps=0)  # without a ledger
 SPENT = "The privacy budget has ended the script's loop early."
+NOT_FINITE = "The gradient is not finite for most records of this site, so its steps have mostly noise."
+JUDGED_RECORDS = 100  # for each look at the share of such records
 
 
 class PrivateSteps:
     """Makes the steps of `optimizer` private. A step without a budget changes nothing.
 
-    `on_spent` gets a sentence when the script first wants such a step. `on_step` is called before each step.
+    `on_spent` gets a sentence when the script first wants such a step, and `on_not_finite` when most records count as
+    zero. `on_step` is called before each step.
     """
 
     def __init__(
@@ -58,18 +58,16 @@ class PrivateSteps:
         self.has_earlier_scheduler = any("initial_lr" in group for group in optimizer.param_groups)
         self.is_overdrawn = False  # the last step had no budget
         self.on_spent: Callable[[str], None] = warnings.warn
+        self.on_not_finite: Callable[[str], None] = warnings.warn
         self.on_step: Callable[[], None] = lambda: None
         self._clip = clip
         self._has_named_end = False
+        self._are_finite: list[bool] = []  # of the newest records
         self._num_steps = 0  # of this process
         self._batch_norms = {name: layer for name, layer in model.named_modules() if isinstance(layer, BATCH_NORMS)}
         counting = [one for one in live_objects(*BATCH_NORMS) if _has_count(one)]
         self._outer_norms = {one: int(one.num_batches_tracked) for one in counting}
-        self._hooks = GradSampleModule(model, loss_reduction=loss_reduction)
-        for layer in model.modules():
-            if isinstance(layer, DPRNNBase):
-                before_calls(layer, _check_order)
-        warnings.filterwarnings("ignore", "Full backward hook is firing")  # Opacus needs no gradient of an input
+        self._records = RecordGradients(model, loss_reduction)
         before_steps(optimizer, self._before_step)
 
     @property
@@ -95,11 +93,11 @@ class PrivateSteps:
 
     def remove_hooks(self) -> None:
         """Let the last lines train or pickle the model. The hooks would keep the gradients of each batch."""
-        self._hooks.to_standard_module()
+        self._records.remove_hooks()
 
     def _clear(self) -> None:
         """A frozen parameter could otherwise keep a gradient without noise."""
-        self._hooks.set_grad_sample_to_none()
+        self._records.clear()
         self.optimizer.zero_grad(set_to_none=True)
 
     @torch.no_grad()
@@ -110,7 +108,10 @@ class PrivateSteps:
         if not self._num_steps % len(self.loader):
             self._check_steering()
         drawn = self._drawn()
+        self._records.check_seen()
+        self._records.check_rows(drawn.num_rows)
         gradients = {one: self._gradients_of(one, drawn) for one in self.parameters if one.requires_grad}
+        self._count_unusable(list(gradients.values()))
         self.forget_batches()
         self._clear()
         self._num_steps += 1
@@ -123,6 +124,14 @@ class PrivateSteps:
             noise = normal(budget.fresh_seed(), len(total)) * (self.plan.noise_multiplier * self._clip)
             noisy = total + torch.from_numpy(noise).to(total)
             parameter.grad = (noisy / divisor).view(parameter.shape).to(parameter.dtype)
+
+    def _count_unusable(self, gradients: Sequence[Tensor]) -> None:
+        """The result has no noise, so it must only reach the site's own log and status."""
+        self._are_finite += torch.stack([one.sum(dim=1).cpu() for one in gradients]).isfinite().all(dim=0).tolist()
+        if len(self._are_finite) >= min(JUDGED_RECORDS, self.plan.count):
+            if 2 * sum(self._are_finite) < len(self._are_finite):
+                self.on_not_finite(NOT_FINITE)
+            self._are_finite.clear()
 
     def _drawn(self) -> Drawn:
         if len(fresh := self.loader.fresh) != 1:
@@ -176,10 +185,3 @@ class PrivateSteps:
 def _has_count(layer: nn.Module) -> bool:
     count = getattr(layer, "num_batches_tracked", None)
     return isinstance(count, Tensor) and not count.is_meta
-
-
-def _check_order(_layer: nn.Module, inputs: tuple[Any, ...]) -> None:
-    """Opacus would clip a record's gradient in this layer together with another record's in the other layers."""
-    is_reordered = any(isinstance(one, PackedSequence) and one.sorted_indices is not None for one in inputs)
-    if is_reordered and torch.is_grad_enabled():
-        raise UnsafeScriptError("a packed sequence reorders the records; sort them by length in collate_fn instead")

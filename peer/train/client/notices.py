@@ -109,6 +109,10 @@ SPENT_BUDGET = Topic(
     "Steps that a stop or a crash has undone also pay. If the loop has more epochs than make_private, correct that in "
     "a new job or swarm.",
 )
+UNUSABLE_RECORDS = Topic(
+    "unusable records",
+    "Look for missing values in the data, or lower the learning rate. Only this site has this notice.",
+)
 NO_GUARANTEE = Topic("no guarantee", "For real records, use a new swarm or job with --epsilon.")
 EARLIER_SCHEDULER = Topic("scheduler", "Make it after that call, with the length of the loader that the call returns.")
 UNCOMPARED_BUFFERS = Topic(

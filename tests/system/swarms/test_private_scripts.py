@@ -34,8 +34,6 @@ from tests.node.script_worlds import _cut, _has_one_version, until
 from tests.node.version_worlds import identity_of
 from tests.train.script.private_sites import budget_in, independent_epsilon, private_swarm
 
-pytestmark = pytest.mark.filterwarnings("ignore:Full backward hook is firing")
-
 EPOCHS, BATCH, EPSILON = 8, 20, 3.0
 _script = threading.local()
 

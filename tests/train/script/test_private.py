@@ -39,7 +39,7 @@ from tests.train.script.private_sites import budget_in, private_swarm
 from tests.train.script.sites import Site, new_swarm
 from tests.wording import mentions
 
-pytestmark = [pytest.mark.extra, pytest.mark.filterwarnings("ignore:Full backward hook is firing")]
+pytestmark = pytest.mark.extra
 
 SWARM = private_swarm()
 
@@ -493,7 +493,7 @@ def test_a_second_optimizer_is_rejected(tmp_path):
     ("changes", "words"),
     [
         ({"model": nn.Sequential(nn.BatchNorm1d(4))}, "'0' (BatchNorm1d) … GroupNorm"),
-        ({"model": nn.Sequential(nn.LSTM(4, 2))}, "LSTM … ModuleValidator.fix"),
+        ({"model": nn.Sequential(nn.LSTM(4, 2))}, "import DPLSTM … nn.LSTM(...)"),
         ({"loader": DataLoader(range(9), sampler=SubsetRandomSampler([1, 2]))}, "Subset"),
         ({"loader": DataLoader(Subset(range(9), [1, 2, 1]))}, "each record once"),
         ({"loader": DataLoader(ConcatDataset([range(9)] * 2))}, "each record once"),
