@@ -78,6 +78,10 @@ class Jobs:
         """End these jobs at all sites. Only a founder can do this."""
         return self._change("cancel", names)
 
+    def release(self, *names: str) -> tuple[JobRow, ...]:
+        """Get back the ε that these jobs have not used at this site, after the three automatic releases."""
+        return self._change("release", names)
+
     def remove(self, *names: str) -> tuple[JobRow, ...]:
         """Delete the folders of these ended jobs at this site, with their models."""
         return self._change("remove", names, "-y")

@@ -149,6 +149,7 @@ class Workload(Protocol):
     """The work of a daemon in a swarm of jobs. It runs and stops like the learning."""
 
     is_stopping: bool  # it was cancelled, and its job saves
+    epsilon_left: float | None  # of the site's limit, if it has one
 
     def routes(self) -> Sequence[Route]: ...
 
@@ -621,6 +622,7 @@ class Daemon:
             discovery=self.discovery,
             pauses=self.pauses,
             jobs=self.workload.rows if self.workload else lambda: None,
+            epsilon_left=lambda: self.workload.epsilon_left if self.workload else None,
             is_stopping=lambda: self.workload is not None and self.workload.is_stopping,
         )
 

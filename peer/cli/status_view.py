@@ -155,6 +155,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         ("swarm", status.swarm),
         ("state", "training" if is_training else status.state + ("" if is_explained else waiting)),
         ("jobs", _jobs(status)),
+        ("budget", "" if status.epsilon_left is None else f"ε = {status.epsilon_left:.3g} is left for further jobs"),
         ("members", "" if status.jobs is None else _members_online(status)),
         ("not checked", _not_judged(status)),
         ("round", _round(status) if status.state != "relay" else ""),

@@ -321,6 +321,7 @@ SUBMIT = Call("POST", "/jobs/submit", SubmitRequest, JobRow)
 APPROVE = Call("POST", "/jobs/approve", JobRequest, JobRow)
 DECLINE = Call("POST", "/jobs/decline", JobRequest, JobRow)
 CANCEL = Call("POST", "/jobs/cancel", JobRequest, JobRow)
+RELEASE = Call("POST", "/jobs/release", JobRequest, JobRow)
 REMOVE = Call("POST", "/jobs/remove", JobRequest, JobRow)
 
 MODELS = Call("GET", "/models", Empty, ModelList)

@@ -1,4 +1,4 @@
-"""The daemon's side of `job submit`, `approve`, `decline`, `cancel` and `remove`."""
+"""The daemon's side of `job submit`, `approve`, `decline`, `cancel`, `release` and `remove`."""
 
 from __future__ import annotations
 
@@ -58,6 +58,7 @@ class JobCommands:
             calls.APPROVE: partial(self._on_job, self._approve),
             calls.DECLINE: partial(self._on_job, self._decline),
             calls.CANCEL: partial(self._on_job, self._cancel),
+            calls.RELEASE: partial(self._on_job, lambda known, _: steps.confirm_release(known.job)),
             calls.REMOVE: partial(self._on_job, self._remove),
         }
 

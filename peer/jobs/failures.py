@@ -18,6 +18,7 @@ _SIGNAL = re.compile(r"(?:killed by signal|: Signal) (\d{1,2})\b")
 _EXIT_CODE = re.compile(r"exited with code (\d{3})\b")
 _PLACE = re.compile(r"\((?P<file>[^()\s]+\.py):(?P<line>\d+)(?: in \S+)?\)")
 CAUSES = {
+    r": ((?:Syntax|Indentation|Tab)Error): ": r"\1",  # Python prints it without a traceback
     r"exited with code (\d{1,3})\b": r"exit code \1",
     r"(?:^|: )([A-Z]\w*(?:Error|Exception))(?=: | \(|$)": r"\1",
     r"never called murmuration\.join": "no call of murmuration.join",

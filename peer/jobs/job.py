@@ -115,23 +115,15 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
         return needs_data(self.swarm, self.command)
 
     @property
-    def program_words(self) -> tuple[str, ...]:
-        """The words that choose the code to run: the command up to its script or module, or else the task."""
+    def program(self) -> str:
+        """The name of the script, the module or the task, for display and for the script's requirements."""
         task = self.swarm.task
         if not self.command:
-            name = "flower" if has_flower_app(self.swarm) else str(task.params.get("file", task.name))
-            return (str(task.params.get("model", "")), name)
+            return "flower" if has_flower_app(self.swarm) else str(task.params.get("file", task.name))
         for place, word in enumerate(self.command):
             if word.endswith(SCRIPTS) or (place and self.command[place - 1] == "-m"):
-                return self.command[: place + 1]
-        return self.command
-
-    @property
-    def program(self) -> str:
-        """The name of the script, the module or the task."""
-        words = self.program_words
-        is_named = not self.command or words[-1].endswith(SCRIPTS) or "-m" in words
-        return words[-1] if is_named else PurePosixPath(words[0]).name
+                return word
+        return PurePosixPath(self.command[0]).name
 
     def command_at(self, python: str, data: str) -> list[str]:
         """Return the command with a site's interpreter and the path of its data."""

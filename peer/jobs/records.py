@@ -51,6 +51,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True):
     error: str = ""  # the whole message of a local failure or obstacle; it can quote records
     is_removed: bool = False
     metrics: dict[PeerId, JobMetrics] = {}  # of the solo sites
+    allows_exact_metrics: bool = False  # the approval lets this external site measure a private model without noise
 
 
 class KnownJob(NamedTuple):

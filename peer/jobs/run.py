@@ -27,6 +27,7 @@ from peer.jobs.policy import JobPolicy
 from peer.jobs.readiness import python_of
 from peer.jobs.transport import SharedTransport
 from peer.monitoring.logs import logging_as_job
+from peer.net.content.protocol import ContentServer
 from peer.planning.checks import check_components
 from peer.status.job_advice import for_job
 from peer.store.content_folder import memory_folder
@@ -44,7 +45,7 @@ class RunReport(NamedTuple):
     error: str = ""  # empty after a success
     output: tuple[str, ...] = ()  # the trainer's last lines
     has_result: bool = False
-    metrics: JobMetrics | None = None  # of a solo run
+    metrics: JobMetrics | None = None  # of a solo run, before the site's policy withholds any
 
 
 class JobRun:
@@ -64,12 +65,18 @@ class JobRun:
         self._metrics: SiteMetrics | None = None
         self._addresses: list[str] = []
         self._daemon: Daemon | None = None
+        self._server: ContentServer | None = None
         self._executor: ProcessExecutor | None = None
 
     @property
     def is_finishing(self) -> bool:
         """Whether this site does not need the others to get its final model."""
         return self._ending.has_version or not self.job.swarm.rounds.versions
+
+    @property
+    def has_sent_model(self) -> bool:
+        """Whether a model may have left the site. The daemon serves each one as a file, and the site its result."""
+        return self._ending.is_agreed or (self._server is not None and self._server.has_sent)
 
     def follow(self, runners: Collection[PeerId], expelled: frozenset[PeerId], *, is_trained: bool) -> None:
         """Pass on the site's news: the sites that run this job, the bans, and whether a site has the result."""
@@ -100,16 +107,16 @@ class JobRun:
         finally:
             transport.close()
             parts.node.expect(())
-        metrics = await parts.node.offload(self._published_metrics)
+        metrics = await parts.node.offload(self._solo_metrics)
         if end.result == "success":
             return RunReport(has_result=self._ending.is_agreed, metrics=metrics)
         output = tuple(self._executor.output.kept) if self._executor else ()
         return RunReport(for_job(end.says) or "the job has failed", output, self._ending.is_agreed, metrics)
 
-    def _published_metrics(self) -> JobMetrics | None:
+    def _solo_metrics(self) -> JobMetrics | None:
         if self._metrics is None:
             return None
-        return solo.published(self.job, self._folder / STATE, self._metrics, self._own)
+        return solo.result_of(self.job, self._folder / STATE, self._metrics, self._own)
 
     async def _run_daemon(self, transport: SharedTransport) -> RunEnd:
         site, swarm = self._site, self._swarm
@@ -124,6 +131,7 @@ class JobRun:
             daemon = Daemon(
                 peer, swarm, identity, transport, self._executor, None, memory, offload=site.node.offload, host=host
             )
+            self._server = daemon.node.server
             async with trio.open_nursery() as nursery:
                 await nursery.start(daemon.run)
                 self._daemon = daemon
@@ -144,7 +152,8 @@ class JobRun:
             return end
         nursery.start_soon(solo.fail_if_in_vain, daemon, self.job)
         end = await daemon.versions.until_done(daemon.reporting.status, solo.SoloEnding())
-        self._metrics = await daemon.node.offload(solo.metrics_of_version, self.job, self._folder / STATE, self._own)
+        found = partial(solo.metrics_of_version, self.job, self._folder / STATE, self._own)
+        self._metrics = await daemon.node.offload(found, daemon.versions.metrics.newest)
         return end
 
     def new_executor(self, peer: PeerFile, memory: Path | None) -> ProcessExecutor:

@@ -30,6 +30,7 @@ from peer.errors import ConfigError, MurmurationError, NetError, first_error
 from peer.jobs import folder as job_folder
 from peer.jobs.board import JobBoard
 from peer.jobs.book import JobBook
+from peer.jobs.budget import WHY_ASKED, Accounts
 from peer.jobs.commands import JobCommands
 from peer.jobs.files import JobFiles
 from peer.jobs.folder import PEER_FILE, STATE
@@ -49,7 +50,7 @@ LOOK_S = 1.0  # pauses, bans and settings change without an event
 PAUSE_S = 0.05  # between two steps, so that a burst of changes stays cheap
 RETRY = Backoff(base_s=1.0, cap_s=60.0)
 UNREADABLE = JobPost(stage="declined", outcome="failed", reason="it cannot read the job; it may need an update")
-SETTINGS_TOPIC, APPROVAL_TOPIC = "settings of jobs", "approval"
+SETTINGS_TOPIC, APPROVAL_TOPIC, RELEASE_TOPIC = "settings of jobs", "approval", "unused budget"
 
 Work = Callable[[], Awaitable[object]]
 """A step for one job. It is repeated later if it raises an error or returns False."""
@@ -63,6 +64,7 @@ class JobService:
     def __init__(self, site: Daemon, new_run: Callable[..., JobRun] = JobRun) -> None:
         parts = site.parts
         self.is_stopping = False
+        self.epsilon_left: float | None = None
         self._site = site
         self._new_run = new_run
         self._settings = parts.peer
@@ -146,8 +148,10 @@ class JobService:
         await self._read_settings()
         self._board.refresh()
         self._find_new_jobs()
-        for job in self._view().jobs:
-            await self._decide(job)
+        await self._settle()
+        if not self._awaits_settling():
+            for job in self._view().jobs:
+                await self._decide(job)
         self._schedule()
         await self._record()
         view = self._view()
@@ -234,6 +238,33 @@ class JobService:
         else:
             self._decided.pop(queued.id, None)
 
+    # The privacy budget -----------------------------------------------------------------------------------------------
+
+    async def _settle(self) -> None:
+        """Settle the jobs that have ended here, and show what is left."""
+        budget, limit = self._steps.budget, self._settings.train.max_epsilon
+        accounts = await self._offload(budget.accounts) or Accounts()
+        for job_id in (accounts.unproven_starts.keys() & self._book.jobs.keys()) - self._working:
+            if not self._is_open(job_id):
+                await self._steps.settle(self._book.jobs[job_id].job)
+        self.epsilon_left = await self._offload(budget.left, limit) if limit else None
+        waiting = [self._book.jobs[job_id] for job_id in accounts.unconfirmed if job_id in self._book.jobs]
+        if limit and (names := [known.name for known in waiting if not known.record.is_removed]):
+            says = f"Job {names[0]} has ended before its first step, but its ε stays reserved. {WHY_ASKED}"
+            self._notices.say(RELEASE_TOPIC, says, f"To get it back: `murmuration job release {names[0]}`")
+        else:
+            self._notices.end(RELEASE_TOPIC)
+
+    def _is_open(self, job_id: bytes) -> bool:
+        view = self._view()
+        is_unfinished = self._book.jobs[job_id].record.post.stage in UNFINISHED
+        return is_unfinished and any(job.id == job_id and view.is_open_for(job, view.own) for job in view.jobs)
+
+    def _awaits_settling(self) -> bool:
+        """Return whether a private job is just stopping. The site would decline a corrected one for lack of its ε."""
+        job = self._run.job if self._run else None
+        return job is not None and bool(job.swarm.privacy.epsilon) and not self._is_open(job.id)
+
     # Work in the background -------------------------------------------------------------------------------------------
 
     def _start_steps(self, view: QueueView) -> None:
@@ -310,9 +341,12 @@ class JobService:
         try:
             report = None
             with run.scope:
-                if await self._steps.begin(job):
-                    log.info("job_started", job=name)
-                    report = await run.run()
+                try:
+                    if await self._steps.begin(job):
+                        log.info("job_started", job=name)
+                        report = await run.run()
+                finally:
+                    await self._steps.note_stop(run)
             if report is not None:
                 await self._steps.finish(job, report)
             log.info("job_stopped", job=name)

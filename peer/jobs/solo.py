@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 import trio
 
-from peer.config.disclosure import Disclosure
 from peer.core.jobs.posts import JobMetrics
 from peer.core.messages import PeerId
 from peer.core.versions.metrics import SiteMetrics
@@ -75,11 +74,13 @@ async def measure_first_weights(daemon: Daemon) -> tuple[RunEnd, SiteMetrics | N
     return RunEnd("failure" if failure else "success", failure), metrics
 
 
-def metrics_of_version(job: Job, state: Path, own: PeerId) -> SiteMetrics | None:
-    """Return this site's metrics of the version in a job's state folder."""
+def metrics_of_version(job: Job, state: Path, own: PeerId, measured: SiteMetrics | None) -> SiteMetrics | None:
+    """Return this site's metrics of the version in a job's state folder. Its daemon has `measured` them last."""
     saved = saved_versions(state)
     if (version := saved.current) is None:
         return None
+    if job.mode != "alone" and measured is not None and measured.model == version.model:
+        return measured
     posted = read_ledger(state).metrics_of(version).get(own)
     found = posted.metrics if posted else SiteMetrics(version.number, version.model)
     if job.mode != "alone":
@@ -88,10 +89,10 @@ def metrics_of_version(job: Job, state: Path, own: PeerId) -> SiteMetrics | None
     return SiteMetrics(0, NO_MODEL, tuple(validation.items()), found.test, found.failure)
 
 
-def published(job: Job, state: Path, metrics: SiteMetrics, own: PeerId) -> JobMetrics:
-    """Return all that leaves a site after a solo run."""
+def result_of(job: Job, state: Path, metrics: SiteMetrics, own: PeerId) -> JobMetrics:
+    """Return the result of a solo run."""
     has_own_pool = job.mode == "measure" and any(list(one.inputs) == [own] for one in read_pooled(state).results)
-    return JobMetrics(job.id, Disclosure.for_swarm(job.swarm).redact(metrics), has_own_pool)
+    return JobMetrics(job.id, metrics, has_own_pool)
 
 
 def encoded(metrics: JobMetrics) -> bytes:

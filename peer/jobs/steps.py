@@ -5,14 +5,17 @@ Each step may be repeated after a crash. It changes a record only if the job's s
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 import structlog
+import trio
 from msgspec.structs import replace
 
-from peer.config.peer_file import PeerFile
+from peer.config.disclosure import Disclosure
+from peer.config.peer_file import Approval, PeerFile
 from peer.core.jobs.posts import MAX_NAME, JobFailure, JobMetrics, JobResult, Stage
 from peer.core.jobs.queue import UNFINISHED
 from peer.core.messages import PeerId
@@ -23,14 +26,15 @@ from peer.jobs.attachments import read_attachment, read_code
 from peer.jobs.book import JobBook, with_post
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code
-from peer.jobs.consent import is_approved_by
+from peer.jobs.consent import hides_metrics, is_approved_by, why_not_exact
 from peer.jobs.failures import failure_of
 from peer.jobs.files import JobFiles
 from peer.jobs.folder import CODE, STATE
 from peer.jobs.job import Job, digest_of
+from peer.jobs.opening import harmless_part
 from peer.jobs.readiness import Obstacle, obstacle_of
 from peer.jobs.records import PERSONS, Approver, JobRecord
-from peer.jobs.run import RunReport
+from peer.jobs.run import JobRun, RunReport
 from peer.jobs.solo import MAX_METRICS_BYTES, encoded, read_metrics
 from peer.net.transport import Offload
 from peer.store.content_folder import as_store_errors
@@ -51,7 +55,8 @@ class JobSteps:
         self._files = files
         self._settings = settings
         self._offload = offload
-        self._budget = JobBudget(settings().store.folder)
+        self._reserved: set[bytes] = set()  # the jobs whose present start is in the budget
+        self.budget = JobBudget(settings().store.folder)
 
     async def receive(self, job: Job, holders: Collection[PeerId]) -> None:
         """Fetch a job's files, and write its folder, so that the operator can read them."""
@@ -82,7 +87,7 @@ class JobSteps:
             return
         elif job.author == self._own:
             await self.approve(job, "submitter")
-        elif is_approved_by(rule := self._settings().jobs.approval, job, self._approved_by_persons()):
+        elif await self._is_approved_by(rule := self._settings().jobs.approval, job):
             assert rule != "each"
             await self.approve(job, rule, stages=("unapproved",))
         elif record.approved_by:
@@ -90,16 +95,31 @@ class JobSteps:
 
     async def objection(self, job: Job) -> str:
         """Return why the site's ε rules out a job, or ""."""
-        objection: str = await self._offload(self._budget.objection, job, self._settings().train.max_epsilon)
+        objection: str = await self._offload(self.budget.objection, job, self._settings().train.max_epsilon)
         return objection
 
-    def _approved_by_persons(self) -> list[Job]:
-        return [known.job for known in self._book.jobs.values() if known.record.approved_by in PERSONS]
+    async def _is_approved_by(self, rule: Approval, job: Job) -> bool:
+        """The approval of a job without exact metrics does not cover one with them."""
+        approved = [known for known in self._book.jobs.values() if known.record.approved_by in PERSONS]
+        if await self._may_be_exact(job):
+            approved = [one for one in approved if one.record.allows_exact_metrics or not hides_metrics(one.job)]
+        code: Code = {}
+        if rule == "code":
+            with contextlib.suppress(StoreError):  # only the very same command is covered then
+                code = await self._offload(read_code, self._book.folders.files, job)
+        return is_approved_by(rule, job, code, [one.job for one in approved])
+
+    async def _may_be_exact(self, job: Job) -> bool:
+        limit, known = self._settings().train.max_epsilon, list(self._book.jobs.values())
+        return not await self._offload(why_not_exact, job, self._own, limit, self.budget, known)
 
     async def approve(self, job: Job, by: Approver, *, stages: tuple[Stage, ...] = UNFINISHED) -> None:
+        is_exact = await self._may_be_exact(job)
+
         def approved(record: JobRecord) -> JobRecord:
             stage = "ready" if record.post.stage == "ready" else "approved"
-            return replace(with_post(record, stage=stage, reason=""), approved_by=by, error="")
+            record = with_post(record, stage=stage, reason="")
+            return replace(record, approved_by=by, error="", allows_exact_metrics=is_exact)
 
         before = self._book.jobs[job.id].record
         await self._book.change(job, _in_stages(stages, approved), "approved", by=by)
@@ -153,9 +173,29 @@ class JobSteps:
         except ConfigError, StoreError:  # the check fetches a damaged file again, or names the cause
             await self.check_again(job)
             return False
-        await self._offload(self._budget.pay, job, folder / STATE)
+        with trio.CancelScope(shield=True):
+            await self._offload(self.budget.reserve, job, folder / STATE)
+            self._reserved.add(job.id)
         await self._book.change(job, _in_stages(("ready",), _started), "started")
         return self._book.post_of(job).stage == "ready"
+
+    async def note_stop(self, run: JobRun) -> None:
+        """Record the orderly end of a start, also if it was cancelled."""
+        has_reserved = run.job.id in self._reserved
+        self._reserved.discard(run.job.id)
+        if has_reserved and not run.has_sent_model:
+            with trio.CancelScope(shield=True):
+                await self._offload(self.budget.note_stop, run.job, self._book.folder_of(run.job) / STATE)
+
+    async def settle(self, job: Job) -> None:
+        """Give back the ε that an ended job has not used."""
+        await self._offload(self.budget.settle, job, self._book.folder_of(job) / STATE)
+
+    async def confirm_release(self, job: Job) -> None:
+        """Do that by the operator's word. Raises `ConfigError` if no release waits."""
+        known = self._book.jobs[job.id]
+        await self._offload(self.budget.confirm, job, known.name)
+        await self._offload(self._book.folders.note, "released", known)
 
     async def finish(self, job: Job, report: RunReport) -> None:
         """Record the end of the local run."""
@@ -163,15 +203,16 @@ class JobSteps:
         found = await self._offload(results.local_result, job, state) if report.has_result else None
         result = found and await self._offload(results.keep, found, job, state)
         failure = await self._offload(self._failure_of, job, report) if report.error else None
+        metrics = report.metrics and await self._shareable(job, report.metrics)
 
         def finished(record: JobRecord) -> JobRecord:
             duration_s = max(0, round(time.time() - (record.row.started_s or time.time())))
             stage = "failed" if report.error else "done"
             kept = record.post.result if self._own in job.solo else result
             record = with_post(record, stage=stage, result=kept, failure=failure, duration_s=duration_s)
-            if report.metrics is not None:
-                record = _with_metrics(record, self._own, report.metrics)
-                record = with_post(record, metrics=digest_of(encoded(report.metrics)))
+            if metrics is not None:
+                record = _with_metrics(record, self._own, metrics)
+                record = with_post(record, metrics=digest_of(encoded(metrics)))
             return replace(record, error=report.error)
 
         if result is not None:
@@ -180,17 +221,23 @@ class JobSteps:
         if report.error:
             log.warning("job_failed", job=self._book.jobs[job.id].name, error=report.error)
 
+    async def _shareable(self, job: Job, found: JobMetrics) -> JobMetrics:
+        """The site may have set a limit or trained privately since its approval."""
+        if self._book.jobs[job.id].record.allows_exact_metrics and await self._may_be_exact(job):
+            return found
+        return replace(found, metrics=Disclosure.for_swarm(job.swarm).redact(found.metrics))
+
     def _failure_of(self, job: Job, report: RunReport) -> JobFailure:
-        """No noise covers the place of a failure, so a job with noise has no details unless the site shares them."""
+        """No noise covers the place of a failure, so a job with noise shows only one that no record can have caused."""
         shares = self._settings().jobs.shares_errors
-        if job.swarm.privacy.is_on and not shares:
-            return JobFailure()
         try:
             code: Code = read_code(self._book.folders.files, job)
         except StoreError:
             code = {}
         folder = self._book.folder_of(job)
-        return failure_of(report.error, report.output, code, folder / CODE if job.is_script else folder, shares=shares)
+        root = folder / CODE if job.is_script else folder
+        failure = failure_of(report.error, report.output, code, root, shares=shares)
+        return harmless_part(failure, job, code) if job.swarm.privacy.is_on and not shares else failure
 
     async def fetch_result(self, job: Job, holders: Mapping[PeerId, JobResult]) -> None:
         """Get the result from one of its holders, in place of any other one."""

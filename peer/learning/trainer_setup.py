@@ -7,11 +7,11 @@ from pathlib import Path
 
 from msgspec.structs import asdict, replace
 
-from peer.config.components import check_site_privacy, has_flower_app
+from peer.config.components import SCRIPT_TASK, check_site_privacy, has_flower_app
 from peer.config.disclosure import Disclosure
 from peer.config.features import features_of
 from peer.config.peer_file import PeerFile, store_for
-from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
+from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile, swarm_id
 from peer.identity import Identity
 from peer.learning.protocols.round_partners import kept_snapshots
 from peer.planning.checks import overlap_of
@@ -41,6 +41,10 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
     # A round that is repeated after another mix costs privacy again (`PrivateRounds`), or one of an app's few rounds.
     if swarm.privacy.is_on or has_flower_app(swarm):
         train = replace(train, checkpoint_every_s=0.0)
+    privacy = swarm.privacy.at_most(peer.train.max_epsilon)
+    is_external = peer.jobs.site is not None and train.measure_only
+    if is_external and swarm.task.name != SCRIPT_TASK:  # it has no neighbour, and a private trainer holds out no rows
+        privacy = PrivacySettings()
     return TrainConfig(
         **asdict(swarm.method),
         train=train,
@@ -58,7 +62,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         checkpoint_every_rounds=peer.store.checkpoint_every_rounds,
         norm_cap_factor=swarm.limits.norm_cap_factor,
         max_members=swarm.limits.max_members,
-        privacy=swarm.privacy.at_most(peer.train.max_epsilon),
+        privacy=privacy,
         has_secret_merge=policy.has_secret_merge,
         swarm_features=features_of(swarm),
         has_versions=swarm.rounds.versions,

@@ -168,6 +168,7 @@ class StatusReporter:
         discovery: Discovery | None = None,
         pauses: TrainingPauses | None = None,
         jobs: Callable[[], tuple[JobRow, ...] | None] = lambda: None,
+        epsilon_left: Callable[[], float | None] = lambda: None,
         is_stopping: Callable[[], bool] = lambda: False,
     ) -> None:
         self.http = ""  # the address of the status page, once it listens
@@ -183,6 +184,7 @@ class StatusReporter:
         self._outliers = parts.outliers
         self._version = version
         self._jobs, self._is_stopping = jobs, is_stopping
+        self._epsilon_left = epsilon_left
         self._common, self._site_gain = common, site_gain
         consent = consent_needed(peer, swarm)
         self._relay = LearningProgress(state="relay", wait=Waiting(Wait.CONSENT, consent) if consent else Waiting())
@@ -432,6 +434,7 @@ class StatusReporter:
             notices=(*self._notices.all(), *notices_of_data(progress)),
             version=self._version(),
             jobs=self._jobs(),
+            epsilon_left=self._epsilon_left(),
             is_job=self._peer.jobs.site is not None,
             http=self.http,
         )

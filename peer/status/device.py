@@ -246,6 +246,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     notices: tuple[Notice, ...] = ()  # the oldest first
     version: VersionStatus | None = None  # of the model; None: the swarm has no versions
     jobs: tuple[JobRow, ...] | None = None  # the newest ones, without their details; None: the swarm runs no jobs
+    epsilon_left: float | None = None  # for further jobs, if the site has a limit
     is_job: bool = False  # this is the folder of a job, whose members are those of its site
     http: str = ""  # where the loopback HTTP listens, "" when it is off
 

@@ -16,6 +16,7 @@ from peer.store.record import read_record, write_record
 from peer.system.atomic import plain_reason
 
 LEDGER_FILE = "privacy-ledger"  # in the state folder
+COUNT_SHARE = 0.05  # of ε, for the noisy count of the records
 
 
 class NoisePlan(msgspec.Struct, frozen=True, array_like=True):

@@ -26,6 +26,7 @@ class MetricsKeeper:
     """The metrics on one device, over all learning loops. Methods raise `NetError`, `StateError` or `StoreError`."""
 
     def __init__(self, board: PostBoard, files: VersionFiles, node: Node) -> None:
+        self.newest: SiteMetrics | None = None  # of this site, with the figures that the swarm's policy withholds
         self._board = board
         self._files = files
         self._node = node
@@ -76,6 +77,7 @@ class MetricsKeeper:
         own_id = self._board.own_id
         is_external = self._node.only_measures and own_id not in version.learned_from
         metrics = SiteMetrics(version.number, version.model, found.validation, found.test, found.failure, is_external)
+        self.newest = metrics
         await self._save(
             [SavedMetrics(own_id, self._board.survey().name_of(own_id), self._board.policy.redact(metrics))]
         )

@@ -9,12 +9,14 @@ import contextlib
 import itertools
 import json
 import shutil
+from collections import Counter
 from functools import cache, partial
 
 import torch
 import trio
 from msgspec.structs import replace
 from safetensors.torch import load_file
+from torch.utils.data import DataLoader, TensorDataset
 
 from peer.admission.keyring import MembershipCard, card_of, write_card
 from peer.admission.tickets import InvitationTerms
@@ -39,8 +41,11 @@ from peer.learning.trainer_setup import train_config
 from peer.net.admission.joining import ask_to_join
 from peer.net.transport import inline
 from peer.planning.plan import SwarmRequest, plan_for_jobs
+from peer.planning.private_fits import with_guarantee
+from peer.script.making_private import private_steps
 from peer.state.shared_state import WallClock
 from peer.status.device import version_line
+from peer.train.client.script_budget import BudgetPlace
 from peer.versions.ledger import SavedVersions
 from tests.admission.house import person
 from tests.doubles.memory_transport import MemoryNetwork
@@ -68,7 +73,8 @@ class ThreadRun(JobRun):
     def new_executor(self, peer, memory):
         self._owner.runs.append((self.job, (peer.swarm.file.parent / "code" / "train.py").read_bytes()))
         config = train_config(peer, self.job.swarm_at(self._owner.id), self._owner.identity)
-        return ThreadScript(config, partial(self._owner.script, self.job))
+        script = self._owner.private_script if self.job.swarm.privacy.epsilon else self._owner.script
+        return ThreadScript(config, partial(script, self.job))
 
 
 class Site:
@@ -78,6 +84,7 @@ class Site:
         self.world, self.name, self.identity = world, name, person(name)
         self.id, self.folder = self.identity.peer_id, world.folder / name
         self.runs, self.epochs = [], {}
+        self.plans, self.private_steps = {}, Counter()  # of each private job, as its script has seen them
         self.daemon = self._scope = self._transport = None
         self._stopped = trio.Event()
 
@@ -107,6 +114,36 @@ class Site:
                     swarm.step(0.0)
         if behaviour == "fails-at-the-end" and is_hit:
             raise PlannedError(f"{SECRET} cannot be saved")
+
+    def private_script(self, job, process):
+        """It fails before its count, after it, after `join`, or after a step, or else it trains."""
+        epochs, fails = (*job.command[2:], "")[:2]
+
+        def reach(point):
+            process.pause(LOADING_S / 2)
+            if fails == point:
+                raise PlannedError(f"{SECRET} has no date")
+
+        reach("at-once")
+        x = torch.randn(200, 3, generator=torch.Generator().manual_seed(NAMES.index(self.name)))
+        model = torch.nn.Linear(3, 1, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(TensorDataset(x), 100)
+        place = BudgetPlace(job.swarm.privacy, self.folder_of(job) / "state")
+        private = private_steps(model, optimizer, loader, place, epochs=int(epochs), max_grad_norm=1)
+        self.plans[job.id] = private.budget.plan or self.plans.get(job.id)
+        reach("counted")
+        stated = {"private": private, "higher_is_better": True}
+        with process.join(model, len(x), lambda model: model.weight.sum() + x[0, 0], [optimizer], **stated) as swarm:
+            for _ in swarm.epochs(int(epochs)):
+                for (rows,) in swarm.batches(private.loader):
+                    reach("joined")
+                    loss = (model(rows) - rows.sum(dim=1, keepdim=True)).square().mean()
+                    loss.backward()
+                    optimizer.step()
+                    self.private_steps[job.id] += not private.is_overdrawn
+                    reach("stepped")
+                    swarm.step(loss)
 
     def share_in(self, model):
         """Return this site's share of the steps in a model. As a score, it prefers a model without the other sites."""
@@ -179,11 +216,14 @@ class Site:
     def set(self, table, key, value):
         change_setting(self.folder / "peer.toml", table, key, value)
 
-    def new_job(self, name, *words, sites=None, min_sites=None, code=CODE, settings=None, mode="", external=()):
+    def new_job(
+        self, name, *words, sites=None, min_sites=None, code=CODE, settings=None, mode="", external=(), epsilon=0
+    ):
         """Return a job and the content of its attachments."""
         ids = [site.id for site in sites or self.world.trainers]
         membership = MembershipSettings(founder=self.id if self.id in ids else ids[0])
         swarm = replace(job_settings(), name=name, membership=membership)
+        swarm = with_guarantee(swarm, epsilon, per_person=False) if epsilon else swarm
         swarm = changed(
             swarm, {"rounds.versions": True, "rounds.start_members": min_sites or len(ids)} | (settings or {})
         )

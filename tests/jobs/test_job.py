@@ -17,11 +17,16 @@ from tests.jobs.examples import CODE, NORTH, SOUTH, TABLE, WEST, job_of
 from topology.registry import ComponentSpec
 
 OTHER_CODE = {**CODE, "network.py": CodeFile(b"")}
+LAUNCHER = "python -m torch.distributed.run --nproc-per-node 2"
 NO_SQUARES = {"method.squares_every": 0}
 
 
 def private(epsilon, **fields):
     return job_of("", code={}, task=TABLE, privacy=PrivacySettings(epsilon=epsilon), **fields)
+
+
+def with_person(column):
+    return job_of("", code={}, task=ComponentSpec("table", {**TABLE.params, "person": column}))
 
 
 def starting_from(content):
@@ -103,6 +108,19 @@ def test_no_file_is_written_through_a_link(tmp_path):
         (job_of(), job_of("bash train.py"), True),
         (job_of("python -m train"), job_of("python -m train --width 8"), False),
         (job_of("python -m train"), job_of("python -m http.server"), True),
+        (job_of(f"{LAUNCHER} train.py"), job_of(f"{LAUNCHER} train.py --width 8"), False),
+        (job_of(f"{LAUNCHER} train.py"), job_of(f"{LAUNCHER} network.py"), True),
+        (job_of(f"{LAUNCHER} train.py"), job_of(f"{LAUNCHER} --no-python curl example.org"), True),
+        (job_of(f"{LAUNCHER} --module train"), job_of(f"{LAUNCHER} --module train --width 8"), False),
+        (job_of(f"{LAUNCHER} --module train"), job_of(f"{LAUNCHER} --module pip"), True),
+        (job_of(f"{LAUNCHER} --role a.py train.py"), job_of(f"{LAUNCHER} --role a.py --no-python sh"), True),
+        (job_of(f"{LAUNCHER} --role train.py train.py"), job_of(f"{LAUNCHER} --role train.py --no-python sh"), True),
+        (job_of("python -m cProfile train.py"), job_of("python -m cProfile -m http.server"), True),
+        (job_of("python /opt/launch.py train.py"), job_of("python /opt/launch.py other"), True),
+        (with_person("patient"), with_person("patient"), False),
+        (with_person("patient"), with_person("diagnosis"), True),
+        (with_person("patient"), private(0), True),
+        (private(0), with_person("diagnosis"), True),
         (job_of("make train"), job_of("make other"), True),
         (job_of(settings=NO_SQUARES), job_of(), True),
         (job_of(), job_of(sites=(NORTH, SOUTH, WEST)), True),
@@ -118,9 +136,9 @@ def test_no_file_is_written_through_a_link(tmp_path):
     ],
 )
 def test_the_rule_code(approved, job, is_asked):
-    assert is_covered(job, approved) != is_asked
-    assert is_approved_by("founders", job, [])
-    assert not is_approved_by("each", approved, [approved])
+    assert is_covered(job, approved, OTHER_CODE) != is_asked
+    assert is_approved_by("founders", job, CODE, [])
+    assert not is_approved_by("each", approved, CODE, [approved])
 
 
 def test_noise_withholds_the_figures():
@@ -134,13 +152,13 @@ def test_the_budget_is_the_sum_of_all_jobs_and_a_lost_one_is_spent(tmp_path):
     jobs = [private(0.1, submitted_ms=number) for number in range(4)]
     for number, job in enumerate(jobs[:3]):
         assert not budget.objection(job, 0.3)
-        budget.pay(job, tmp_path / str(number))
+        budget.reserve(job, tmp_path / str(number))
     assert budget.objection(jobs[3], 0.3).startswith("the job needs ε = 0.1")
     assert not budget.objection(jobs[0], 0.3), "it may resume"
     assert "--epsilon" in budget.objection(job_of(), 0.3)
 
     (tmp_path / "0" / LEDGER_FILE).unlink()
-    budget.pay(jobs[0], tmp_path / "0")
+    budget.reserve(jobs[0], tmp_path / "0")
     assert not (tmp_path / "0" / LEDGER_FILE).exists()
     (tmp_path / "state" / BUDGET_FILE).unlink()
     assert budget.objection(jobs[3], 50.0)

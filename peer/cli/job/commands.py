@@ -144,6 +144,22 @@ def approve(words: tuple[str, ...], yes: bool, as_json: bool) -> None:
         show_json(JobList(jobs=tuple(rows)))
 
 
+@click.command()
+@click.argument("name")
+@folder_argument
+def diff(name: str, folder: Path) -> None:
+    """Show the whole difference between the files of the job NAME and the last ones that were approved in DIR."""
+    from peer.cli.job.review import show_all_changes
+    from peer.jobs.attachments import read_code
+
+    site = Site(folder)
+    record = _with_files(site, site.named(name, patience_s=ARRIVAL_S))
+    described = site.folders.job(record.row.id)
+    if described is None or record.row.has_ended or not record.row.gets_model:
+        raise ConfigError(f"job {record.row.name} waits for no approval at this site")
+    show_all_changes(site, read_code(site.folders.files, described))
+
+
 def _with_files(site: Site, record: JobRecord) -> JobRecord:
     deadline = time.monotonic() + FILES_S
     while not (record.post.stage or record.row.has_ended) and any(one.peer == site.own for one in record.row.sites):
@@ -162,7 +178,7 @@ def _agrees(question: str) -> bool:
 
 def _send_all(call: Call[JobRequest, JobRow], words: Sequence[str], done: str, *, as_json: bool) -> None:
     site, names = _site_and_names(words)
-    patience_s = 0.0 if call is calls.REMOVE else ARRIVAL_S
+    patience_s = 0.0 if call in (calls.REMOVE, calls.RELEASE) else ARRIVAL_S
     rows = []
     for record in [site.named(name, patience_s=patience_s) for name in names]:
         rows.append(call.send(site.peer, JobRequest(id=record.row.id)))
@@ -183,6 +199,17 @@ def decline(words: tuple[str, ...], as_json: bool) -> None:
 def cancel(words: tuple[str, ...], as_json: bool) -> None:
     """End these jobs at all sites. Only a founder can do this. Sites that are offline follow when they reconnect."""
     _send_all(calls.CANCEL, words, "cancelled", as_json=as_json)
+
+
+@click.command()
+@names_argument
+def release(words: tuple[str, ...], as_json: bool) -> None:
+    """Get back the ε that these jobs have reserved at the site in DIR (default: here), and have not used.
+
+    The site does that by itself three times. Members see how early a job ends, so each further release can disclose
+    one more bit about the records. `status` names the jobs that wait for it.
+    """
+    _send_all(calls.RELEASE, words, "released", as_json=as_json)
 
 
 @click.command()

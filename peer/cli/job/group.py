@@ -12,8 +12,10 @@ COMMANDS = {
     "show": ("peer.cli.job.commands:show", "Show each site's state of a job."),
     "wait": ("peer.cli.job.commands:wait", "Wait until a job has ended."),
     "approve": ("peer.cli.job.commands:approve", "Read jobs, and let this site run them."),
+    "diff": ("peer.cli.job.commands:diff", "Show all changes of a job's files since the last approval."),
     "decline": ("peer.cli.job.commands:decline", "Refuse to run jobs at this site."),
     "cancel": ("peer.cli.job.commands:cancel", "End jobs at all sites."),
+    "release": ("peer.cli.job.commands:release", "Get back the ε of jobs that have taken no step here."),
     "remove": ("peer.cli.job.commands:remove", "Delete the folders of ended jobs at this site."),
     "check": ("peer.cli.job.check:check", ""),
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import click
 
@@ -12,17 +12,20 @@ from peer.cli.formatting import bytes_
 from peer.cli.job.site import Site
 from peer.cli.job_view import heading_lines, show_lines
 from peer.cli.swarm.guarantee import READ_THE_SCRIPT
+from peer.cli.terminal import command_for
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
+from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code, CodeFile, unpack
-from peer.jobs.consent import columns_of, disclosures_of
+from peer.jobs.consent import columns_of, disclosures_of, why_not_exact
 from peer.jobs.folder import CODE
 from peer.jobs.job import DATA, Job
 from peer.jobs.records import JobRecord
-from peer.quoting import escape_unprintable
+from peer.quoting import escape_unprintable, listed
 
 RIGHTS = "Approved code has all rights of this user. It can read, change and send all that you can on this device."
-MAX_PARAMETER = 200  # characters; the job's swarm.toml has the whole value
+MAX_LINES, MAX_WIDTH = 200, 300  # of the difference; `job diff` has no limit
+EXACT = "Exact figures of this site's records leave it. The job's noise does not cover them."
 
 
 def show_job(site: Site, record: JobRecord, job: Job, code: Code) -> None:
@@ -36,7 +39,7 @@ def show_job(site: Site, record: JobRecord, job: Job, code: Code) -> None:
         show_lines(iter([("", f"Read them in {shlex.quote(str(folder))}")]))
     show_lines(("also gets", f"{name}, {bytes_(one.size_bytes)}") for name, one in job.task_files.items())
     if code and before is not None:
-        _show_changes(before, code)
+        _show_changes(before, code, command_for(f"job diff {record.row.name}", site.folder))
     show_lines(_leaving(site, record, job))
     if code or job.command:
         click.echo(RIGHTS)
@@ -53,10 +56,7 @@ def _terms(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]
     swarm = job.swarm
     yield "data", f"{DATA} is {site.peer.data.path}" if job.command and job.needs_data else ""
     yield "data", str(site.peer.data.path) if not job.command and job.needs_data else ""
-    for name, value in swarm.task.params.items():
-        text = toml_value(value)
-        if name not in ("file", "modules") and not name.endswith("sha256") and len(text) <= MAX_PARAMETER:
-            yield "parameter", f"{name} = {text}"
+    yield from (("parameter", f"{name} = {toml_value(value)}") for name, value in swarm.task.params.items())
     method = f"the protocol {swarm.protocol.name!r} and the mixing rule {swarm.method.mixer.name!r}"
     yield "settings", f"{site.folder_of(record) / 'swarm.toml'}, with {method}"
     names = ", ".join(one.name for one in record.row.sites)
@@ -65,24 +65,47 @@ def _terms(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]
 
 
 def file_lines(code: Code, before: Code | None = None) -> Iterator[tuple[str, str]]:
-    """Yield a line for each file. With `before`, it shows whether the file is new or changed."""
-    width = max(map(len, code), default=0)
-    for number, (name, file) in enumerate(sorted(code.items())):
-        change = "" if before is None else "new" if name not in before else "changed" * (before[name] != file)
-        yield "files" * (not number), f"{name:<{width}}  {bytes_(len(file.content)):>8}  {change}".rstrip()
+    """Yield a line for each file. With `before`, one line counts the files that are neither new nor changed."""
+    shown = {name: file for name, file in sorted(code.items()) if before is None or before.get(name) != file}
+    width = max(map(len, shown), default=0)
+    lines = []
+    for name, file in shown.items():
+        change = "" if before is None else "changed" if name in before else "new"
+        lines.append(f"{name:<{width}}  {bytes_(len(file.content)):>8}  {change}".rstrip())
+    if unchanged := sorted(code.keys() - shown.keys()):
+        lines.append(f"unchanged: {listed(unchanged)}")
+    return (("files" * (not number), line) for number, line in enumerate(lines))
 
 
-def _show_changes(before: Code, code: Code) -> None:
+def show_all_changes(site: Site, code: Code) -> None:
+    """Print the whole difference from the last approved files."""
+    _show_difference(_changes(_last_approved(site) or {}, code))
+
+
+def _show_changes(before: Code, code: Code, command_for_all: str) -> None:
     if before == code:
         show_lines(iter([("changes", "none since the last approved files")]))
         return
     show_lines(iter([("changes", "since the last approved files:")]))
+    lines = list(_changes(before, code))
+    shown = [line if len(line) <= MAX_WIDTH else f"{line[:MAX_WIDTH]}…" for line in lines[:MAX_LINES]]
+    _show_difference(shown)
+    if shown != lines:
+        says = f"This is only a part of the difference, which has {len(lines):,} lines. Read all: {command_for_all}"
+        show_lines(iter([("warning", says)]))
+
+
+def _show_difference(lines: Iterable[str]) -> None:
+    for line in lines:
+        click.secho(escape_unprintable(line), fg={"+": "green", "-": "red"}.get(line[:1]))
+
+
+def _changes(before: Code, code: Code) -> Iterator[str]:
     for name in sorted(before.keys() | code.keys()):
         if name not in code:
-            click.echo(escape_unprintable(f"--- {name} is left out"))
+            yield f"--- {name} is left out"
         elif before.get(name) != code[name]:
-            for line in _difference(name, before.get(name, CodeFile(b"")), code[name]):
-                click.secho(escape_unprintable(line), fg={"+": "green", "-": "red"}.get(line[:1]))
+            yield from _difference(name, before.get(name, CodeFile(b"")), code[name])
 
 
 def _difference(name: str, old: CodeFile, new: CodeFile) -> Iterator[str]:
@@ -101,7 +124,9 @@ def _difference(name: str, old: CodeFile, new: CodeFile) -> Iterator[str]:
 def _leaving(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str]]:
     swarm = job.swarm
     yield "sends", "at most these, to the job's sites and its submitter:"
-    yield from (("", f"- {one}") for one in disclosures_of(job, is_solo=site.own in job.solo))
+    is_exact = not _why_not_exact(site, job)
+    yield from (("", f"- {one}") for one in disclosures_of(job, is_solo=site.own in job.solo, is_exact=is_exact))
+    yield from external_lines(site, job)
     if columns := columns_of(swarm):
         yield "", f"These come from the columns {', '.join(columns)}."
     if site.own in job.solo:
@@ -114,4 +139,18 @@ def _leaving(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str
     else:
         yield "", "Trained weights can reveal records."
     details = "with its message" if site.peer.jobs.shares_errors else "without its message"
+    if swarm.privacy.is_on and not site.peer.jobs.shares_errors:
+        details = "only if it is in the script's syntax or first imports"
     yield "", f"All members see the state of job {record.row.name} here, and the type and line of a failure, {details}."
+
+
+def external_lines(site: Site, job: Job) -> Iterator[tuple[str, str]]:
+    """Yield whether this site sends its metrics, if it only measures the model of a job with noise."""
+    if site.own in job.external and job.swarm.privacy.is_on:
+        why_not = _why_not_exact(site, job)
+        yield ("", f"No metric leaves this site, because {why_not}.") if why_not else ("warning", EXACT)
+
+
+def _why_not_exact(site: Site, job: Job) -> str:
+    budget = JobBudget(site.peer.store.folder)
+    return why_not_exact(job, site.own, site.peer.train.max_epsilon, budget, site.folders.known_jobs())

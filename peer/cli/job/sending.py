@@ -5,6 +5,7 @@ from __future__ import annotations
 import fnmatch
 import glob
 import os
+import shlex
 import shutil
 import subprocess
 import tempfile
@@ -14,6 +15,7 @@ from pathlib import Path
 import click
 
 from peer.cli.formatting import bytes_
+from peer.cli.job.secrets import secret_in_file
 from peer.cli.terminal import PEER_FILE
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file
@@ -60,21 +62,47 @@ class Private:
 def code_in(root: Path, site: PeerFile, includes: Sequence[str]) -> Code:
     """Read the files of the folder `root` that a job sends. Raises `ConfigError`."""
     private = Private(site, root)
-    usual = list(_walk(root, root, private, _is_code))
-    ignored = _ignored_by_git(root, usual)
-    names = {name for name in usual if name not in ignored}
-    outside = sorted(name for name in names if not (root / name).resolve().is_relative_to(root.resolve()))
-    names = names.difference(outside).union(*(_included(root, pattern, private) for pattern in includes))
-    if links := [name for name in outside if name not in names]:
-        click.echo(
-            escape_unprintable(f"warning These links lead out of the folder, and need --include: {listed(links)}"),
-            err=True,
-        )
+    found = list(_walk(root, root, private, _is_code))
+    usual = set(found) - _ignored_by_git(root, found)
+    included = {name for pattern in includes for name in _included(root, pattern, private)}
+    named = named_in(root, includes)
+    names = {name for name in usual if _target_of(root, name) in usual}
+    names |= {name for name in included if name in named or not _leads_to_hidden_file(root / name)}
+    if links := sorted((usual | included) - names):
+        _warn(f"These links lead to files that do not travel, so they need --include: {listed(links)}")
     try:
         _check_size(root, names)
-        return {name: CodeFile((root / name).read_bytes(), os.access(root / name, os.X_OK)) for name in sorted(names)}
+        code = {name: CodeFile((root / name).read_bytes(), os.access(root / name, os.X_OK)) for name in sorted(names)}
     except OSError as error:
         raise ConfigError(f"{error.filename}: cannot be read: {plain_reason(error)}") from None
+    secrets = secrets_in(code, named)
+    for name, secret in secrets.items():
+        _warn(f"{name} stays here, because it seems to have {secret}. To send it: --include {shlex.quote(name)}")
+    return {name: file for name, file in code.items() if name not in secrets}
+
+
+def named_in(root: Path, includes: Sequence[str]) -> set[str]:
+    """Return the paths that `--include` names one by one, and not by a folder or a pattern."""
+    return {Path(os.path.relpath(root / one, root)).as_posix() for one in includes}
+
+
+def secrets_in(code: Code, named: Collection[str]) -> dict[str, str]:
+    """Describe the first secret of each file that has one, and that the user has not `named`."""
+    found = {name: secret_in_file(name, file.content) for name, file in code.items() if name not in named}
+    return {name: secret for name, secret in found.items() if secret}
+
+
+def _target_of(root: Path, name: str) -> str:
+    return Path(os.path.relpath((root / name).resolve(), root.resolve())).as_posix()
+
+
+def _leads_to_hidden_file(path: Path) -> bool:
+    way = Path(_target_of(path.parent, path.name))
+    return path.is_symlink() and any(part.startswith(".") and part != ".." for part in way.parts)
+
+
+def _warn(text: str) -> None:
+    click.echo(escape_unprintable(f"warning {text}"), err=True)
 
 
 def _is_code(name: str) -> bool:
@@ -126,7 +154,7 @@ def _ignored_by_git(root: Path, names: Collection[str]) -> set[str]:
     git = shutil.which("git")
     if git is None:
         if (root / ".gitignore").exists():
-            click.echo("warning git is not installed, so .gitignore has no effect. Check the list of files.", err=True)
+            _warn("git is not installed, so .gitignore has no effect. Check the list of files.")
         return set()
     check = ["check-ignore", "--stdin", "-z"]
     given = b"\0".join(map(os.fsencode, names))
@@ -164,6 +192,4 @@ def check_command(command: Sequence[str], code: Code, root: Path) -> None:
             raise ConfigError(f"{word}: {cause if os.path.exists(root / path) else 'no such file in this folder'}")  # noqa: PTH110  takes any length
         if os.path.exists(root / path) and (place or not Path(path).is_absolute()):  # noqa: PTH110
             advice = f"For each site's data, write {DATA}. Other files need --include."
-            click.echo(
-                escape_unprintable(f"warning The command names {path}, which does not travel. {advice}"), err=True
-            )
+            _warn(f"The command names {path}, which does not travel. {advice}")

@@ -13,10 +13,11 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from peer.cli.job import limits
 from peer.cli.job.members import chosen_sites, heirs_among
 from peer.cli.job.modes import can_be_measured, check_mode, check_plan, mode_of
 from peer.cli.job.output import only_json
-from peer.cli.job.review import file_lines
+from peer.cli.job.review import external_lines, file_lines
 from peer.cli.job.sending import check_command, code_in
 from peer.cli.job.site import LOOK_S, Site
 from peer.cli.job_view import show_lines
@@ -98,12 +99,14 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
 
     A script's job sends the Python, YAML and TOML files of the current folder, and its requirements: at most 1,000
     files with 10 MB. It leaves out devices, this site's data, environments, hidden files, and what git ignores.
+    A file with an evident token or password stays too, unless --include names it.
 
     The same job with --alone shows what each site gains. With --measure, it shows how good a model is at each site.
 
     Submitting approves the job at this site. The other sites decide for themselves.
     """
     with only_json(as_json) as show_json:
+        limits.check_words([*options["script"], *options["param"], *options["run_config"], *options["settings"]])
         site = Site(folder)
         members = _members(site)
         name = _name_for(site, options.pop("name"))
@@ -126,11 +129,14 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
             error.args = (for_job(str(error)),)
             raise
         check_plan(mode, plan.swarm)
+        if not (call.script or call.flower):
+            code = _task_code(plan)
+            limits.check_task_code(code, include)
         if mode != "measure":
             note_new_pool(call.origins)
         sites = sites if can_be_measured(plan.swarm) else needed
-        job, files = _described(site, call, plan, code or _task_code(plan), sites, origin, mode)
-        _confirm(site, job, code or _task_code(plan), sites, asks=not call.yes)
+        job, files = _described(site, call, plan, code, sites, origin, mode)
+        _confirm(site, job, code, sites, asks=not call.yes)
         with site.folders.in_outbox(job, files) as outbox:
             row = SUBMIT.send(site.peer, SubmitRequest(folder=outbox))
         click.echo(f"submitted  {row.name}")
@@ -207,7 +213,8 @@ def _requested(
         request = dataclasses.replace(request, task=task, method=request.method or DEFAULT)
     check_options(call, request, trains=True)
     _check_program(site, call, request, origin)
-    if not (call.script or call.flower) and _needs_data(call, request, origin, site) and site.peer.data.path:
+    reads_data = not (call.script or call.flower) and _needs_data(call, request, origin, site)
+    if reads_data and site.peer.data.path and limits.may_read_data(site.peer, request):
         call = call._replace(data=str(site.peer.data.path))
     return call, request
 
@@ -237,7 +244,9 @@ def _check_program(site: Site, call: Invocation, request: SwarmRequest, origin: 
     task = request.task or (old.task.name if old else "")
     if task == SCRIPT_TASK and not (call.script or call.flower):
         raise click.UsageError("the job needs its command at the end, such as: -- python train.py {data}")
-    if old is None and not is_file(task) and task and reads_local_data(ComponentSpec(task)) and not site.peer.data.path:
+    is_fitted = bool(task) and not is_file(task) and reads_local_data(ComponentSpec(task))
+    limits.check_request(site.peer, call, request, is_fitted_to_data=is_fitted)
+    if is_fitted and old is None and not site.peer.data.path:
         raise ConfigError(
             f"the task {task} is fitted to the submitter's data, and this device has none; submit a script, "
             "or set data.path in its peer.toml to a sample with the same columns"
@@ -254,8 +263,6 @@ def _needs_data(call: Invocation, request: SwarmRequest, origin: JobRecord | Non
 
 def _script_code(site: Site, call: Invocation, includes: Sequence[str]) -> Code:
     if not (call.script or call.flower):
-        if includes:
-            raise click.UsageError("--include needs a script or a Flower app; a Python file brings its own modules")
         return {}
     root = call.flower.app if call.flower and call.flower.app else Path.cwd()
     code = code_in(root, site.peer, includes)
@@ -276,7 +283,8 @@ def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[S
     """The submitter leads the job if it trains, because it is online now."""
     request, plan = ask_and_draft(call, request, trains=bool(call.data or call.script or call.flower))
     ask_for_consent(call, plan)
-    tries = site.peer.train.enabled and wants_trial(plan.task)
+    has_data = bool(call.data) or not reads_local_data(plan.task.piece)
+    tries = site.peer.train.enabled and has_data and wants_trial(plan.task)
     plan = after_trial(plan, site.peer.train.device, is_job=True) if tries else plan.fitted(None)
     leader = min(sites, key=lambda one: (one.peer != site.own, not one.is_online, one.peer))
     plan = plan.founded_by(leader.peer, request)
@@ -345,6 +353,7 @@ def _confirm(site: Site, job: Job, code: Code, sites: Sequence[SiteRow], *, asks
     needs_all = job.min_sites == len(job.together or job.sites)
     show_lines(iter([("sites", names + ("" if needs_all else f"; {job.min_sites} must take part"))]))
     show_lines(file_lines(code))
+    show_lines(external_lines(site, job))
     if asks and not click.confirm("Submit this job?", default=True):
         raise ConfigError("nothing was sent")
 

@@ -159,6 +159,7 @@ class ContentServer:
         offload: Offload = trio.to_thread.run_sync,
     ) -> None:
         self.uplink = uplink or Uplink()
+        self.has_sent = False  # any part of a file
         self.num_served = 0  # completed uploads
         self._store = store
         self._permit = permit
@@ -233,6 +234,7 @@ class ContentServer:
         except StoreError:  # missing, evicted since the call of `permit`, or damaged
             await self._refuse(stream, want, "unknown")
             return
+        self.has_sent = True
         try:
             await _Upload(stream, reader, held, self).run(want, block)
             self.num_served += 1

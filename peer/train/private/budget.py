@@ -24,9 +24,8 @@ from opacus.accountants.utils import get_noise_multiplier  # type: ignore[import
 from aggregation.privacy import uniform
 from peer.config.swarm_file import PrivacySettings
 from peer.status.device import PrivacyStatus
-from peer.store.privacy_ledger import NoisePlan, PrivacyLedger
+from peer.store.privacy_ledger import COUNT_SHARE, NoisePlan, PrivacyLedger
 
-COUNT_SHARE = 0.05  # of ε
 MAX_COUNT_ERROR = 15  # in units of its Laplace noise; a larger one has a chance of 3 in 10 million
 MAX_SAMPLE_RATE = 0.25
 ORDERS = (1.5, *range(2, 33), 40, 48, 64, 96, 128, 192, 256)  # of Rényi divergences; a small ε needs the large ones

@@ -11,6 +11,7 @@ from peer.cli.job.sending import check_command, code_in
 from peer.config.reading import read_peer_file
 from peer.errors import ConfigError
 from peer.jobs.code import MAX_CODE_BYTES
+from tests.wording import mentions
 
 SENT = ["conf/model.yaml", "nets/unet.py", "pyproject.toml", "requirements.txt", "train.py"]
 OTHERS = [
@@ -97,3 +98,23 @@ def test_a_command_must_find_its_files_at_the_sites(root, capsys):
     for script, cause in ("trian.py", "no such file"), (str(root / "train.py"), "path in this folder"):
         with pytest.raises(ConfigError, match=cause):
             check_command(["python", "-u", script], code, root)
+
+
+@pytest.mark.parametrize("target", [".env", ".secrets/token.yaml", "vocab.json", "venv/bin/tool.py"])
+def test_a_link_follows_the_rules_of_its_target(root, target, capsys):
+    (root / "conf" / "link.yaml").symlink_to(root / target)
+    (root / "same.yaml").symlink_to("conf/model.yaml")
+    assert sent(root) == sorted([*SENT, "same.yaml"])
+    assert "conf/link.yaml" in capsys.readouterr().err
+    assert ("conf/link.yaml" in sent(root, "conf")) == (not target.startswith("."))
+    assert "conf/link.yaml" in sent(root, "conf/link.yaml")
+
+
+@pytest.mark.parametrize("name", ["conf/model.yaml", "nets/unet.py", "vocab.json"])
+def test_a_file_with_a_secret_travels_only_by_its_name(root, name, capsys):
+    (root / name).write_text('\n{"password": "hunter2"}')
+    assert name not in sent(root, ".", "**/*")
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert mentions(warning, f"{name} stays … password … line 2 … --include {name}")
+    assert "hunter2" not in warning
+    assert name in sent(root, f"./{name}")

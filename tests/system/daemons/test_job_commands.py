@@ -91,6 +91,23 @@ def test_a_python_file_runs_at_a_site_only_after_its_approval(devices):
     assert (answers["label"] == truth["cultivar"]).mean() > 0.85
 
 
+def test_an_external_site_measures_a_private_table(devices):
+    heart = EXAMPLES / "heart"
+    start_sites(
+        devices,
+        north=["--data", str(heart / "cleveland.csv"), "--epsilon", "8"],
+        west=["--data", str(heart / "budapest.csv"), "--measure-only"],
+    )
+    noise = ("--epsilon", "8", "--public-schema", "--set", "rounds.total=10")
+    output_of(devices, "job", "submit", "north", "--name", "noisy", "--param", "target=disease", *noise)
+    assert "Exact figures" in output_of(devices, "job", "approve", "noisy", "west", "-y")
+    devices.until(lambda: any(site["validation"] for site in row_of(devices, "noisy", "north")["metrics"]["sites"]))
+    (measured,) = [site for site in row_of(devices, "noisy", "north")["metrics"]["sites"] if site["validation"]]
+    assert (measured["name"].partition("@")[0], measured["is_external"]) == ("west", True)
+    assert measured["validation"]["accuracy"] > 0.6
+    assert "ε = 0 is left" in output_of(devices, "status", "north")
+
+
 def test_tables_use_a_site_s_spellings_and_its_privacy_budget(devices):
     heart = EXAMPLES / "heart"
     table = pd.read_csv(heart / "budapest.csv").rename(columns={"disease": "ill"}).replace({"sex": {"male": "man"}})
