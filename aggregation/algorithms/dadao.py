@@ -180,7 +180,10 @@ class Dadao(Algorithm):
                 st[name] *= torch.exp(-spent_B)[:, None]
 
     def on_churn(self, st: Store) -> None:
-        """Let z decay for a while, so that Σ z of the online peers returns to 0. They need not start at one moment."""
+        """Let z decay for a while, so that Σ z of the online peers returns to 0. They need not start at one moment.
+
+        All of them must do so. A decay at only some peers itself moves Σ z away from 0.
+        """
         st[LEAK] = st["x"].new_full((len(st["x"]),), LEAK_TOTAL)
 
     def direction(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:

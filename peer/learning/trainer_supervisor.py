@@ -77,6 +77,7 @@ class LearningProgress:
     round_began: float = -math.inf
     rest_s: float = 0.0  # from the start of this round to the start of the next, while the model does not improve
     first_round: int = 0  # at which the loop begins; set only in a swarm with versions, whose loops may wait long
+    has_version: bool = False  # all members, also new ones, continue from a version
     model_file: Path | None = None  # the swarm's newest model, if that is not the trainer's
     has_contributed: bool | None = None  # the model has kept local steps of this loop; None: not so far
     num_breaks: int = 0  # how often the trainer was stopped for a pause

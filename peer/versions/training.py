@@ -189,6 +189,7 @@ class VersionedTraining:
                 await self._catch_up()  # news may arrive before a missed rollback, and the old model must not spread
             resting.cancel_scope.cancel()
         self._learning.supervisor.run.note(Fact.ROUNDS_ARE_OVER, False)
+        self._learning.progress.has_version = bool(self._board.survey().restart_point)
         self._learning.progress.enter("starting")
 
     async def _check_newcomer(self) -> None:

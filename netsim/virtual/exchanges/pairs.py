@@ -18,6 +18,7 @@ from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Pairs
 from peer.config.traits import traits_in
 from peer.core.messages import Message, PeerId
+from peer.core.pairs.churn import Churn
 from peer.core.pairs.messages import (
     Aborted,
     Accept,
@@ -41,7 +42,7 @@ from topology.traits import Trait
 class PairPeer(EventPeer[PairCore]):
     """The shell of one peer."""
 
-    __slots__ = ("_began_with", "_has_agreed", "_held", "_is_waiting", "_lives", "num_starts", "pace")
+    __slots__ = ("_began_with", "_churn", "_has_agreed", "_held", "_is_waiting", "num_starts", "pace")
 
     protocol: PairProtocol
 
@@ -52,7 +53,7 @@ class PairPeer(EventPeer[PairCore]):
         self._is_waiting = False  # for the exchanges to catch up
         self._began_with: Version | None = None
         self._held: dict[ExchangeId, list[Version]] = {}  # the copies of open exchanges
-        self._lives: dict[PeerId, int] = {}  # `num_starts` of each member in the last round
+        self._churn = Churn()
         self.num_starts = 0
 
     def make_core(self) -> PairCore:
@@ -115,12 +116,12 @@ class PairPeer(EventPeer[PairCore]):
             self.later(self.trained_at, self._trained)
 
     def _report_churn(self) -> None:
-        """Let the algorithm repair its state if a member has left, joined or restarted, as a daemon does."""
+        """Let the algorithm repair its state if a member has left, returned or restarted, as a daemon does."""
         world, peers = self.world, self.protocol.peers
         lives = {name: peers[world.index_of[name]].num_starts for name in world.directory.view(self.index)}
-        if self.round and lives != self._lives:
+        if self.round and self._churn.is_due(lives):
             self.protocol.learning.churn(self.index, self.round, self.at)
-        self._lives = lives
+        self._churn.note(lives)
 
     def _begin_steps(self) -> None:
         learning = self.protocol.learning

@@ -22,6 +22,7 @@ from peer.config.swarm_file import MethodSettings
 from peer.config.traits import traits_in
 from peer.core.lockstep import Lockstep
 from peer.core.messages import LoopProgress, Message, PeerId
+from peer.core.pairs.churn import Churn
 from peer.core.pairs.messages import (
     Aborted,
     Accept,
@@ -399,7 +400,7 @@ class PairLearning(EventLearning[PairExchange]):
         self._edge_clocks = meetings
         self._pace = pace
         self._fit = fit
-        self._lives: dict[PeerId, int] | None = None  # the incarnation of each other member in the last round
+        self._churn = Churn()
 
     @property
     def num_exchanges(self) -> int:
@@ -412,10 +413,10 @@ class PairLearning(EventLearning[PairExchange]):
         membership = self._node.membership
         known = membership.known()
         lives = {peer: known[peer].record.incarnation for peer in membership.learners() if peer in known}
-        if lives != self._lives:
-            with contextlib.suppress(TrainerError, StoreError):  # the next round tries again
+        with contextlib.suppress(TrainerError, StoreError):  # the next round tries again
+            if self._churn.is_due(lives, has_version=self.progress.has_version):
                 await changes.ask(NoteChurn())
-                self._lives = lives
+            self._churn.note(lives)
 
     async def _make_exchange(self, opened: TrainerOpened) -> tuple[TrainerChanges[ExchangeChange], PairExchange]:
         read = partial(load_record, self._terms.record, PairRecord, is_first_life=not opened.resumed)
