@@ -175,6 +175,8 @@ class VersionedTraining:
         if run is not None:
             await self._check_newcomer()
             await self._until_done(partial(run.enter, self._forget_run))
+        elif has_flower_app(self._swarm):
+            await self._until_done(self._skip_to_end)
         if self._board.survey().current is not None:
             await self._files.release(FIRST_WEIGHTS)
         elif opened.needs_start:
@@ -227,6 +229,14 @@ class VersionedTraining:
         self._site.attempt = run.attempt
         nursery.start_soon(self._repeat, run.answer, self._board.watcher())
         return run
+
+    async def _skip_to_end(self) -> None:
+        """Take the version of a Flower app that has ended without this site, so that no round is trained again."""
+        survey = self._board.survey()
+        version = survey.current
+        if version is not None and version.number and self._learning.round < version.round:
+            stored = await self._files.keep_version(version, survey.online)
+            await self._load(stored.path, version.round)
 
     async def _forget_run(self, round: int) -> None:
         """Keep only the model, without momentum, shared squares, unsent steps and the traces of an early end."""

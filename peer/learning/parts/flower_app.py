@@ -10,7 +10,6 @@ result counts. So all ServerApps get the same reports, also if a site fails in b
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -59,7 +58,7 @@ class AppQuestion(Message, frozen=True):
 class AppAnswer(Message, frozen=True):
     """The reports that a member knows. `is_closed`: its ServerApp gets exactly these."""
 
-    round: Annotated[int, Source.PUBLIC] = -1  # in which the member can train; -1 without a trainer
+    round: Annotated[int, Source.PUBLIC] = -1  # in which the member trains or has ended; -1 while it cannot train
     reports: Annotated[dict[PeerId, Report], Source.APP_METRICS] = msgspec.field(default_factory=dict)
     is_closed: Annotated[bool, Source.PUBLIC] = False
 
@@ -90,6 +89,12 @@ class AppServer(Observer):
         self._skipped: deque[Turn] = deque(maxlen=MAX_SKIPPED)
         self._silent: set[PeerId] = set()  # members that a turn has waited for in vain
         parts.transport.set_handler(APP_PROTOCOL, self._serve)
+
+    @property
+    def _round(self) -> int:
+        """This device's `AppAnswer.round`. Its trainer exits after the app's end."""
+        takes_part = self._supervisor.is_open or self._supervisor.run.has_loop_ended
+        return self._core.round if self._core is not None and takes_part else -1
 
     def needs_no_more_mixing(self) -> bool:
         """Return whether the app's last round leaves one model, which later members get as a version."""
@@ -124,13 +129,16 @@ class AppServer(Observer):
             self._notices.end(MISSED)
 
     async def _wait_for_nodes(self, core: ExchangeCore, number: int) -> None:
-        """Wait until `number` sites are online. A neighbour counts only if it can train in this round."""
+        """Wait until `number` sites are online. A neighbour counts only if it can train in this round.
+
+        A round that a neighbour has passed needs no sites, because this device only catches up in it.
+        """
         pauses = _pauses_s()
         while number > 1 and core.phase is not Phase.DONE:
             answers = await self._ask_all(core.neighbours, AppQuestion())
             unable = {peer for peer in core.neighbours if answers.get(peer, AppAnswer()).round < core.round}
             found = len(set(self._node.membership.learners()) - unable)
-            if found >= number:
+            if found >= number or any(answer.round > core.round for answer in answers.values()):
                 return
             self._supervisor.progress.wait_for(Wait.APP_NODES, f"{found} of {number}")
             await trio.sleep(next(pauses))
@@ -169,7 +177,7 @@ class AppServer(Observer):
                 answers[peer] = await self._ask(peer, question)
             except NetError as error:
                 if str(error).startswith(UNSUPPORTED_PROTOCOL):  # version 0.5.0
-                    answers[peer] = AppAnswer(round=sys.maxsize, reports={peer: ""})
+                    answers[peer] = AppAnswer(round=self._round, reports={peer: ""})
 
         with trio.move_on_after(ANSWER_S):
             async with trio.open_nursery() as nursery:
@@ -197,7 +205,7 @@ class AppServer(Observer):
 
     async def _answer(self, turn: Turn | None) -> AppAnswer:
         if turn is None or not shares_app_metrics(self._swarm):
-            return AppAnswer(self._core.round if self._core is not None and self._supervisor.is_open else -1)
+            return AppAnswer(self._round)
         known = self._known(turn)  # first, because the turn may close during the reading
         closed = await self._node.offload(self._saved.read, turn)
         return AppAnswer(reports=known) if closed is None else AppAnswer(reports=closed, is_closed=True)

@@ -68,6 +68,8 @@ def test_a_site_that_joins_a_finished_app_gets_its_metrics(devices: Devices, mon
     devices.printed("d", "(learning_done)")
     assert final_status(devices, "d").round == final_status(devices, "a").round == ROUNDS
     np.testing.assert_allclose(np.load(devices.folder / "d" / "metrics.npy"), expected["metrics"], rtol=1e-5)
+    last = f"round-{ROUNDS}"
+    np.testing.assert_allclose(np.load(devices.folder / "d" / f"{last}.npy"), expected[last], atol=1e-5)
 
 
 @pytest.mark.slow
