@@ -58,7 +58,7 @@ class AppQuestion(Message, frozen=True):
 class AppAnswer(Message, frozen=True):
     """The reports that a member knows. `is_closed`: its ServerApp gets exactly these."""
 
-    round: Annotated[int, Source.PUBLIC] = -1  # in which the member trains or has ended; -1 while it cannot train
+    round: Annotated[int, Source.PUBLIC] = -1  # the member's round, also after its end; -1 while it cannot train
     reports: Annotated[dict[PeerId, Report], Source.APP_METRICS] = msgspec.field(default_factory=dict)
     is_closed: Annotated[bool, Source.PUBLIC] = False
 
