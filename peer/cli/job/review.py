@@ -126,11 +126,11 @@ def _leaving(site: Site, record: JobRecord, job: Job) -> Iterator[tuple[str, str
     yield "sends", "at most these, to the job's sites and its submitter:"
     is_exact = not _why_not_exact(site, job)
     yield from (("", f"- {one}") for one in disclosures_of(job, is_solo=site.own in job.solo, is_exact=is_exact))
-    yield from external_lines(site, job)
     if columns := columns_of(swarm):
         yield "", f"These come from the columns {', '.join(columns)}."
     if site.own in job.solo:
         yield "", "No model and no pooled value leaves this site."
+        yield from external_lines(site, job)
     elif epsilon := swarm.privacy.epsilon:
         yield "", f"Noise gives each {swarm.privacy.unit} ε = {epsilon:g} for this job."
         if job.is_script:

@@ -96,6 +96,7 @@ def test_an_external_site_measures_a_private_table(devices):
     start_sites(
         devices,
         north=["--data", str(heart / "cleveland.csv"), "--epsilon", "8"],
+        south=["--data", str(heart / "long-beach.csv"), "--approval", "founders"],
         west=["--data", str(heart / "budapest.csv"), "--measure-only"],
     )
     noise = ("--epsilon", "8", "--public-schema", "--set", "rounds.total=10")
