@@ -74,7 +74,7 @@ RUN /opt/murmuration/bin/python -I -c "from peer.system.native import MIXING; MI
 FROM runtime AS trainer
 ARG PIP_NO_INDEX
 # torch.compile needs g++, and Triton needs gcc.
-USER root
+USER 0
 RUN [ -n "$PIP_NO_INDEX" ] || command -v g++ \
     || { apt-get update -q && apt-get install -yq --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*; }
 USER murmuration
