@@ -2,8 +2,8 @@
 
     steps     the noisy gradient that the script's own optimizer gets; read it first
     loader    the secret batches
-    records   the gradient of each record, and the checks that it has no part of another one
-    trial     one of these checks on made-up inputs
+    trial     a first check of the model, on made-up inputs
 
+`peer.script.observer.record_gradients` computes and checks the gradient of each record.
 `peer.script.making_private` builds them, and `peer.script.privacy_guard` lets only their weights leave the site.
 """

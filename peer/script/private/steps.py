@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader
 from aggregation.privacy import normal
 from peer.errors import UnsafeScriptError
 from peer.script.observer.optimizers import before_steps, live_objects
+from peer.script.observer.record_gradients import RecordGradients
 from peer.script.private.loader import Drawn, PrivateLoader
-from peer.script.private.records import RecordGradients
 from peer.store.privacy_ledger import NoisePlan
 from peer.train.private import budget
 from peer.train.private.budget import PrivacyBudget

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from peer.script.private.records import RecordGradients
+from peer.script.observer.record_gradients import RecordGradients
 
 NUM_ROWS = 2
 
