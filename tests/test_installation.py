@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from peer.installation import how_to_install_ours, is_ours, pip_install
+from peer.monitoring.diagnostics import _help_for_trainer
 from tests.wording import mentions
 
 OTHER = Path("/site/python")
@@ -66,3 +67,9 @@ def test_the_advice_names_the_recorded_source_if_it_exists(origin, arguments, tm
 def test_each_spelling_of_our_name_is_known():
     assert all(map(is_ours, ["murmuration", "Murmuration", "murmuration_swarm", "Murmuration.Swarm"]))
     assert not is_ours("murmuration-rules")
+
+
+def test_doctor_names_the_source_for_a_script_whose_python_lacks_murmuration():
+    advice = _help_for_trainer("ModuleNotFoundError: No module named 'murmuration' (train.py:1)")
+    assert mentions(advice, "3.14 or newer")
+    assert advice.endswith(how_to_install_ours(Path("PYTHON")))

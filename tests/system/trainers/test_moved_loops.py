@@ -1,6 +1,5 @@
 """After a restart or a late start, the trainers of transformers and Lightning log and shuffle as without a break."""
 
-import lightning
 import pytest
 import torch
 import transformers
@@ -106,29 +105,29 @@ def test_a_trainer_moves_on_from_its_own_checkpoint(tmp_path, move_to, steps):
     assert rest[-8:] == samples[-8:]
 
 
-class Logged(lightning.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.layer = nn.Linear(1, 1)
-
-    def training_step(self, batch):
-        self.log("sample", batch.sum())
-        return self.layer(batch).sum()
-
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), 0.1)
-
-
-class Logger(lightning.pytorch.loggers.logger.DummyLogger):
-    def __init__(self):
-        super().__init__()
-        self.rows = []
-
-    def log_metrics(self, metrics, step):
-        self.rows.append((step, metrics["epoch"], metrics["sample"]))
-
-
 def fit():
+    import lightning  # here: it imports pyplot, which the tests of the report must not find
+
+    class Logged(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = nn.Linear(1, 1)
+
+        def training_step(self, batch):
+            self.log("sample", batch.sum())
+            return self.layer(batch).sum()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    class Logger(lightning.pytorch.loggers.logger.DummyLogger):
+        def __init__(self):
+            super().__init__()
+            self.rows = []
+
+        def log_metrics(self, metrics, step):
+            self.rows.append((step, metrics["epoch"], metrics["sample"]))
+
     data, logger = torch.arange(4.0)[:, None], Logger()
     quiet = {"enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
     trainer = lightning.Trainer(
