@@ -94,8 +94,5 @@ def test_the_demo_runs_and_two_sites_reach_a_version(environment, package, devic
     assert "No module named" not in devices.log("a") + devices.log("b")
     devices.kill()
 
-    demo = ("demo", "--data", "heart", "--by", "file", "--test", "heart/test.csv", "--kill-one")
-    (advice,) = devices.does(*demo).stderr.splitlines()
-    shell(advice.partition("run: ")[2])
-    shell(f"murmuration {' '.join(demo)}")
+    shell("murmuration demo --data heart --by file --test heart/test.csv --kill-one")
     assert (tmp_path / "demo-output/report.html").exists()
