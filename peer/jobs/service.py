@@ -346,7 +346,7 @@ class JobService:
                         log.info("job_started", job=name)
                         report = await run.run()
                 finally:
-                    await self._steps.note_stop(run)
+                    await self._steps.note_stop(run)  # noqa: ASYNC102  it shields its write
             if report is not None:
                 await self._steps.finish(job, report)
             log.info("job_stopped", job=name)

@@ -129,7 +129,9 @@ async def test_an_external_site_measures_a_private_model_only_without_a_guarante
             await south.answer(APPROVE, earlier)
             await world.ends(earlier)
         south.set("train", "measure_only", True)
-        await (limit(south) if case == "limit" else trio.sleep(2))
+        await trio.sleep(2)
+        if case == "limit":
+            await limit(south)
         job = await measured_by_external(world, south)
         await south.answer(APPROVE, job)
         if case == "limit after the approval":
