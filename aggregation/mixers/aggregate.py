@@ -97,6 +97,10 @@ class Premixed(CoefMixer):
         is_gram_needed = bool(rule.needs) or any(pre.needs for pre in self._pre[1:])
         self.needs = self._pre[0].needs | (frozenset({"gram"}) if is_gram_needed else frozenset())
 
+    @property
+    def neighbours_to_protect(self) -> int:
+        return self._rule.neighbours_to_protect
+
     def require(self, num_vectors: int) -> None:
         for pre in self._pre:
             num_vectors = pre.require(num_vectors)

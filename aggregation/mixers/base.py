@@ -44,6 +44,14 @@ class Mixer(ABC):
     """The values that its guarantees assume: real numbers, signs in {-1, 0, 1}, or a permutation of 0 .. size - 1 in
     each segment."""
 
+    @property
+    def neighbours_to_protect(self) -> int:
+        """The neighbours that a rule whose f follows their number needs for f ≥ 1. With fewer, `status` warns.
+
+        It is 0 for other rules. A rule with a fixed f has `require` instead.
+        """
+        return 0
+
     @abstractmethod
     def __call__(self, h: Neighbourhood, ctx: Ctx, st: Store | None = None) -> Tensor:
         """Mix `h.own` [B, W] with `h.v` [B, K, W], and return a new tensor [B, W] in the dtype of `h.own`.

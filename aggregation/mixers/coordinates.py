@@ -225,6 +225,10 @@ class Median(_Middle, Component):
     network: [Batcher 1968, Sorting Networks and Their Applications].
     """
 
+    @property
+    def neighbours_to_protect(self) -> int:
+        return 2
+
     def _dropped(self) -> None:
         return None
 

@@ -127,6 +127,10 @@ class GeometricMedian(CoefMixer, Component):
     config: Config
     needs = frozenset({"gram"})
 
+    @property
+    def neighbours_to_protect(self) -> int:
+        return 2
+
     def coef(self, s: Stats, ctx: Ctx) -> Tensor:
 
         assert s.gram is not None

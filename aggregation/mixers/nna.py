@@ -60,6 +60,10 @@ class NearestNeighbours(CoefMixer, Component):
     config: Config
     needs = frozenset({"norm"})
 
+    @property
+    def neighbours_to_protect(self) -> int:
+        return 0 if self.config.f else self.config.neighbours_per_f
+
     def require(self, num_vectors: int) -> None:
         f = self.config.f
         self._demand(num_vectors >= 2 * f + 1, "n >= 2f+1", n=num_vectors, f=f)

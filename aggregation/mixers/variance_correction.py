@@ -85,6 +85,10 @@ class VarianceCorrected(FullMixer):
         assert isinstance(rule, CoefMixer)
         self._rule = rule
 
+    @property
+    def neighbours_to_protect(self) -> int:
+        return self._rule.neighbours_to_protect
+
     def require(self, num_vectors: int) -> None:
         self._rule.require(num_vectors)
 

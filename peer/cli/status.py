@@ -116,6 +116,7 @@ def peers(folder: Path, as_json: bool) -> None:
     """List the members of the swarm and their latest figures, as seen by the device in DIR (default: here).
 
     A member's figure is measured on the common test set. Without one, it is measured on that member's held-out rows.
+    Members publish their figures about once a minute. A terminal has newer rounds, and hides outdated figures.
 
     "rating" is the median score that a member's models get from its neighbours. A neighbour gives 1 to the best
     models that it receives, and 0 to the worst. The column shows "-" unless the swarm sets method.contribution.
@@ -128,14 +129,17 @@ def peers(folder: Path, as_json: bool) -> None:
 
     In a pipe, "rating" has the heading "worth", and "expected" has "due".
     """
-    answer = PEERS.send_raw(peer_file_in(folder))
+    peer = peer_file_in(folder)
+    answer = PEERS.send_raw(peer)
     if as_json:
         click.echo(answer)
         return
     found, now = PEERS.decode(answer), time.time()
     figures = ("round", found.metric, "loss", *map(for_reader, ("worth", *WEIGHTS)))
     headings: tuple[str, ...] = (*PLACE, *figures, "can", "address")
-    rows = [_peer_cells(row, found.metric, now) for row in found.peers]
+    swarm = swarm_view_of(peer) if sys.stdout.isatty() else None
+    newest = {} if swarm is None else {row.peer: row for row in swarm.members}
+    rows = [_peer_cells(newest.get(row.peer, row), found.metric, now) for row in found.peers]
     if sys.stdout.isatty() and any(row.change is not None for row in found.peers):
         place = len(PLACE) + len(figures)
         changes = ["change", *(UNKNOWN if row.change is None else f"{row.change:.1f}" for row in found.peers)]

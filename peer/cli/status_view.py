@@ -44,6 +44,7 @@ from peer.status.device import (
 )
 from peer.status.jobs import queue_line
 from peer.status.members import PeerRow
+from peer.status.recent_rounds import Role, round_table
 from peer.status.waiting import Wait
 
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ if TYPE_CHECKING:
 LABEL_WIDTH = 12
 NEARLY_ALL = 0.9  # of its expected weight
 MAX_NAMES = 8  # of neighbours in the short view
+SHORT_ROUNDS = 3  # in the short view
+SAMPLED = "a new sample in each round"
 OF_TRAINING = ("round", "loss", "disagreement", "mixed age", "neighbours", "sites count", "trainer", "saved", "labels")
 """The rows that a site of jobs lacks, because each job has its own."""
 
@@ -116,7 +119,8 @@ def short_view(status: Status, swarm: SwarmView | None, folder: Path, width: int
     """Return the progress, the neighbours and the problems of a device. The last line is the gain, if it is known."""
     from rich.text import Text
 
-    return Text("\n").join([*_labelled(_short_rows(status, swarm, folder), width), *_gain(status)])
+    rows = _short_rows(status, swarm, folder, _last_rounds(status))
+    return Text("\n").join([*_labelled(rows, width), *_gain(status)])
 
 
 def piped_view(status: Status, swarm: SwarmView | None, folder: Path, width: int) -> RenderableType:
@@ -144,7 +148,9 @@ def _labelled(rows: Sequence[tuple[str, str]], width: int) -> list[Text]:
     return lines
 
 
-def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[tuple[str, str]]:
+def _short_rows(
+    status: Status, swarm: SwarmView | None, folder: Path, last_rounds: Sequence[tuple[str, str]] = ()
+) -> list[tuple[str, str]]:
     """Return rows that change at most once a round."""
     problems = status.notices if swarm is None else swarm.cares
     is_explained = any(problem.topic == "trainer" and status.state == "waiting" for problem in problems)
@@ -166,6 +172,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         (status.metric, _newest_quality(status)),
         ("all members", _short_common(status)),
         ("neighbours", _neighbour_names(status, swarm)),
+        *last_rounds,
         ("round time", round_time_line(status, _names(swarm))),
         ("in the model", _weights(status, swarm)),
         ("settings", "; ".join(status.turned_off)),
@@ -176,6 +183,14 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
     for problem in problems:
         rows += [("attention", f"{problem.topic}: {problem.says}"), ("", problem.do)]
     return [(label, for_device(value, folder)) for label, value in _applicable(rows, status)]
+
+
+def _last_rounds(status: Status) -> list[tuple[str, str]]:
+    """Return a row for each of the newest rounds, unless these have simply mixed all neighbours."""
+    rounds = status.recent_rounds[::-1][:SHORT_ROUNDS]
+    if all(one.role == Role.MIXED for row in rounds for one in row.roles):
+        return []
+    return [("" if place else "last rounds", f"{row.round}: {row.in_words()}") for place, row in enumerate(rounds)]
 
 
 def _applicable(rows: list[tuple[str, str]], status: Status) -> list[tuple[str, str]]:
@@ -237,7 +252,7 @@ def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
         if others > 0 and status.wait_reason == Wait.NEWS:
             return f"none during the rest; other members online: {others}"
         if others > 0:
-            return f"none; other members online: {others}"
+            return f"{SAMPLED if status.has_samples else 'none'}; other members online: {others}"
         return escape_unprintable(f"none; no other member is connected: {why_alone(status.reach)}")
     names = _names(swarm)
     neighbours = sorted((names.get(row.peer) or short_id(row.peer)) + _remark(row) for row in status.neighbours)
@@ -255,7 +270,12 @@ def _newest_quality(status: Status) -> str:
     data = "the common test set" if status.has_common_test else "this device's held-out data"
     ranked = None if status.has_common_test else status.ranked
     constant = "" if ranked is None else f"; a constant answer has {format_metric(ACCURACY, ranked.constant_accuracy)}"
-    return "" if value is None else f"{format_metric(status.metric, value)} on {data}{constant}"
+    return "" if value is None else f"{format_metric(status.metric, value)} on {data}{_as_of(status)}{constant}"
+
+
+def _as_of(status: Status) -> str:
+    measured = status.measured_round
+    return "" if measured is None or measured >= status.round else f", as of round {measured:,}"
 
 
 def _ranked(status: Status) -> str:
@@ -325,7 +345,7 @@ def view(status: Status, swarm: SwarmView | None = None, folder: Path = Path()) 
 
 
 def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
-    """Return the table of neighbours and this device's addresses, each after an empty line."""
+    """Return the tables of neighbours and of the last rounds, and this device's addresses, each after an empty line."""
     from rich.text import Text
 
     parts: list[RenderableType] = []
@@ -333,8 +353,11 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
         headings = ("neighbour", "link", "round", "lag", "age", for_reader("due"), "weight", "mixed last")
         names = _names(swarm)
         weights = {row.peer: row for row in status.weights}
-        rows = (_neighbour(row, names.get(row.peer, ""), weights.get(row.peer)) for row in status.neighbours)
+        dropped = status.recent_rounds[-1].peers(Role.DROPPED) if status.recent_rounds else ()
+        rows = (_neighbour(row, names.get(row.peer, ""), weights.get(row.peer), dropped) for row in status.neighbours)
         parts += [Text(), plain_table(headings, rows, right=headings[2:-1])]
+    if (rounds := round_table(status.recent_rounds, UNKNOWN)).rows:
+        parts += [Text(), plain_table(rounds.headings, rounds.rows, right=rounds.headings[:1])]
     if status.addresses:
         parts += [
             Text(),
@@ -369,6 +392,7 @@ def _mixed_age(status: Status) -> str:
 
 
 def _rows(status: Status) -> list[tuple[str, str]]:
+    linked = f"{status.num_neighbours_linked} of {status.num_neighbours} linked"
     rows = [
         ("device", status.name),
         ("peer", status.peer),
@@ -388,7 +412,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("learning rate", "" if status.learning_rate is None else number(status.learning_rate)),
         ("disagreement", _disagreement(status.disagreement)),
         ("mixed age", _mixed_age(status)),
-        ("neighbours", f"{status.num_neighbours_linked} of {status.num_neighbours} linked"),
+        ("neighbours", SAMPLED if status.has_samples else linked),
         ("round time", round_time_line(status, {})),
         ("sites count", "" if status.state == "relay" else _sites_count(status)),
         *_feature_rows(status.features),
@@ -418,7 +442,7 @@ def _quality(status: Status) -> str:
     if status.accuracy_mixed is None:
         return "" if status.accuracy_local is None else f"{value(status.accuracy_local)} after local steps"
     if not status.is_mixed:
-        return value(status.accuracy_mixed)
+        return value(status.accuracy_mixed) + _as_of(status)
     return f"{value(status.accuracy_mixed)} mixed, {value(status.accuracy_local)} after local steps"
 
 
@@ -525,7 +549,8 @@ def _privacy(privacy: PrivacyStatus | None) -> str:
     return f"eps {privacy.epsilon:.3g} at delta {privacy.delta:g} after {privacy.rounds} rounds"
 
 
-def _neighbour(row: NeighbourRow, name: str, weight: WeightRow | None) -> tuple[str, ...]:
+def _neighbour(row: NeighbourRow, name: str, weight: WeightRow | None, dropped: Sequence[str]) -> tuple[str, ...]:
+    mixed = "dropped" if row.peer in dropped else "yes"
     return (
         name or short_id(row.peer),
         f"up, {row.path}" if row.linked and row.path else "up" if row.linked else "down",
@@ -534,5 +559,5 @@ def _neighbour(row: NeighbourRow, name: str, weight: WeightRow | None) -> tuple[
         seconds(row.age_s),
         share(None if weight is None else weight.due),
         share(None if weight is None else weight.got),
-        "yes" if row.mixed_last else "no",
+        mixed if row.mixed_last else "no",
     )

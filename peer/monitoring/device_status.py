@@ -15,6 +15,7 @@ import trio
 from aggregation.contribution import median_reputations
 from aggregation.features import Features
 from peer.config.features import features_of
+from peer.config.protocols import traits_of
 from peer.config.sites import is_trusting
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.membership.view import MembershipCore
@@ -30,6 +31,8 @@ from peer.learning.gain import SiteGain
 from peer.learning.held_out import HeldOutMetric
 from peer.learning.pauses import TrainingPauses
 from peer.learning.protocols.events import EventLearning
+from peer.learning.protocols.modest import ModestLearning
+from peer.learning.protocols.recent_rounds import member_name
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import LearningProgress
@@ -38,25 +41,34 @@ from peer.monitoring.metrics_history import LOOK_S, Figures
 from peer.monitoring.notice_texts import note_labels, notices_of_data, why_labels_are_unchecked
 from peer.monitoring.outlier_notices import note_outliers
 from peer.monitoring.transfer_notice import TransferNotice
-from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
+from peer.monitoring.weight_notices import how_sites_count, note_protection, note_sizes, note_weights
 from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
 from peer.node.device_parts import DeviceParts
 from peer.node.discovery import Discovery
 from peer.planning.unused import warnings_of_swarm
-from peer.quoting import short_id
 from peer.release import AGENT, version_in
 from peer.state.held_out import sums_in
 from peer.state.member_report import NAN_STEPS, gradient_scale_in, samples_in
 from peer.state.schema import CONTRIBUTION_PREFIX, read
 from peer.state.shared_state import SharedState
-from peer.status.device import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, WeightRow
+from peer.status.device import (
+    CommonStatus,
+    NeighbourRow,
+    SavedStatus,
+    SharedStatus,
+    SourceStatus,
+    Status,
+    TrainerStatus,
+    WeightRow,
+)
 from peer.status.history import finite
 from peer.status.job_advice import for_job
 from peer.status.jobs import JobRow
 from peer.status.members import PeerList, PeerRow
 from peer.status.picture import SwarmGraph
 from peer.status.prometheus import DaemonMetrics
+from peer.status.recent_rounds import RoundRow
 from peer.status.versions import VersionStatus
 from peer.status.waiting import Wait, Waiting
 from peer.train.client.process import ProcessExecutor
@@ -216,6 +228,7 @@ class StatusReporter:
         if progress.ready.next_gossip_step % self._gossip_steps == 0:
             self.metrics.round_seconds.observe(progress.round_s)
         self._note_outliers()
+        self._note_protection()
         self._transfers.note(progress.round_time, self._swarm, self._features)
         note_labels(self._notices, progress.mixed.label_doubts, self._name)
         for slot in progress.ready.slots:
@@ -233,7 +246,13 @@ class StatusReporter:
                 note_weights(self._notices, self._swarm, recent, self._rounds_without_mix, self._name)
                 is_founder = state is not None and public_key_of(self._peer_id) in state.retention.founders
                 note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
+            self._note_protection()
             note_gradients(self._notices, self._published_gradients() | {self._peer_id: self.gradients}, self._name)
+
+    def _note_protection(self) -> None:
+        learning, exchange, mixed = self._learning, self._exchange, self._progress.mixed
+        degree = 0 if learning is None or exchange is None else learning.sites.degree(exchange.neighbours)
+        note_protection(self._notices, self._swarm, degree, 0 if mixed is None else mixed.neighbours_to_protect)
 
     def _note_outliers(self) -> set[PeerId]:
         """Update the notice about online members whose models change far too much, and return them."""
@@ -310,10 +329,7 @@ class StatusReporter:
         return self._progress.metric
 
     def _name(self, peer: PeerId) -> str:
-        """Return the name that a member gives itself, or the end of its peer id."""
-        state = self._node.state
-        text = None if state is None else state.documents.entries(public_key_of(peer)).get(("member", "name"))
-        return short_id(peer) if text is None else str(read("member", "name", text))
+        return member_name(self._node, peer)
 
     @property
     def _progress(self) -> LearningProgress:
@@ -386,11 +402,12 @@ class StatusReporter:
             metric=figures.metric,
             accuracy_local=figures.accuracy_local,
             accuracy_mixed=figures.accuracy_mixed,
+            measured_round=self._learning.measured_round if isinstance(self._learning, ModestLearning) else None,
             is_mixed=self._num_mixed > 0 or (progress.mixed is not None and progress.mixed.num_mixed > 0),
             accuracy_own=progress.own_accuracy.value if progress.own_accuracy is not None else None,
             ranked=progress.own_accuracy.ranked if progress.own_accuracy is not None else None,
             has_common_test=figures.has_common_test,
-            common=figures.common and self._common.with_ranking(),
+            common=figures.common and self._common_with_age(),
             gain=None if members_apart else self._common.gain or site_gain,
             members_apart=int(members_apart),
             sites_count=how_sites_count(self._swarm),
@@ -409,6 +426,8 @@ class StatusReporter:
             num_links=len(node.links.peers()),
             num_members=figures.num_members,
             neighbours=neighbours,
+            has_samples=not traits_of(self._swarm.protocol.name).all_members_train,
+            recent_rounds=self._recent_rounds(),
             bytes_in=figures.bytes_in,
             bytes_out=figures.bytes_out,
             mixed_age_mean_s=sum(mixed_ages) / len(mixed_ages) if mixed_ages else None,
@@ -439,6 +458,20 @@ class StatusReporter:
             http=self.http,
         )
         return for_job(status) if status.is_job else status
+
+    def _common_with_age(self) -> CommonStatus | None:
+        """Return the figure of all members. It may be old, because they publish their sums about once a minute."""
+        common, state = self._common.with_ranking(), self._node.state
+        if common is None or state is None:
+            return common
+        key = ("member", "active_round")
+        documents = (state.documents.entries(public_key_of(peer)) for peer in self._node.membership.learners())
+        rounds = (read(*key, one[key]) for one in documents if key in one and sums_in(one) is not None)
+        return msgspec.structs.replace(common, oldest_round=min(rounds, default=None))
+
+    def _recent_rounds(self) -> tuple[RoundRow, ...]:
+        learning = self._learning
+        return learning.recent.rows() if isinstance(learning, RoundLearning | EventLearning | ModestLearning) else ()
 
     def _accuracy_mixed(self, progress: LearningProgress) -> float | None:
         """Return the model's accuracy after the last exchange."""
@@ -487,12 +520,16 @@ class StatusReporter:
         learning = self._learning
         if not isinstance(learning, EventLearning | RoundLearning) or self._peer_id not in self._node.graph:
             return ()
+        partners = (
+            learning.recent.members(learning.round - 1, learning.role) if isinstance(learning, EventLearning) else ()
+        )
         rows = []
         for peer in self._node.graph.neighbours(self._peer_id):
             met = learning.last_met.get(peer) if isinstance(learning, EventLearning) else None
             path = self._transport.path(peer) or ""
             age_s = now - met if met is not None else None
-            rows.append(NeighbourRow(peer=peer, linked=self._node.links.is_linked(peer), path=path, age_s=age_s))
+            linked = self._node.links.is_linked(peer)
+            rows.append(NeighbourRow(peer=peer, linked=linked, path=path, age_s=age_s, mixed_last=peer in partners))
         return tuple(rows)
 
     def _shared(self) -> SharedStatus:

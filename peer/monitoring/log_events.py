@@ -53,6 +53,7 @@ _TRAINING = {
     "lower the learning rate (method.step.lr).",
     "round": "A round is done.",
     "round_without_exchange": "A round is done. The schedule has no exchange in it.",
+    "round_members": "These members took part in a round.",
     "trained": "This device has trained in its turn.",
     "averaged": "This device has averaged the models of a round.",
     "learning_done": "All rounds are done. `murmuration export` writes the model.",

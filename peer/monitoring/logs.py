@@ -35,6 +35,7 @@ MAX_FILE_BYTES = 10_000_000
 OLD_FILES = 2
 FIRST_ROUNDS = 10  # these are all logged, because the user may be watching
 ROUNDS = ("round", "round_without_exchange")
+MEMBERS = ("round_members",)
 
 _job_log: ContextVar[TextIO | None] = ContextVar("log of the job", default=None)
 
@@ -51,9 +52,10 @@ def configure_logs(
     if stream is None:
         stream = sys.stderr if settings.file is None else _rotating(settings.file)
     is_console = settings.format == "console" or (settings.format == "auto" and stream.isatty())
+    samplers = [RoundLogSampler(settings.rounds_every_s, events=events) for events in (ROUNDS, MEMBERS)]
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
-        *([RoundLogSampler(settings.rounds_every_s)] if settings.level != "debug" else []),
+        *(samplers if settings.level != "debug" else []),
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
         _with_sentence,
@@ -101,15 +103,18 @@ def _write_copy(logger: WrappedLogger, method: str, event: EventDict) -> EventDi
 
 
 class RoundLogSampler:
-    """Drops the events of most rounds. At one round a second, they would take 9 GB a year."""
+    """Drops the `events` of most rounds. At one round a second, they would take 9 GB a year."""
 
-    def __init__(self, every_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, every_s: float, clock: Callable[[], float] = time.monotonic, events: tuple[str, ...] = ROUNDS
+    ) -> None:
         self._every_s, self._clock = every_s, clock
+        self._events = events
         self._num_written = 0
         self._written_at = -math.inf
 
     def __call__(self, _logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-        if event.get("event") in ROUNDS:
+        if event.get("event") in self._events:
             now = self._clock()
             if self._num_written >= FIRST_ROUNDS and now - self._written_at < self._every_s:
                 raise structlog.DropEvent

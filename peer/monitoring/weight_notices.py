@@ -2,6 +2,7 @@
 
     left out     a member gets less than half of its expected weight (`peer.core.rounds.influence`)
     no mix       nothing was mixed for ten rounds
+    protection   too few neighbours are online for a robust rule to withstand an attacker
     site sizes   sites differ much in size, and the swarm ignores that; shown to founders
 
 The texts contain no changing figures, because each new text is logged.
@@ -37,7 +38,7 @@ TOPICS = {
     WeightLossCause.BEHIND: "too slow",
     WeightLossCause.ENDED: "script ended",
 }
-NO_MIX, SIZES = "no mix", "site sizes"
+NO_MIX, SIZES, PROTECTION = "no mix", "site sizes", "protection"
 
 
 def note_weights(
@@ -61,6 +62,19 @@ def note_weights(
         return
     says = f"No model was mixed in the last {MIN_ROUNDS} rounds, so this device learns only from its local data."
     notices.say(NO_MIX, says, "" if has_left_out else _remedy(WeightLossCause.LATE, swarm))
+
+
+def note_protection(notices: Notices, swarm: SwarmFile, degree: int, needed: int) -> None:
+    """Show a notice while this device has `degree` neighbours, but its rule protects only with `needed` or more."""
+    if not 0 < degree < needed:
+        notices.end(PROTECTION)
+        return
+    notices.say(
+        PROTECTION,
+        f"The mixer {swarm.method.mixer.name!r} protects against no attacker at present, "
+        f"because fewer than {needed} neighbours are online.",
+        f"Start or invite more devices. The swarm needs {needed + 1} members online, and {needed} neighbours for each.",
+    )
 
 
 def note_sizes(notices: Notices, swarm: SwarmFile, rows: Collection[int], *, is_founder: bool) -> None:

@@ -20,10 +20,12 @@ from peer.evaluation.histograms import RankingMetrics
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.quoting import short_id
 from peer.status.jobs import JobRow
+from peer.status.recent_rounds import RoundRow
 from peer.status.versions import VersionRow, VersionStatus
 
 SCHEMA = 1
 MIN_NAMED_WAIT_S = 0.5
+FRESH = 0.9  # a member's figures are current if they are from at least this share of its rounds
 
 
 State = Literal["starting", "training", "gathering", "mixing", "waiting", "done", "relay", "stopping"]
@@ -150,6 +152,7 @@ class CommonStatus(msgspec.Struct, frozen=True, kw_only=True):
     effective_rows: int = 0  # as many rows of equal weight would be as certain; 0: all rows have the same weight
     num_missing: int = 0  # online members that train, and are not in these figures
     missing: tuple[str, ...] = ()  # the names of some of them
+    oldest_round: int | None = None  # in which an online member has last published its sums
 
 
 class GainStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,6 +205,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     metric: str = ACCURACY  # the metric in the `accuracy` fields; only accuracy itself must be 0..1
     accuracy_local: float | None = None  # after local steps, before mixing; see `method.evaluate_local_every`
     accuracy_mixed: float | None = None  # None: before the first exchange
+    measured_round: int | None = None  # of `accuracy_mixed`, if only aggregators measure it; None: each round does
     is_mixed: bool = True  # False: no model has been received since the daemon started
     accuracy_own: float | None = None  # of the mixed model on this device's held-out data; None: it has none
     ranked: RankingMetrics | None = None  # on the same rows as `accuracy_own`, if their classes are unequal
@@ -225,6 +229,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     num_links: int = 0
     num_members: int = 0
     neighbours: tuple[NeighbourRow, ...] = ()
+    has_samples: bool = False  # a new sample of the members trains in each round, so there are no neighbours
+    recent_rounds: tuple[RoundRow, ...] = ()  # the last ones in which this device took part, the oldest first
     bytes_in: int = 0
     bytes_out: int = 0
     mixed_age_mean_s: float | None = None  # age of the models that were mixed last
@@ -291,6 +297,8 @@ def describe_common_metric(status: Status, *, leads_with_auc: bool = True) -> tu
     if common.num_missing:
         more = common.num_missing - len(common.missing)
         figure += f"; without {', '.join(common.missing)}{f' and {more} more' if more else ''}"
+    if common.oldest_round is not None and common.oldest_round < int(FRESH * status.round):
+        figure += f"; as of round {common.oldest_round:,}"
     return figure, f"no progress for {flat:,} rounds" if flat else ""
 
 

@@ -11,6 +11,7 @@ import structlog
 from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import capitalised
 from peer.status.device import (
+    FRESH,
     Finding,
     GainStatus,
     State,
@@ -24,6 +25,7 @@ from peer.status.jobs import JobRow, JobState, differing_arguments, queue_line
 from peer.status.lead import PageLead, lead_of
 from peer.status.members import PeerRow
 from peer.status.picture import NO_GRAPH, LinkRow, SwarmGraph, links_between, shares_of
+from peer.status.recent_rounds import RoundTable, round_table
 from peer.status.waiting import Wait
 from peer.store.daily_totals import DailyTotals
 
@@ -32,7 +34,6 @@ log = structlog.get_logger()
 
 MAX_MEMBERS_SHOWN = 200
 HOUR_S = 3600
-FRESH = 0.9  # a member's figures are shown if they are from at least this share of its rounds
 
 HEADLINES: dict[State, str] = {
     "starting": "Starting",
@@ -87,6 +88,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     shares: dict[str, float] = {}  # peer id -> its share in the model, 0..1
     shares_basis: str = ""
     round_time: str = ""  # where the time of the last round went
+    recent_rounds: RoundTable = RoundTable()
     outages: tuple[OutageSpan, ...] = ()  # in the rounds of the curve
     jobs: tuple[JobLine, ...] | None = None  # as in `Status`
     is_job: bool = False
@@ -109,7 +111,7 @@ def view_of(
     has_all = status.common is not None and status.common.members > 1
     ranked = status.common.ranked if status.common is not None and has_all else status.ranked
     if shown and status.state != "relay" and status.jobs is None:
-        shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy)
+        shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy, loss=finite(status.loss))
     shown = _as_in_version(shown, status)
     is_paused = status.wait_reason == Wait.PAUSE
     title = "Paused" if is_paused else HEADLINES[status.state]
@@ -142,6 +144,7 @@ def view_of(
         shares={row.peer: shares[row.peer] for row in shown if row.peer in shares},
         shares_basis=shares_basis,
         round_time=round_time_line(status, {row.peer: row.name for row in members}),
+        recent_rounds=round_table(status.recent_rounds, "\N{EN DASH}"),
         outages=tuple(outage_spans(history, sum(row.state != "left" for row in members))),
         jobs=None if status.jobs is None else _job_lines(status.jobs, now_s),
         is_job=status.is_job,

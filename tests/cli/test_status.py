@@ -39,6 +39,7 @@ from peer.status.versions import VersionRow, VersionStatus
 from peer.status.view import View, view_of
 from peer.status.waiting import Wait
 from tests.control.a_status import PEER, a_status
+from tests.page.a_view import a_round
 from tests.wording import mentions
 
 
@@ -120,6 +121,31 @@ def swarm_of(status: Status, *problems: Finding) -> View:
 def in_short(status: Status, swarm: View | None = None) -> list[str]:
     part = swarm and msgspec.json.decode(msgspec.json.encode(swarm), type=SwarmView)
     return [line.strip() for line in short_view(status, part, Path("my clinic"), 80).plain.splitlines()]
+
+
+def test_the_last_rounds_have_names_as_text() -> None:
+    name, peer = "[red]\x1b[2J", a_status().neighbours[0].peer
+    rounds = tuple(a_round(number, mixed=(name,), dropped=(peer,)) for number in range(7))
+    status = a_status(recent_rounds=rounds)
+    short = in_short(status)
+    assert rf"last rounds  6: mixed [red]\x1b[2J; dropped {peer}" in short
+    assert [line[0] for line in short if line[0].isdigit()] == ["5", "4"]
+    assert re.search(rf"^ +0  \[red]\\x1b\[2J  {peer}", shown(status), re.MULTILINE)
+    assert re.search(r"up, relayed .* dropped", shown(status))
+    assert "last rounds" not in " ".join(in_short(a_status(recent_rounds=(a_round(6, mixed=(name,)),))))
+
+
+def test_a_sampled_swarm_does_not_seem_to_lack_neighbours() -> None:
+    status = a_status(has_samples=True, neighbours=(), num_neighbours=0, num_neighbours_linked=0, num_members=4)
+    assert "neighbours  a new sample in each round; other members online: 3" in in_short(status)
+    assert "0 of 0" not in shown(status)
+
+
+def test_an_old_figure_has_its_round() -> None:
+    assert "accuracy  94.2 % on the common test set, as of round 3" in in_short(a_status(measured_round=3))
+    common = CommonStatus(value=0.167, members=4, rows=200, oldest_round=2)
+    assert "as of round 2" in shown(a_status(common=common, round=7))
+    assert "as of round" not in shown(a_status(common=common, round=2))
 
 
 def test_the_short_status_shows_a_notice_that_is_only_advice() -> None:

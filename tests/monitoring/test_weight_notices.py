@@ -6,11 +6,12 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
+from aggregation.mixers import registry as mixers
 from peer.cli.swarm.values import value_in
 from peer.config.changes import changed
 from peer.config.swarm_file import MethodSettings, example_swarm
 from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCause
-from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
+from peer.monitoring.weight_notices import how_sites_count, note_protection, note_sizes, note_weights
 from peer.status.notices import Notices
 from tests.wording import mentions
 from topology.registry import ComponentSpec
@@ -84,3 +85,20 @@ def test_the_advice_for_dropped_sites_offers_a_lower_f_and_the_gate_until_both_a
         swarm = changed(swarm, {key: value_in(text, key)})
     assert swarm.method.mixer == ComponentSpec("nna", {"f": 1, "neighbours_per_f": 0, "gate": True})
     assert offered(swarm) == [plain_mean]
+
+
+@pytest.mark.parametrize(
+    ("name", "params", "warns_with"),
+    [
+        ("nna", {"f": 0, "neighbours_per_f": 3}, [1, 2]),
+        ("nna", {"f": 1, "neighbours_per_f": 3}, []),
+        ("premixed", {"pre": [{"name": "nnm", "f": 0}], "rule": {"name": "geometric-median"}}, [1]),
+        ("median", {}, [1]),
+        ("linear", {}, []),
+    ],
+)
+def test_a_rule_whose_f_follows_the_neighbours_warns_while_they_are_too_few(name, params, warns_with):
+    notices, needed = Notices(), mixers.build(name, params).neighbours_to_protect
+    for degree in range(5):
+        note_protection(notices, ROBUST, degree, needed)
+        assert bool(notices.all()) == (degree in warns_with)

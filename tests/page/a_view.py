@@ -8,6 +8,7 @@ from peer.status.device import CommonStatus, Finding, GainStatus, NeighbourRow, 
 from peer.status.history import Point
 from peer.status.members import PeerRow
 from peer.status.picture import SwarmGraph
+from peer.status.recent_rounds import RoleRow, RoundRow
 from peer.status.view import View, view_of
 from peer.store.daily_totals import DailyTotals
 from tests.control.a_status import PEER, a_status
@@ -64,6 +65,12 @@ CARES = (
 
 
 GAIN = GainStatus(together=0.905, alone=0.762, rounds_alone=10, members=3, rows=1042)
+
+
+def a_round(number: int, **names: tuple[str, ...]) -> RoundRow:
+    """Return a round in which the members with these names, which are also their peer ids, had these roles."""
+    roles = (RoleRow(role=role, count=len(some), peers=some, names=some) for role, some in names.items())
+    return RoundRow(round=number, roles=tuple(roles))
 
 
 def a_view(**changes: object) -> View:

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, ClassVar, Protocol, Self
 
 import msgspec
 import structlog
@@ -35,12 +35,14 @@ from peer.core.rounds.influence import MixShare, WeightLossCause
 from peer.core.run.phases import Fact
 from peer.core.timers import Backoff, UniformSource, UnitTime
 from peer.errors import StoreError, TrainerError
+from peer.learning.protocols.recent_rounds import RecentRounds, member_name
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.readiness import Readiness
 from peer.learning.shell import wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.recent_rounds import Role
 from peer.status.waiting import Wait
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
@@ -243,6 +245,8 @@ class EventShell(Protocol):
 class EventLearning[E: EventShell](ABC):
     """Runs rounds of local steps; implements `LearningLoop`. `time` measures the duration of a round."""
 
+    role: ClassVar[Role] = Role.MIXED  # of the members whose models a round has mixed
+
     def __init__(
         self,
         node: Node,
@@ -255,6 +259,7 @@ class EventLearning[E: EventShell](ABC):
         self.progress = self.supervisor.progress
         self.sites = terms.sites or Sites(node)
         self.monitor = ProgressMonitor(terms.patience)
+        self.recent = RecentRounds(partial(member_name, node))
         self._round_number = 0
         self.exchange: E | None = None  # None until the trainer is open
         self._node = node
@@ -358,8 +363,11 @@ class EventLearning[E: EventShell](ABC):
         now = trio.current_time()
         progress.round_s = now - progress.round_began
         self._time.measured(max(progress.round_s, self._terms.rounds.interval_s), now)
+        assert self.exchange is not None
+        self.recent.note(finished.round - 1, {self.role: self.exchange.senders})
         self._note_weights(now)
         self._note(finished)
+        self.recent.log(finished.round - 1)
 
     def _note_weights(self, now: float) -> None:
         """Record each neighbour's share of the exchanges in this round."""

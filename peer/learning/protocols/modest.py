@@ -37,6 +37,7 @@ from peer.core.modest.messages import (
     ModestEvent,
     ModestPing,
     RoundProgress,
+    SampleServed,
     SendModel,
     TrainModel,
     ViewDelta,
@@ -48,11 +49,13 @@ from peer.core.rounds.influence import MixShare, WeightLossCause
 from peer.core.run.phases import Fact
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError
+from peer.learning.protocols.recent_rounds import RecentRounds, member_name
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import CoreShell, wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.recent_rounds import Role
 from peer.status.waiting import Wait
 from peer.store.content import Describe
 from peer.store.record import read_record, write_record
@@ -75,7 +78,7 @@ log = structlog.get_logger()
 class ModestExchange(CoreShell[ModestCore]):
     """The shell of `ModestCore`. After a `ModelHeader`, it fetches the model if the core wants it.
 
-    `ask` receives the core's events for the trainer. `make_way()` interrupts the local steps. It is called when an
+    `ask` receives the core's events. `make_way()` interrupts the local steps. It is called when an
     averaged model, or enough trained models for an average, wait for their check.
     """
 
@@ -203,8 +206,7 @@ class ModestExchange(CoreShell[ModestCore]):
     def do(self, event: ModestEvent, now: float) -> None:
         if isinstance(event, SendModel):
             self.node.send_to_member(event.to, self._deliveries.begin(event, now))
-        else:
-            self._ask(event)
+        self._ask(event)
 
     # Models ----------------------------------------------------------------------------------------------------------
 
@@ -277,6 +279,8 @@ class ModestLearning:
         self.progress = self.supervisor.progress
         self.sites = sites or Sites(node)
         self.monitor = monitor or ProgressMonitor()
+        self.recent = RecentRounds(partial(member_name, node))
+        self.measured_round: int | None = None  # of `progress.accuracy`, which only a mean of this device changes
         self.exchange: ModestExchange | None = None  # None until the trainer is open
         self._node = node
         self._executor = executor
@@ -386,6 +390,7 @@ class ModestLearning:
             self.progress.trained = trained
         else:
             self.progress.accuracy, self.progress.own_accuracy = trained.accuracy, trained.own_accuracy
+            self.measured_round = max(0, round - 1)
         return ModelRef(round, kind, self._node.membership.own_id, digest)
 
     # Events of the core ---------------------------------------------------------------------------------------------
@@ -394,6 +399,7 @@ class ModestLearning:
         assert self._nursery is not None
         if self.exchange is not None and self.exchange.core.has_contributed:
             self.progress.has_contributed = True
+        self._note_roles(event)
         match event:
             case TrainModel():
                 self._trained_round, self._training = event.round, trio.CancelScope()
@@ -406,6 +412,32 @@ class ModestLearning:
                 self._nursery.start_soon(self._average, event)
             case RoundProgress():
                 self._news.set()
+
+    def _note_roles(self, event: ModestEvent) -> None:
+        """Record what an event shows of a round. The core counts from 1, and labels a trained model one higher."""
+        recent, own_id = self.recent, self._node.membership.own_id
+        match event:
+            case SampleServed() if not 0 < self._rounds.total < event.round:  # the result's receivers do not train
+                recent.note(event.round - 1, {Role.SAMPLE: event.sample, Role.EXPECTED_SAMPLE: ()})
+            case TrainModel() if not recent.members(event.round - 1, Role.SAMPLE):
+                recent.note(event.round - 1, {Role.EXPECTED_SAMPLE: self._sample(event.round, [own_id])})
+            case SendModel(ref=ModelRef(kind="trained")):
+                self._note_aggregator(event.ref.round - 2, event.to)
+            case AggregateModels():
+                authors = [model.author for model in event.refs]
+                recent.note(event.round - 2, {Role.SAMPLE: authors, Role.EXPECTED_SAMPLE: ()})
+                self._note_aggregator(event.round - 2, own_id)
+
+    def _note_aggregator(self, round: int, peer: PeerId) -> None:
+        self.recent.note(round, {Role.AGGREGATOR: {peer, *self.recent.members(round, Role.AGGREGATOR)}})
+        self.recent.log(round)
+
+    def _sample(self, round: int, known: Sequence[PeerId]) -> list[PeerId]:
+        """Return the sample of the core's `round` by the local view. The `known` members are certainly in it."""
+        assert self.exchange is not None
+        core, learners = self.exchange.core, set(self._node.membership.learners())
+        online = [peer for peer in core.view.ordered(round) if peer in learners]
+        return list(dict.fromkeys([*known, *online]))[: max(len(known), core.config.sample_size)]
 
     async def _train(self, event: TrainModel, scope: trio.CancelScope) -> None:
         assert self.exchange is not None
@@ -435,7 +467,7 @@ class ModestLearning:
         paths = tuple(transfers.path(model.digest) for model in event.refs)
         self.progress.enter("mixing")
         weights = self.sites.mean_weights(model.rows for model in event.refs)
-        self._note_weights(self.exchange.core, event, weights)
+        self._note_weights(event, weights)
         model = await self._write_model(transfers, AverageModels(paths, weights), event.round, "aggregated")
         log.info(
             "averaged",
@@ -449,13 +481,11 @@ class ModestLearning:
         reachable = set(self._node.membership.learners()).difference(self.exchange.core.suspects())
         self.exchange.aggregated(event.round, msgspec.structs.replace(model, reach=len(reachable)))
 
-    def _note_weights(self, core: ModestCore, event: AggregateModels, weights: Sequence[float]) -> None:
+    def _note_weights(self, event: AggregateModels, weights: Sequence[float]) -> None:
         """Record which weight was due to each member of the sample in this mean, and which it gets."""
         shares = weights or [1 / len(event.refs)] * len(event.refs)
         got = {model.author: share for model, share in zip(event.refs, shares, strict=True)}
-        learners = set(self._node.membership.learners())
-        online = [peer for peer in core.view.ordered(event.round - 1) if peer in learners]
-        sample = list(dict.fromkeys([*got, *online]))[: max(len(got), core.config.sample_size)]
+        sample = self._sample(event.round - 1, list(got))
         due = self.sites.due_weights(sample, self.progress.samples)
         turns = {peer: MixShare(due[peer], got.get(peer, 0.0), WeightLossCause.LATE) for peer in sample}
         self.sites.influence.note_mix(turns, trio.current_time())
@@ -514,5 +544,6 @@ class ModestLearning:
         path = transfers.path(core.newest.digest)
         result = await self.supervisor.retry_until_done(AverageModels((path,)))
         self._is_done, self.progress.accuracy = True, result.accuracy
+        self.measured_round = self.round
         self._idle()
         log.info("learning_done", round=core.newest.round - 1, accuracy=result.accuracy, metric=self.progress.metric)

@@ -52,6 +52,7 @@ from peer.learning.shell import CoreShell
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.status.failures import EXCHANGES
+from peer.status.recent_rounds import Role
 from peer.status.waiting import Wait
 from peer.system.atomic import sync_file
 from peer.train.client.event_requests import (
@@ -382,6 +383,8 @@ class PairExchange(CoreShell[PairCore]):
 
 class PairLearning(EventLearning[PairExchange]):
     """The learning loop of `pairs`. `make_core(record)` restores the core from the saved record."""
+
+    role = Role.PARTNERS
 
     def __init__(
         self,

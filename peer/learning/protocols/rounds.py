@@ -22,20 +22,24 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from statistics import median_low
 
 import msgspec
 import structlog
 import trio
 
+from peer.core.messages import PeerId
 from peer.core.progress import ProgressMonitor
 from peer.core.rounds.attendance import Attendance
 from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import Phase
+from peer.core.rounds.influence import MixShare, WeightLossCause
 from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import RoundReady
+from peer.learning.protocols.recent_rounds import RecentRounds, member_name
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import RoundParts, RoundResult
 from peer.learning.protocols.snapshot_files import SnapshotWriter
@@ -44,6 +48,7 @@ from peer.learning.shell import wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.recent_rounds import Role
 from peer.status.waiting import Wait
 from peer.train.client import requests
 from peer.train.client.requests import Mixed, Slot, SnapshotWritten, TrainerOpened
@@ -85,6 +90,7 @@ class RoundLearning:
         self.progress = supervisor.progress
         self.monitor = monitor
         self.sites = sites
+        self.recent = RecentRounds(partial(member_name, node))
         self.exchange: RoundExchange | None = None  # None until the trainer is open
         self._node = node
         self._writer = writer
@@ -286,6 +292,15 @@ class RoundLearning:
         result = RoundResult(ready, mixed, written, shares, neighbours, self._is_saved)
         for observer in self._parts.observers:
             observer.step_ended(exchange, result)
+        if written is not None:
+            self._note_roles(exchange.core.schedule.round_of(ready.gossip_step), shares)
+
+    def _note_roles(self, round: int, shares: Mapping[PeerId, MixShare]) -> None:
+        others = shares.keys() - {self._node.membership.own_id}
+        mixed = {peer for peer in others if shares[peer].got}
+        dropped = {peer for peer in others - mixed if shares[peer].cause is WeightLossCause.REJECTED}
+        self.recent.note(round, {Role.MIXED: mixed, Role.DROPPED: dropped, Role.NOT_MIXED: others - mixed - dropped})
+        self.recent.log(round)
 
     async def _report_work(self, exchange: RoundExchange) -> None:
         """Keep the neighbours waiting while the trainer makes progress, or while this device waits for others."""

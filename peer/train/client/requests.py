@@ -153,6 +153,7 @@ class Mixed(msgspec.Struct, frozen=True):
     base: bytes = b""  # names the model from which the next local steps start, if the swarm sends changes
     outliers: dict[PeerId, ModelChange] = {}  # how far each single model is from being one; sums are not listed
     saving_s: float = 0.0  # as in `SnapshotWritten`
+    neighbours_to_protect: int = 0  # as in `Mixer`
 
 
 class Train(TrainerRequest[SnapshotWritten], frozen=True, tag=True):

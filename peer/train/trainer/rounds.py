@@ -504,6 +504,7 @@ class Trainer:
             standings=self._mixing.reputations(slots),
             label_doubts=self._mixing.label_suspects,
             rounds_without_progress=rounds_without_progress(learner.state.store),
+            neighbours_to_protect=max((one.neighbours_to_protect for one in learner.method.mixers.values()), default=0),
         )
         for part in self._parts:
             mixed = part.mixed(mixed)

@@ -17,7 +17,7 @@ from peer.status.versions import SiteRow, VersionRow, VersionStatus
 from peer.store.pause import Pause, PauseFile
 from tests.control.a_status import PEER
 from tests.control.some_jobs import JOBS
-from tests.page.a_view import GAIN, MARKUP, a_swarm, a_view, history
+from tests.page.a_view import GAIN, MARKUP, a_round, a_swarm, a_view, history
 from tests.page.browser import BROKEN_TEXT, PROGRAM, Browser
 from tests.waiting import until
 from topology.registry import ComponentSpec
@@ -64,7 +64,8 @@ async def test_another_metric_than_accuracy_has_its_name(
 
 
 async def test_it_shows_all_and_fits(tmp_path: Path, nursery: trio.Nursery, browser: Browser) -> None:
-    page = Page(lambda: a_view(gain=GAIN), history)
+    rounds = (a_round(411, mixed=("hall-pi", "kitchen"), dropped=(MARKUP,)),)
+    page = Page(lambda: a_view(gain=GAIN, recent_rounds=rounds), history)
     await nursery.start(page.run)
 
     def look(url: str, width: int, scheme: str) -> None:
@@ -86,6 +87,7 @@ async def test_it_shows_all_and_fits(tmp_path: Path, nursery: trio.Nursery, brow
             "Alone\n76.2 %",
             "the same 1,042 held-out rows of 3 devices",
             "5 online, 1 not answering, 1 lost",
+            f"411\thall-pi, kitchen\t{MARKUP}",
         ):
             assert words in text
         assert browser.evaluate("document.querySelectorAll('img, table script').length") == 0
