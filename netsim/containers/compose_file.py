@@ -171,6 +171,7 @@ def compose_file(
     routes = {
         **common,
         "user": "0:0",
+        **({"environment": program.environment} if program.environment else {}),
         "cap_add": ["NET_ADMIN", "DAC_OVERRIDE"],
         "sysctls": {"net.ipv4.ip_forward": 1, "net.ipv4.conf.all.rp_filter": 0, "net.ipv4.conf.default.rp_filter": 0},
         "stop_grace_period": "1s",

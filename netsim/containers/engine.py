@@ -115,17 +115,22 @@ def cgroup_parent() -> str:
 
 
 class Project:
-    """The containers of a compose file. `name` is the prefix of their names."""
+    """The containers of a compose file. `name` is the prefix of their names, and they can also read `places`."""
 
-    def __init__(self, name: str, home: Path) -> None:
+    def __init__(self, name: str, home: Path, places: Sequence[Path] = ()) -> None:
         self.name = name
         self.file = home / "compose.yaml"
         models = compose_file.pretrained_models()
+        environment = {"HF_HOME": str(models), "HF_HUB_OFFLINE": "1"}
+        if search_path := os.environ.get("PYTHONPATH"):
+            environment["PYTHONPATH"] = os.pathsep.join(
+                str(Path(one).absolute()) for one in search_path.split(os.pathsep)
+            )
         self.program = Program(
             name,
             sys.executable,
-            tuple(map(str, compose_file.outermost([*compose_file.needed(), models]))),
-            {"HF_HOME": str(models), "HF_HUB_OFFLINE": "1"},
+            tuple(map(str, compose_file.outermost([*compose_file.needed(), models, *places]))),
+            environment,
         )
         self.command = (*compose(), "--project-name", name, "--file", str(self.file))
         down = shlex.join([*self.command, "down", "--volumes", "--rmi", "all", "--timeout", "0"])

@@ -15,4 +15,5 @@
 
 The scenario's clock starts when all initial peers know each other. `at_round` has the same meaning as in virtual time.
 The daemons are polled, so an event can miss a short round. The run then warns, and counts it in `events_late`.
+A daemon counts as online once its trainer takes part. `netsim.results.pace` compares those times with the plan.
 """

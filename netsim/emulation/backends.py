@@ -24,6 +24,7 @@ from netsim.containers import engine
 from netsim.containers.compose_file import PORT, ROUTER, ComposeService, address_in, compose_file, home_of
 from netsim.containers.engine import ContainerDaemon
 from netsim.containers.home_router import READY
+from netsim.containers.plug_ins import places_of
 from netsim.containers.router import SETUP_FILE, LinkChange, RouterSetup, send_change
 from netsim.distributions import draw
 from netsim.emulation.population import LivePopulation
@@ -266,7 +267,7 @@ class ContainerBackend(EmulatedLinks):
         self._networks = engine.free_networks(len(population.names), with_homes=population.roles.has_nats)
         self._daemons: list[ContainerDaemon] = []
         self._is_made = self._is_kept = False
-        self.project = engine.Project(new_run().rstrip("-"), home)
+        self.project = engine.Project(new_run().rstrip("-"), home, places_of(population.plug_ins))
 
     def daemon(self, peer: int, folder: Path, peer_id: str) -> ContainerDaemon:
         name = f"{self.project.name}-{self._population.names[peer]}"

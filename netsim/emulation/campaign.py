@@ -13,7 +13,8 @@ from rich.console import Console
 
 from netsim.containers import engine
 from netsim.containers.compose_file import NETWORKS, ROUTER, ComposeService, Program, compose_file
-from netsim.demo.results import Display
+from netsim.containers.plug_ins import check_portable, copy_plug_ins, requirements_of
+from netsim.demo.results import Display, live_table
 from netsim.emulation.backends import (
     LIVE_WORLDS,
     address_of,
@@ -32,12 +33,14 @@ from netsim.experiments.earlier_studies import source_for
 from netsim.experiments.running import final_figure, parse_setting, print_line
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.plan import PUBLIC
+from netsim.results.pace import RETURN_HEADINGS, pace_warnings, return_rows
 from netsim.results.remarks import missed_events
-from netsim.results.run_folder import PART, read_record
+from netsim.results.run_folder import PART, RECORD, RunRecord, read_record
 from netsim.results.run_order import note_order
 from netsim.scenario.reading import warn_once
 from netsim.scenario.scenario_file import BASELINES, Scenario
 from netsim.virtual.event_queue import EventQueue
+from peer.cli.formatting import plain_table
 from peer.config.template import peer_toml
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
@@ -45,11 +48,12 @@ from peer.planning.checks import check_components
 
 FILE = "compose.yaml"
 DATA = "data"
+PLUG_INS = "plug-ins"
 PROGRAM = Program("murmuration", "python3")
 HEAD = """\
 # The devices of {title}, and the network between them. Build the image first, in a checkout of Murmuration:
 #
-#   docker build -t murmuration .
+#   docker build -t murmuration {packages}.
 #   docker compose up --detach                                    # in this folder; older: docker-compose
 #   docker compose exec {first} murmuration status /device
 #   docker compose kill {first}                                 # a crash
@@ -74,7 +78,13 @@ def write_project(population: LivePopulation, folder: Path, fill: Callable[[Sequ
     """
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise ConfigError(f"{folder} exists and is not empty; name another folder with --write")
+    check_portable(population.plug_ins)
     folder.mkdir(parents=True, exist_ok=True)
+    program, mounts = PROGRAM, []
+    if population.plug_ins:
+        copy_plug_ins(population.plug_ins, folder / PLUG_INS)
+        program = PROGRAM._replace(environment={"PYTHONPATH": f"/{PLUG_INS}"})
+        mounts.append(f"./{PLUG_INS}:/{PLUG_INS}")
     count = len(population.names)
     networks = NETWORKS[1 : count + 1]
     folders = make_folders(population, folder)
@@ -95,16 +105,18 @@ def write_project(population: LivePopulation, folder: Path, fill: Callable[[Sequ
         ComposeService(
             name,
             f"./{folders[peer].name}",
-            tuple(_copied(reads_of(population, peer), folder / DATA)),
+            (*mounts, *_copied(reads_of(population, peer), folder / DATA)),
             nats[peer],
             population.script_of(peer),
         )
         for peer, name in enumerate(population.names)
     ]
-    text = compose_file(PROGRAM, services, networks, router_folder=f"./{ROUTER}", user=engine.user())
+    text = compose_file(program, services, networks, router_folder=f"./{ROUTER}", user=engine.user())
     sides = [int(peer >= count // 2) for peer in range(count)]
     title = f"{population.scenario.name!r}, seed {population.seed}"
-    head = HEAD.format(title=title, first=population.names[0], sides=sides)
+    required = " ".join(requirements_of(population.plug_ins))
+    packages = f"--build-arg PACKAGES={shlex.quote(required)} " if required else ""
+    head = HEAD.format(title=title, packages=packages, first=population.names[0], sides=sides)
     (folder / FILE).write_text(f"{head}\n{text}")
 
 
@@ -119,12 +131,7 @@ def _copied(paths: Iterable[Path], data: Path) -> Iterable[str]:
 
 
 NO_PUBLIC_PEER = "all peers are behind NATs and cannot find each other; leave one peer without `nat` as their relay"
-MAX_SLOWDOWN = 1.5
-BEHIND = (
-    "local steps took {factor:.1f} times as long as world.step_s plans, so the daemons did fewer rounds in a second"
-    " than a simulation; raise world.step_s, or use fewer peers or a quieter machine"
-)
-LATE = "the event for round {planned} came in round {actual}; raise `world.step_s` for longer rounds"
+MAX_RETURNS = 20  # that the command prints
 
 
 def tasks_for(
@@ -184,18 +191,24 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
                 if folder.exists():
                     print_line(console, f"{task.title}: {folder} ({run.reason})")
                     print_line(console, f"{task.title}: {final_figure(folder)}")
-                if run.slowdown > MAX_SLOWDOWN:
-                    print_line(console, f"{task.title}: warning: {BEHIND.format(factor=run.slowdown)}")
-                for planned, actual in run.late:
-                    print_line(console, f"{task.title}: warning: {LATE.format(planned=planned, actual=actual)}")
-        for line in missed_events(read_record(folder)):
-            print_line(console, f"{task.title}: {line}")
+                    _print_pace(console, task.title, read_record(folder))
         note_order(out, task.sweep)
         if run.kept:
             print_line(console, run.kept)
         died += run.died
     if died:
         raise SwarmError(f"{len(died)} daemons ended by themselves; the log of the first ends with:\n{died[0]}")
+
+
+def _print_pace(console: Console, title: str, record: RunRecord) -> None:
+    """Print the returns of a run, and the ways in which it has departed from its scenario."""
+    if rows := return_rows(record):
+        print_line(console, f"{title}: returns")
+        console.print(plain_table(RETURN_HEADINGS, rows[:MAX_RETURNS], right=RETURN_HEADINGS[1:]))
+    if len(rows) > MAX_RETURNS:
+        print_line(console, f"and {len(rows) - MAX_RETURNS} more in {RECORD}")
+    for line in (*(f"warning: {sentence}" for sentence in pace_warnings(record)), *missed_events(record)):
+        print_line(console, f"{title}: {line}")
 
 
 def free_folder(out: Path, name: str) -> Path:
@@ -205,14 +218,17 @@ def free_folder(out: Path, name: str) -> Path:
 
 
 def _show(display: Display, run: Emulation) -> None:
-    line = f"{display.elapsed_s:5.0f} s: {progress_of(run.devices)}"
+    """Show the progress on the scenario's clock, which stays at 0 while the first daemons start."""
+    clock = "starting" if run.now_s is None else f"{run.now_s:5.0f} s"
+    line = f"{clock}: {progress_of(run.devices)}"
     rows = [(device.daemon.peer_id, device.status, _absent(device)) for device in run.devices]
-    display.show(rows, run.note, f"{line}. {run.note}" if run.note else line)
+    table = live_table(rows, elapsed_s=run.now_s or 0.0, note=run.note)
+    display.draw(table, f"{line}. {run.note}" if run.note else line)
 
 
 def progress_of(devices: Sequence[LivePeer]) -> str:
-    """Return the number and the rounds of the daemons that run and answer."""
-    rounds = sorted(device.round for device in devices if device.status is not None and not device.is_frozen)
+    """Return the number and the rounds of the daemons that are online and not frozen."""
+    rounds = sorted(device.round for device in devices if device.is_online and not device.is_frozen)
     return f"{len(rounds)} online, rounds {rounds[0]} to {rounds[-1]}" if rounds else "0 online"
 
 

@@ -29,6 +29,7 @@ from peer.config.protocols import traits_of
 from peer.core.messages import PeerId
 from peer.store.snapshots import MIXED, SnapshotHeader
 from peer.train.trainer.checkpoint import LOCAL
+from topology.disruption import within
 from topology.graph import Graph
 from topology.spectra import connectivity
 
@@ -48,6 +49,8 @@ class StoredModels(Evaluation):
         self._folders = folders
         self._names = names
         self._known = dict(enumerate(cohort.first_models(names)))
+        self.rounds: dict[int, int] = {}
+        """The rounds in each peer's model as last loaded. A daemon may be further than its newest checkpoint."""
         self._reported = [("", 0)] * len(names)  # name and round of each peer's last checkpoint that `report` has read
 
     def look(self, peers: Sequence[int]) -> None:
@@ -55,8 +58,10 @@ class StoredModels(Evaluation):
         for peer in peers:
             for _ in range(TRIES):  # the trainer may replace the checkpoint while it is read
                 headers = self._headers(peer)
-                if headers and (x := self._model(peer, headers[-1])) is not None:
+                header = _header(headers[-1]) if headers else None
+                if header is not None and (x := self._model(peer, headers[-1])) is not None:
                     self._known[peer] = x
+                    self.rounds[peer] = self._round_in(header)
                     break
 
     def models(self, peers: Sequence[int]) -> Tensor:
@@ -68,11 +73,15 @@ class StoredModels(Evaluation):
         for path in self._headers(peer):
             if path.name > self._reported[peer][0] and (header := _header(path)) is not None:
                 round, step = divmod(header.round, self._scenario.method.gossip_steps)
-                self._reported[peer] = path.name, min(round, self._scenario.rounds.total or round)
+                self._reported[peer] = path.name, self._round_in(header)
                 is_due = not step and round == self._reported[peer][1] and probe.is_due(round)
                 if is_due and peer in probe.peers and (x := self._model(peer, path)) is not None:
                     probe.mixed([peer], [round], x[None])
         return self._reported[peer][1]
+
+    def _round_in(self, header: SnapshotHeader) -> int:
+        round = header.round // self._scenario.method.gossip_steps
+        return min(round, self._scenario.rounds.total or round)
 
     def _headers(self, peer: int) -> list[Path]:
         return sorted(self._folders[peer].glob("checkpoint-*.json"))
@@ -148,19 +157,28 @@ class LiveRecorder:
             self._measure_by_time(now_s)  # slow peers are finishing
         if self._is_by_round:
             saved = [self._models.report(peer, self._probe) for peer in self.measured]
-            online = (last for peer, last in zip(self.measured, saved, strict=True) if self._devices[peer].is_wanted)
+            online = (last for peer, last in zip(self.measured, saved, strict=True) if self._devices[peer].is_online)
             self._curve.write_rounds(self._after_round, min(online, default=math.inf))
 
     def measure(self, now_s: float) -> None:
         """Write a row with the newest mixed models."""
-        instant, quality = self._instant(now_s), self._newest(self._with_models())
+        instant, quality = self._by_time(now_s)
         self._curve.write(instant, quality)
         if self._is_by_round:
             self._curve.write(instant, quality, BY_TIME)
 
     def _measure_by_time(self, now_s: float) -> None:
         self._next_s = (1 + TAIL_GROWTH) * now_s
-        self._curve.write(self._instant(now_s), self._newest(self._with_models()), BY_TIME)
+        self._curve.write(*self._by_time(now_s), BY_TIME)
+
+    def _by_time(self, now_s: float) -> tuple[Instant, Quality]:
+        """Measure the newest mixed models. A measured peer's row has the round of that model."""
+        peers = self._with_models()
+        instant, quality = self._instant(now_s), self._newest(peers)
+        if not self._is_sampled:
+            rows = np.isin(instant.columns["peer"], peers)
+            instant.columns["round"][rows] = [self._models.rounds.get(peer, 0) for peer in peers]
+        return instant, quality
 
     def finish(self, now_s: float) -> None:
         """Write the remaining rows. The daemons have stopped, and may have ended rounds since their last status."""
@@ -175,13 +193,14 @@ class LiveRecorder:
 
     def graph(self) -> Graph[PeerId]:
         """Return the graph of links that both ends report. With MoDeST, return the computed neighbour graph."""
-        if self._is_sampled:
-            return self._live_graph.usable
         names, index_of = self._population.names, self._population.index_of
+        if self._is_sampled:
+            online = [names[device.index] for device in self._devices if device.is_online]
+            return Graph.from_edges(online, within(self._live_graph.usable, online).edges)
         linked = {
             device.index: {index_of[PeerId(row.peer)] for row in device.status.neighbours if row.linked}
             for device in self._devices
-            if device.is_wanted and device.status is not None
+            if device.is_online and device.status is not None
         }
         return Graph(
             {
@@ -195,7 +214,7 @@ class LiveRecorder:
         path = {
             frozenset((device.daemon.peer_id, row.peer)): row.path
             for device in self._devices
-            if device.is_wanted and device.status is not None
+            if device.is_online and device.status is not None
             for row in device.status.neighbours
             if row.linked
         }
@@ -208,7 +227,7 @@ class LiveRecorder:
 
     def _with_models(self) -> list[int]:
         """Return the online peers whose models are evaluated. MoDeST has only one model."""
-        here = [peer for peer in self.measured if self._devices[peer].is_wanted]
+        here = [peer for peer in self.measured if self._devices[peer].is_online]
         return here[:1] if self._is_sampled else here
 
     def _newest(self, peers: Sequence[int]) -> Quality:
@@ -246,7 +265,7 @@ class LiveRecorder:
         return Instant(self._totals(now_s, graph), self._columns(graph))
 
     def _totals(self, now_s: float, graph: Graph[PeerId]) -> TotalsRow:
-        online = [device for device in self._devices if device.is_wanted]
+        online = [device for device in self._devices if device.is_online]
         rounds = sorted(map(self._round, online)) or [0]
         parts = connectivity(graph)
         losses = [device.status.loss for device in online if device.status and device.status.loss is not None]
@@ -274,7 +293,7 @@ class LiveRecorder:
         return {
             "peer": np.array(self.measured, dtype=np.int32),
             "round": np.array([self._round(device) for device in devices], dtype=np.int32),
-            "alive": np.array([device.is_wanted for device in devices]),
+            "alive": np.array([device.is_online for device in devices]),
             "degree": np.array([graph.degree(names[p]) if names[p] in graph else 0 for p in self.measured], np.int32),
             "bytes_in": np.array([device.counts["bytes_in"] for device in devices], dtype=np.int64),
             "bytes_out": np.array([device.counts["bytes_out"] for device in devices], dtype=np.int64),

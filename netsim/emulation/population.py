@@ -15,9 +15,10 @@ from netsim.containers.compose_file import SiteScript
 from netsim.scenario.mixing_matrix import filled_weights
 from netsim.scenario.network import is_physical
 from netsim.scenario.peers import names_of
-from netsim.scenario.reading import content_hash, graph_file
+from netsim.scenario.reading import content_hash, graph_file, recorded
 from netsim.scenario.scenario_file import Scenario
 from netsim.scenario.upkeep import Upkeep
+from netsim.scenario.user_code import plug_ins_in
 from netsim.virtual.population import Population, distribution, population_of
 from netsim.virtual.workload import passes_of
 from peer.config.features import hops_of
@@ -82,6 +83,7 @@ class LivePopulation:
     def __init__(self, scenario: Scenario, seed: int) -> None:
         self.scenario = scenario
         self.seed = seed
+        self.plug_ins = plug_ins_in(recorded(scenario))
         self.names = names_of(scenario.peers.count)
         made = [Identity(_secret(seed, number)) for number in range(len(self.names))]
         self.identities = sorted(made, key=lambda identity: identity.peer_id)

@@ -78,6 +78,12 @@ START_S = 300.0
 """Time for all initial daemons to find each other."""
 STALL_S = 180.0
 """The run ends if no peer begins a new round for this long."""
+MAX_FAILURES = 2
+"""The run ends if a trainer fails so often in a row before the beginning."""
+PLUG_IN_REMEDY = (
+    "Containers see a plug-in's package and this Python's libraries, but no other file. Move the files that it reads"
+    " into its package, or use --in namespaces."
+)
 LOGS = "daemons"
 
 Watcher = Callable[["Emulation"], None]
@@ -108,11 +114,11 @@ class Emulation:
         self.queue = EventQueue()
         self.reason = ""
         self.note = ""
-        """The text of the latest event."""
+        """The text of the latest event, while it lasts."""
+        self.now_s: float | None = None
+        """The scenario's clock at the last poll. None: the first daemons are starting."""
         self.died: list[str] = []
         """The last log lines of each daemon that ended unexpectedly."""
-        self.late: list[tuple[int, int]] = []
-        """The planned and the actual round of each event that came late. Daemons train on between two polls."""
         self.kept = ""
         self._keeps = keeps
         self._scenario = scenario
@@ -124,22 +130,24 @@ class Emulation:
         self._reached = 0
         self._at_round: list[tuple[int, Callable[[], None]]] = []
         self._progress = (0, 0.0)  # the sum of all rounds, and when it grew last
+        self._late_rounds: list[tuple[int, int]] = []  # daemons train on between two polls
+        self._event_delay_s = 0.0
         self._loads: list[float] = []
         self._training_s: dict[int, dict[int, float]] = {}  # by peer and round
 
-    @property
-    def slowdown(self) -> float:
-        """The factor by which a round's local steps have taken longer than `world.step_s` plans. 0: unknown."""
+    def _slowdown(self) -> float | None:
+        """The factor by which a round's local steps have taken longer than `world.step_s` plans, if known."""
         method = self._scenario.method
         if method.step_count is not None or not self._training_s:
-            return 0.0
+            return None
         factors = []
         for peer, times in self._training_s.items():
             steps = method.local_steps or method.local_epochs * -(-self._peers[peer].samples // method.batch_size)
             if planned_s := steps * self.population.step_s_of(peer):
                 factors.append(statistics.median(times.values()) / planned_s)
         may_grow = method.max_growth and not method.local_steps and self._scenario.topology.method_graph.name == "hops"
-        return (min if may_grow else max)(factors, default=0.0)  # in hops, all but the slowest may take more steps
+        choose = min if may_grow else max  # in hops, all but the slowest may take more steps
+        return round(choose(factors), 2) if factors else None
 
     def kill_all(self) -> None:
         for device in self.devices:
@@ -206,6 +214,7 @@ class Emulation:
             stage.live_graph.settle()
             held = self._wait_until_begun(stage, pool)
             stage.live_graph.cut_paths()
+            stage.has_begun = True
             began = time.monotonic()
             self._schedule.plan_events(self._when_round)
             try:
@@ -216,7 +225,8 @@ class Emulation:
                         device.signal_trainer(signal.SIGCONT)
                 began = time.monotonic()
                 while not self.reason:
-                    self._step(stage, measures, pool, time.monotonic() - began)
+                    self._poll(stage, pool)
+                    self._step(stage, measures, time.monotonic() - began)
                     time.sleep(POLL_S)
             except KeyboardInterrupt as error:
                 interrupt, self.reason = error, "interrupt"
@@ -241,19 +251,29 @@ class Emulation:
                 if device.has_begun:
                     device.signal_trainer(signal.SIGSTOP)
             self._watch(self)
-            if self.died or time.monotonic() > deadline:
-                why = self.died[0] if self.died else f"they do not know each other after {START_S:g} s"
+            if why := self._why_not_up(first, deadline):
                 raise SwarmError(f"the daemons did not come up: {why}")
             time.sleep(POLL_S)
         return held
 
-    def _step(self, stage: EmulatedWorld, measures: LiveRecorder, pool: ThreadPoolExecutor, now_s: float) -> None:
-        """Poll all daemons, fire due events, measure if due, and check for the end."""
-        self._poll(stage, pool)
+    def _why_not_up(self, first: Sequence[LivePeer], deadline: float) -> str:
+        """Return why the initial daemons cannot begin, or an empty string while they still may."""
+        trainers = [device.status.trainer for device in first if device.status is not None]
+        errors = [*self.died, *(one.last_error for one in trainers if one.failures >= MAX_FAILURES)]
+        if errors:
+            has_plug_ins = self._kind == "compose" and bool(self.population.plug_ins)
+            return errors[0] + (f"\n{PLUG_IN_REMEDY}" if has_plug_ins else "")
+        return f"they do not know each other after {START_S:g} s" if time.monotonic() > deadline else ""
+
+    def _step(self, stage: EmulatedWorld, measures: LiveRecorder, now_s: float) -> None:
+        """After a poll, fire due events, measure if due, and check for the end."""
+        self.now_s = now_s
+        stage.note_returns(now_s)
+        self._event_delay_s = max(self._event_delay_s, now_s - self.queue.next_at()[0])
         self.queue.at(now_s, self._notice_rounds)
         self.queue.run(now_s)
         measures.look(now_s, self._reached)
-        self.note = stage.events[-1].text if stage.events else ""
+        self.note = stage.current_event(now_s)
         self.reason = self._over(now_s, measures.last_accuracy or 0.0)
         self._watch(self)
 
@@ -275,14 +295,14 @@ class Emulation:
 
     def _notice_rounds(self) -> None:
         """Update the round that most online peers have begun, and fire the events that wait for it."""
-        rounds = sorted((device.round for device in self.devices if device.is_wanted), reverse=True)
+        rounds = sorted((device.round for device in self.devices if device.is_online), reverse=True)
         if rounds:
             is_common = self._is_sampled  # all peers count as being in the newest round
             self._reached = max(self._reached, rounds[0 if is_common else len(rounds) // 2])
         while self._at_round and self._at_round[0][0] <= self._reached:
             planned, action = self._at_round.pop(0)
             if planned < self._reached:
-                self.late.append((planned, self._reached))
+                self._late_rounds.append((planned, self._reached))
             action()
 
     def _over(self, now_s: float, accuracy: float) -> str:
@@ -313,8 +333,8 @@ class Emulation:
         counters = sum((device.counts for device in self.devices), stage.counters)
         if roles.has_nats:
             counters.update(measures.paths())
-        if self.late:
-            counters["events_late"] = len(self.late)
+        if self._late_rounds:
+            counters["events_late"] = len(self._late_rounds)
 
         return RunRecord(
             name=scenario.name,
@@ -331,7 +351,7 @@ class Emulation:
             peers=self._peers,
             edges_before=[[index[a], index[b]] for a, b in population.whole.edges],
             edges_after=[[index[a], index[b]] for a, b in measures.graph().edges],
-            alive_after=stage.online(),
+            alive_after=[device.index for device in self.devices if device.is_online],
             events=list(stage.events),
             counters=dict(sorted(counters.items())),
             outcome=Outcome(
@@ -352,6 +372,10 @@ class Emulation:
                 load_max=round(max(self._loads), 1),
                 libp2p=version("libp2p"),
                 peer_ids=[identity.peer_id for identity in population.identities],
+                returns=list(stage.returns),
+                slowdown=self._slowdown(),
+                late_rounds=list(self._late_rounds),
+                event_delay_s=round(self._event_delay_s, 3),
             ),
         )
 

@@ -10,12 +10,14 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from netsim.emulation.backends import Backend
 from netsim.emulation.graphs import LiveGraph
 from netsim.emulation.population import SAMPLES, LivePopulation
 from netsim.local_swarm import LocalDaemon, SwarmError
 from netsim.namespaces.plan import PUBLIC
-from netsim.results.run_folder import EventRecord
+from netsim.results.run_folder import EventRecord, LiveReturn
 from netsim.virtual.event_queue import EventQueue
 from peer.config.template import peer_toml
 from peer.status.device import Status
@@ -76,7 +78,10 @@ GOODBYE_S = 20.0
 
 
 class LivePeer:
-    """One peer's daemon, across restarts. It `is_wanted` between `start` and `stop`, and should be running then."""
+    """One peer's daemon, across restarts. It `is_wanted` between `start` and `stop`, and should be running then.
+
+    It `is_online` from when it takes part until `stop`. That is later than planned, because a start takes seconds.
+    """
 
     def __init__(self, daemon: LocalDaemon) -> None:
         self.daemon = daemon
@@ -86,6 +91,7 @@ class LivePeer:
         self.round = 0
         """The peer's current round, or its last one while it is offline."""
         self.is_wanted = False
+        self.is_online = False
         self.is_frozen = False
         self._earlier: Counter[str] = Counter()
         self._start_by: float | None = None  # set while the previous daemon is still ending
@@ -107,7 +113,7 @@ class LivePeer:
 
     def stop(self) -> None:
         """Record that the daemon is about to end or has ended, and keep its counts."""
-        self.is_wanted = self.is_frozen = False
+        self.is_wanted = self.is_online = self.is_frozen = False
         self._earlier, self.status, self._start_by = self.counts, None, None
 
     def look(self) -> None:
@@ -115,6 +121,7 @@ class LivePeer:
         if self._is_started and not self.is_frozen and (status := self.daemon.status()) is not None:
             self.status = status
             self.round = max(self.round, status.round)
+            self.is_online |= self.has_begun
 
     @property
     def _is_started(self) -> bool:
@@ -197,6 +204,8 @@ NUM_BOOTSTRAP = 3
 """Number of bootstrap addresses that a starting daemon gets."""
 FIRST_S = 120.0
 """Time for the first daemon to start listening."""
+SHOWN_S = 10.0
+"""Time for which the progress shows an event that has no planned end."""
 
 
 class EmulatedWorld:
@@ -208,9 +217,13 @@ class EmulatedWorld:
     def __init__(
         self, population: LivePopulation, devices: Sequence[LivePeer], backend: Backend, queue: EventQueue
     ) -> None:
+        self.has_begun = False
+        """Whether the scenario's clock runs. Earlier starts are no returns."""
         self.counters: Counter[str] = Counter()
         self.events: list[EventRecord] = []
         self.slowed: set[int] = set()
+        self.returns: list[LiveReturn] = []
+        self._starting: dict[int, int] = {}  # the place in `returns` of each peer that is not online yet
         self._population = population
         self._devices = devices
         self._backend = backend
@@ -226,6 +239,7 @@ class EmulatedWorld:
         return list(range(len(self._devices)))
 
     def online(self) -> list[int]:
+        """Return the peers that the plan has online, so that events choose the same ones as in a simulation."""
         return [device.index for device in self._devices if device.is_wanted]
 
     def start(self, peers: Iterable[int]) -> None:
@@ -238,6 +252,25 @@ class EmulatedWorld:
                     device, self._public_addresses(device) if has_nats else self._known_addresses(device)
                 )
                 device.start()
+                self._note_start(device.index)
+
+    def _note_start(self, peer: int) -> None:
+        if self.has_begun:
+            self._starting[peer] = len(self.returns)
+            self.returns.append(LiveReturn(peer=peer, planned_s=round(self._queue.now, 3)))
+
+    def note_returns(self, now_s: float) -> None:
+        """Record the time of the peers that have come online since the last call."""
+        for peer in [peer for peer in self._starting if self._devices[peer].is_online]:
+            place = self._starting.pop(peer)
+            self.returns[place] = replace(self.returns[place], online_s=round(now_s, 3))
+
+    def current_event(self, now_s: float) -> str:
+        """Return the text of the latest event until its end, or for `SHOWN_S` if it has no planned end."""
+        if not self.events:
+            return ""
+        event = self.events[-1]
+        return event.text if now_s < (event.ends_at_s or event.at_s + SHOWN_S) else ""
 
     def crash(self, peers: Iterable[int]) -> None:
         for device in map(self._devices.__getitem__, peers):

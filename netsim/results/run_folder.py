@@ -142,10 +142,19 @@ class WaitShares(msgspec.Struct, frozen=True, kw_only=True):
     cut_off: float
 
 
+class LiveReturn(msgspec.Struct, frozen=True, kw_only=True):
+    """A daemon's start after second 0. `online_s` is when it took part again, or None if it never did."""
+
+    peer: int
+    planned_s: float
+    online_s: float | None = None
+
+
 class LiveRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The backend (`--in`), start time and machine of a run with real daemons.
 
-    `load_*` are the system's one-minute load averages, which include other programs.
+    `load_*` are the system's one-minute load averages, which include other programs. Runs up to version 0.11.0 lack the
+    fields that have a default.
     """
 
     world: str
@@ -156,6 +165,14 @@ class LiveRecord(msgspec.Struct, frozen=True, kw_only=True):
     load_max: float
     libp2p: str
     peer_ids: list[str]
+    returns: list[LiveReturn] = []
+    slowdown: float | None = None  # the time of the local steps, as a multiple of `world.step_s`; None: not measured
+    late_rounds: list[tuple[int, int]] = []  # the planned and the actual round of each event that came late
+    event_delay_s: float = 0.0  # the longest time by which an event came after its second
+
+    def __post_init__(self) -> None:
+        if any(not 0 <= one.peer < len(self.peer_ids) for one in self.returns):
+            raise ValueError("a return names a peer that does not exist")
 
 
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -33,7 +33,7 @@ class Swarm:
         ]
         for device in self.devices:
             device.models.mkdir(parents=True)
-            device.is_wanted = True
+            device.is_wanted = device.is_online = True
         models = StoredModels(population.scenario, cohort, [one.models for one in self.devices], population.names)
         graph = LiveGraph(population, [], EventQueue())
         self.measures = LiveRecorder(population, self.devices, graph, models, self.rows)
@@ -77,3 +77,16 @@ def test_the_last_row_has_the_mixed_models_and_rounds_of_stopped_daemons(tmp_pat
     (row,) = swarm.rows.totals
     assert (row.round_min, row.node_rounds) == (4, 12)
     assert row.accuracy_mean == pytest.approx(0.75)
+
+
+def test_a_starting_daemon_is_offline_and_each_row_has_the_round_of_its_model(tmp_path):
+    swarm = Swarm(tmp_path, every_s=1.0)
+    for peer, round, accuracy in [(0, 4, 0.75), (1, 1, 0.25), (2, 1, 0.0)]:
+        swarm.save(peer, round, accuracy)
+    for device, round in zip(swarm.devices, (4, 4, 1), strict=True):
+        device.round = round
+    swarm.devices[2].is_online = False
+    swarm.measures.measure(5.0)
+    (row,), (columns,) = swarm.rows.totals, swarm.rows.columns
+    assert (row.num_alive, row.accuracy_mean) == (2, 0.5)
+    assert (columns["alive"], columns["round"]) == ([True, True, False], [4, 1, 1])

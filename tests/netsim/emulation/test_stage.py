@@ -37,6 +37,7 @@ class Daemon(LocalDaemon):
         super().__post_init__()
         self.said: list[str] = []
         self.runs = self.fails = False
+        self.state = "training"
 
     @property
     def is_running(self) -> bool:
@@ -73,7 +74,7 @@ class Daemon(LocalDaemon):
             "agent": "",
             "pid": 1,
             "uptime_s": 1.0,
-            "state": "training",
+            "state": self.state,
         }
         trainer = TrainerStatus(pid=1)
         return Status(
@@ -236,6 +237,33 @@ def test_a_frozen_peer_that_is_killed_leaves_nothing_behind(tmp_path: Path) -> N
     for pipe in (daemon.process.stdin, daemon.process.stdout):
         assert pipe is not None
         pipe.close()
+
+
+def test_a_returning_peer_is_online_only_when_it_takes_part(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    def poll(now_s: float) -> list[bool]:
+        for device in devices:
+            device.look()
+        stage.note_returns(now_s)
+        return [device.is_online for device in devices]
+
+    stage.start([0, 1, 2])
+    stage.has_begun = True
+    stage.crash([1, 2])
+    stage.start([1, 2])
+    for device in devices[1:]:
+        device.daemon.state = "starting"
+    assert poll(1.0) == [True, False, False]
+    assert stage.online() == [0, 1, 2], "events choose by the plan"
+    devices[1].daemon.state = "training"
+    assert poll(7.0) == poll(8.0) == [True, True, False]
+    assert [(one.peer, one.online_s) for one in stage.returns] == [(1, 7.0), (2, None)]
+
+
+def test_the_progress_shows_an_event_until_its_end(stage: EmulatedWorld) -> None:
+    stage.note("crash", "1 peer crashes", for_s=30.0)
+    assert [stage.current_event(now_s) for now_s in (29.0, 31.0)] == ["1 peer crashes", ""]
+    stage.note("heal", "it heals")
+    assert [stage.current_event(now_s) for now_s in (1.0, 29.0)] == ["it heals", ""]
 
 
 def test_the_progress_line_counts_only_running_peers(stage: EmulatedWorld, devices: list[LivePeer]) -> None:

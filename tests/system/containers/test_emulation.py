@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from netsim.emulation import command
 from netsim.results.run_folder import read_run
+from tests.netsim.containers.plug_in import halfway  # noqa: F401  a fixture
 from tests.netsim.emulation.scenarios import behind, happening, small
 
 pytestmark = pytest.mark.processes
@@ -18,15 +20,16 @@ NAT = behind("symmetric", "peer-0002")
 CRASH = happening("{ name = 'crash', who = { name = 'listed', peers = ['peer-0001'] } }", "at_round = 3")
 
 
-@pytest.mark.usefixtures("docker")
-def test_a_partition_and_a_crash_in_containers(tmp_path: Path) -> None:
-    """The last one is behind a NAT: it reaches the others through its router or not at all."""
+@pytest.mark.usefixtures("docker", "halfway")
+def test_a_partition_and_a_crash_in_containers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The last one is behind a NAT, so it reaches the others only through its router. The rule is a plug-in."""
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=os.pathsep)
 
     def listed(*what: str) -> list[str]:
         return subprocess.run(["docker", *what], capture_output=True, text=True, check=True).stdout.split()
 
     networks = listed("network", "ls", "--quiet")
-    settings = ("rounds.total=6", "rounds.deadline_s=1.0")
+    settings = ("rounds.total=6", "rounds.deadline_s=1.0", "method.mixer=halfway")
     arguments = ["--in", "compose", "--out", str(tmp_path / "runs"), *(f"--set={setting}" for setting in settings)]
     command.emulate([str(small(tmp_path, LATENCY + NAT + ALONE + CRASH)), *arguments], standalone_mode=False)
     (folder,) = (tmp_path / "runs").iterdir()

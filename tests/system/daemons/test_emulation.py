@@ -50,13 +50,19 @@ def test_one_file_live_and_simulated_on_one_page(
     command.emulate([str(path), "--out", str(tmp_path / "live")], standalone_mode=False)
     order = calls.mock_calls  # peers that train during the first measurement would pass their events
     assert order.index(call.measure(ANY, 0.0)) < order.index(call.signal_trainer(ANY, signal.SIGCONT))
-    assert "latencies are ignored" in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert "latencies are ignored" in printed
     (folder,) = (tmp_path / "live").iterdir()
     live, scenario = read_run(folder), read_scenario(path)
     run_scenario(scenario, 1, tmp_path / "simulated")
     simulated = read_run(tmp_path / "simulated")
 
     assert live.record.live is not None
+    (back,) = live.record.live.returns
+    assert back.online_s is not None
+    assert back.online_s > back.planned_s
+    assert f"{back.online_s:.1f} s" in printed
+    assert all(row.num_alive == 2 for row in live.totals if back.planned_s < row.at_s < back.online_s)
     assert simulated.record.live is None
     assert live.record.scenario_hash == simulated.record.scenario_hash
     assert live.record.outcome.reason == "rounds"
