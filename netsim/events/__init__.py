@@ -13,8 +13,10 @@ registry: Registry[TimelineEvent] = Registry(
     "murmuration.events",
     {
         "area-blackout": "netsim.events.builtin:AreaBlackout",
+        "attack": "netsim.events.builtin:BeginAttack",
         "crash": "netsim.events.builtin:Crash",
         "data-loss": "netsim.events.builtin:DataLoss",
+        "end-attack": "netsim.events.builtin:EndAttack",
         "freeze": "netsim.events.builtin:Freeze",
         "heal": "netsim.events.builtin:Heal",
         "hub-loss": "netsim.events.builtin:HubLoss",

@@ -81,6 +81,9 @@ class WorldActions(Protocol):
     def forget_data(self, peers: Iterable[int]) -> None:
         """Remove the peers' training sets."""
 
+    def attack(self, *, is_on: bool) -> Sequence[int]:
+        """Let the scenario's attackers begin or end their attack, and return them."""
+
     def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         """Return the peers that a target selects from the online peers, or from `among`. `number` seeds the draw."""
 

@@ -1,4 +1,4 @@
-"""The built-in events: crashes, arrivals, slow peers, and faults of the network.
+"""The built-in events: crashes, arrivals, slow peers, attacks, and faults of the network.
 
 Their notes become part of `run.json`, and so of a run's digest.
 """
@@ -6,6 +6,7 @@ Their notes become part of `run.json`, and so of a run's digest.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -368,6 +369,49 @@ class Heal(Event):
 
     def apply(self, stage: EventContext, number: int) -> None:  # noqa: ARG002  the interface
         healed(stage)
+
+
+class BeginAttack(Event):
+    """The peers of the table `attack` begin their attack. Until then they are honest.
+
+        sent_i ← attack(x),   for i in attack.who
+
+    They are never measured, not even while they are honest. A peer that has banned one keeps the ban after the attack.
+    Source: see the attack.
+    """
+
+    class Config(Parameters, frozen=True):
+        """The duration."""
+
+        for_s: For = 0.0
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+
+    def apply(self, stage: EventContext, number: int) -> None:  # noqa: ARG002  the interface
+        peers = stage.attack(is_on=True)
+        stage.note("attack", f"{counted(peers)} attack", peers, self._config.for_s)
+        if self._config.for_s:
+            stage.after(self._config.for_s, partial(stage.attack, is_on=False))
+
+
+class EndAttack(Event):
+    """The attackers become honest, so an attack can end at a round.
+
+        sent_i ← x_i,   for i in attack.who
+
+    Source: see the event `attack`.
+    """
+
+    class Config(Parameters, frozen=True):
+        """The end has no parameters."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+
+    def apply(self, stage: EventContext, number: int) -> None:  # noqa: ARG002  the interface
+        peers = stage.attack(is_on=False)
+        stage.note("end-attack", f"{counted(peers)} end their attack", peers)
 
 
 class LinkLoss(Event):

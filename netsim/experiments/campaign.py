@@ -21,7 +21,7 @@ import shutil
 import tempfile
 import tomllib
 import unicodedata
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor, Executor, Future, wait
 from importlib.resources import files
 from pathlib import Path
@@ -30,11 +30,12 @@ from typing import Any
 import msgspec
 
 from netsim.experiments.workers import import_simulator
-from netsim.results.run_folder import PART, TOTALS, Files, note_settings, packed, unpack
+from netsim.results.run_folder import PART, TOTALS, TWINS, Files, note_settings, packed, unpack
 from netsim.results.run_order import HASH_DIGITS, note_order
 from netsim.scenario.checks import check_scenario, rejects_step
 from netsim.scenario.reading import ADVICE, read_scenario, scenario_hash, with_settings
 from netsim.scenario.scenario_file import BASELINES, Scenario
+from netsim.scenario.twins import twin_name, twin_of
 from peer.config.reading import read_text
 from peer.config.toml_text import short_toml, toml_value
 from peer.errors import ConfigError, MurmurationError, StoreError
@@ -45,6 +46,9 @@ EARLIER = FOLDER / "earlier"
 """Studies as release 0.9.0 had them. They are found by their names, but are not among `scenario_names`."""
 DISASTERS = Path(str(files("netsim"))) / "emulation" / "rehearsal" / "disasters.toml"
 """The bundled scenario for scripts. It is not among `scenario_names`, because `sim` cannot run it."""
+
+Grid = Mapping[str, Sequence[Any]]
+"""The values of settings by key path, such as "topology.family.m". All their combinations run."""
 
 
 def scenario_names() -> tuple[str, ...]:
@@ -85,12 +89,13 @@ def about_of(name: str) -> str:
     return " ".join(tomllib.loads(scenario_text(name))["about"].split())
 
 
-def load_scenario(source: str, seeds: Sequence[int] = (), overrides: Collection[str] = ()) -> Scenario:
+def load_scenario(source: str, seeds: Sequence[int] = (), grid: Grid | None = None) -> Scenario:
     """Read a scenario by name or path, without checking its components.
 
-    `seeds` replace those of the file. `overrides` has the keys of the grid that `run_specs` will get.
+    `seeds` replace those of the file. `grid` is the one that `run_specs` will get.
     """
-    scenario = read_scenario(find_scenario(source), overrides)
+    grid = grid or {}
+    scenario = read_scenario(find_scenario(source), grid, only=list(map(str, grid.get("variant", ()))))
     return msgspec.structs.replace(scenario, seeds=tuple(dict.fromkeys(seeds))) if seeds else scenario
 
 
@@ -116,6 +121,10 @@ class RunSpec(msgspec.Struct, frozen=True):
     """Other requested settings that give the same run, each formatted like `overrides`."""
     sweep: tuple[str, ...] = ()
     """The hashes of all scenarios that were requested with it, in their order."""
+    brings_twin: bool = False
+    """Whether it is the first run that needs its twin. So only one of several shards runs that twin."""
+    purpose: str = ""
+    """What it serves, if it is no result itself."""
 
     @property
     def overrides(self) -> str:
@@ -125,12 +134,25 @@ class RunSpec(msgspec.Struct, frozen=True):
     @property
     def title(self) -> str:
         """A label that distinguishes it from the other runs."""
-        return f"{self.overrides} seed {self.seed}".lstrip()
+        title = f"{self.overrides} seed {self.seed}".lstrip()
+        return f"{title}, {self.purpose}" if self.purpose else title
 
     @property
-    def twins(self) -> list[str]:
+    def is_variant(self) -> bool:
+        """Whether it gives the result of a variant."""
+        return bool(self.scenario.variant) and not self.purpose
+
+    @property
+    def same_lines(self) -> list[str]:
         """A line for each entry of `same`."""
         return [f"{other} seed {self.seed}: the same run as {self.title}" for other in self.same]
+
+    def twin(self) -> RunSpec:
+        """Return the run of its undisturbed twin."""
+        folder = f"{TWINS}/{twin_name(self.scenario, self.seed)}"
+        return RunSpec(
+            twin_of(self.scenario), self.seed, folder, self.source, self.settings, self.replay, purpose="twin"
+        )
 
 
 class Shard(msgspec.Struct, frozen=True):
@@ -143,13 +165,10 @@ class Shard(msgspec.Struct, frozen=True):
 WHOLE = Shard()
 
 
-def run_specs(
-    scenario: Scenario, grid: Mapping[str, Sequence[Any]], source: str, *, shard: Shard = WHOLE
-) -> list[RunSpec]:
+def run_specs(scenario: Scenario, grid: Grid, source: str, *, shard: Shard = WHOLE) -> list[RunSpec]:
     """Return the runs for all combinations of a grid and all seeds. Equal runs appear once (see `RunSpec.same`).
 
-    `grid` has the values by key path ("topology.family.m"). `source` is the scenario as the command line named it.
-    Raises `ConfigError` for a scenario that cannot be run.
+    `source` is the scenario as the command line named it. Raises `ConfigError` for a scenario that cannot be run.
     """
     tasks: dict[str, RunSpec] = {}
     hashes = []
@@ -166,25 +185,45 @@ def run_specs(
             check_scenario(changed, f"{source}, variant {changed.variant!r}" if changed.variant else source)
         options = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in settings.items())
         hashes.append(scenario_hash(changed)[:HASH_DIGITS])
-        named = f"{file_name(changed.name)}-{hashes[-1]}"
         for seed in changed.seeds:
             replay = f"murmuration sim {shlex.quote(source)} --seed {seed}{options}"
-            task = RunSpec(changed, seed, f"{named}-s{seed}", source, settings, replay)
+            task = RunSpec(changed, seed, folder_name(changed, seed, hashes[-1]), source, settings, replay)
             first = tasks.setdefault(task.folder, task)
             if task.overrides not in (first.overrides, *first.same):
                 tasks[task.folder] = msgspec.structs.replace(first, same=(*first.same, task.overrides))
-    sweep = tuple(hashes)
-    return [msgspec.structs.replace(task, sweep=sweep) for task in list(tasks.values())[shard.number - 1 :: shard.of]]
+    sweep, bringers = tuple(hashes), _first_of_each_twin(tasks.values())
+    chosen = list(tasks.values())[shard.number - 1 :: shard.of]
+    return [msgspec.structs.replace(task, sweep=sweep, brings_twin=task.folder in bringers) for task in chosen]
+
+
+def _first_of_each_twin(tasks: Iterable[RunSpec]) -> set[str]:
+    """Return the folder of the first task that needs each twin."""
+    firsts: dict[str, str] = {}
+    for task in tasks:
+        if task.scenario.twins and (name := twin_name(task.scenario, task.seed)):
+            firsts.setdefault(name, task.folder)
+    return set(firsts.values())
+
+
+def with_twins(tasks: Sequence[RunSpec]) -> list[RunSpec]:
+    """Return the tasks, followed by their twins."""
+    return [*tasks, *(task.twin() for task in tasks if task.brings_twin)]
+
+
+def folder_name(scenario: Scenario, seed: int, digits: str = "") -> str:
+    """Return the name of a run's folder. `digits` are those of the scenario's hash, if they are known."""
+    return f"{file_name(scenario.name)}-{digits or scenario_hash(scenario)[:HASH_DIGITS]}-s{seed}"
 
 
 def _with_step_of_task(source: str, seeds: tuple[int, ...], settings: Mapping[str, Any]) -> Scenario:
     """Return the scenario with a fit that keeps the task's local step. A step that the user has named still applies."""
-    scenario = read_scenario(find_scenario(source), settings, keeps_step=True)
+    only = [str(settings["variant"])] if "variant" in settings else []
+    scenario = read_scenario(find_scenario(source), settings, only=only, keeps_step=True)
     return with_settings(msgspec.structs.replace(scenario, seeds=seeds), settings)
 
 
 @contextlib.contextmanager
-def _advising_variants(grid: Mapping[str, Sequence[Any]]) -> Iterator[None]:
+def _advising_variants(grid: Grid) -> Iterator[None]:
     """Extend an error about one of several recipes, because `--set` would change all of them."""
     try:
         yield

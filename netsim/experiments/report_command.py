@@ -9,7 +9,7 @@ from click.core import ParameterSource
 from rich.console import Console
 
 from netsim.experiments.report.curves import drawn_pools, named, pools_of, write_event_files
-from netsim.experiments.report.graph_plots import write_animation
+from netsim.experiments.report.graph_plots import graphs_left_out, write_animation
 from netsim.experiments.report.page import read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.style import COLUMN, parse_style
@@ -125,6 +125,8 @@ def report(
             write_event_files(read_runs(runs), event_folder)
     for pool, renamed in zip(pools, named(pools, names), strict=True) if names else ():
         click.echo(escape_unprintable(f"{renamed.label}: {pool.label}"), err=True)
+    for line in graphs_left_out(pools) if paper_folder is not None else ():
+        print_line(console, line)
     print_line(console, f"Report: {out}")
     if pictures:
         print_line(console, f"Plots:  {png_folder} ({len(pictures)} files)")

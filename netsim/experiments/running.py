@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
+from functools import partial
 from itertools import repeat
 from pathlib import Path
 from shlex import quote
@@ -25,6 +27,7 @@ from netsim.experiments.campaign import (
     remove_parts,
     run_campaign,
     run_specs,
+    with_twins,
 )
 from netsim.experiments.cores import usable_cores
 from netsim.experiments.earlier_studies import source_for
@@ -40,9 +43,11 @@ from netsim.experiments.report.curves import (
     shown_value,
     write_event_files,
 )
+from netsim.experiments.report.fairness import methods_column, unequal_training
 from netsim.experiments.report.figure import USUAL, figure_of, final_value, why_no_figure, with_figure
+from netsim.experiments.report.losses import FIGURES, loss_tables, missing_twins
 from netsim.experiments.report.page import read_runs, write_report
-from netsim.experiments.report.paper import write_paper
+from netsim.experiments.report.paper import result_rows, write_paper
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import (
     COLUMN,
@@ -54,6 +59,7 @@ from netsim.experiments.report.style import (
     svg,
     using_style,
 )
+from netsim.experiments.tuning import Tuning
 from netsim.experiments.workers import end_workers, environment, local_workers
 from netsim.results import influence
 from netsim.results.histories import metric_rows
@@ -71,6 +77,9 @@ from topology.nesting import TooDeepError, parse_toml
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+
+Runner = Callable[[Sequence[RunSpec]], list[RunResult]]
 
 
 class RunFailedError(MurmurationError):
@@ -95,7 +104,7 @@ def run_with_progress(
     workers = min(workers or max(1, usable_cores() // threads), max(1, num_missing))
     if not dask and (why := why_none()):  # this compiles the C code once, before the workers start
         console.print(f"Simulations are slower here than they could be: {why}", highlight=False, soft_wrap=True)
-    for line in dict.fromkeys(describe_variant(task.scenario) for task in tasks if task.scenario.variant):
+    for line in dict.fromkeys(describe_variant(task.scenario) for task in tasks if task.is_variant):
         print_line(console, escape_unprintable(line))
     pool = _executor(workers, dask, is_command=is_command)
     with _without_working_folder(), pool as executor, _Bars(tasks, console) as bars:
@@ -123,11 +132,25 @@ def run_with_progress(
 
 
 def _warn_of_waits(results: Sequence[RunResult], console: Console) -> None:
-    folders = [result.folder for result in results if result.task.scenario.variant]
+    folders = [result.folder for result in results if result.task.is_variant]
     if len(folders) > 1:
         with contextlib.suppress(ConfigError):  # the report names the fault
             for line in unequal_waits(pools_of(read_runs(folders))):
                 print_line(console, escape_unprintable(line))
+
+
+def tuned(tasks: Sequence[RunSpec], out: Path, run: Runner, console: Console) -> Sequence[RunSpec]:
+    """Return the tasks with their tuned rates, after `run` has done the runs that choose them."""
+    tuning = Tuning(tasks, out)
+    if not tuning.runs:
+        return tasks
+    run(tuning.runs)
+    return tuning.tuned_tasks(lambda line: print_line(console, escape_unprintable(line)))
+
+
+def run_study(tasks: Sequence[RunSpec], out: Path, run: Runner, console: Console) -> list[RunResult]:
+    """Tune the tasks, and `run` them with their twins. Return only their own results."""
+    return run(with_twins(tuned(tasks, out, run, console)))[: len(tasks)]
 
 
 def run_and_report(
@@ -139,7 +162,8 @@ def run_and_report(
     """
     need_packages(tasks, dask, report=page is not None)
     console = Console()
-    results = run_with_progress(tasks, out, workers=workers, threads=threads, dask=dask, console=console)
+    run = partial(run_with_progress, out=out, workers=workers, threads=threads, dask=dask, console=console)
+    results = run_study(tasks, out, run, console)
     if page is None or not results:
         for result in results:
             print_line(console, f"{result.task.title}: {final_figure(result.folder)}")
@@ -186,11 +210,25 @@ def _print_results(runs: Sequence[Run]) -> None:
             for pool in pools
         ]
         print_wide(plain_table(("at the end", *figures_shown), rows, right=figures_shown))
-    click.echo(escape_unprintable(conclusion(pools)))
+    print_losses(pools)
+    for line in (*unequal_training(pools), conclusion(pools)):
+        click.echo(escape_unprintable(line))
     if warning := why_no_figure(pools):
         click.echo(escape_unprintable(warning), err=True)
     if len(runs) == 1 and (weights := influence.summary(runs[0].record)):
         click.echo(escape_unprintable(weights))
+
+
+def print_losses(pools: Sequence[Pool]) -> None:
+    """Print the tables against the twins, if there are any."""
+    tables = loss_tables(pools)
+    for head, rows, _ in tables:
+        click.echo()
+        print_wide(plain_table(head, rows, right=head[1:]))
+    if tables:
+        click.echo(f"\n{tables[0].about}")
+    for line in missing_twins(pools):
+        click.echo(line)
 
 
 def _print_variants(pools: Sequence[Pool]) -> None:
@@ -215,7 +253,9 @@ def _print_variants(pools: Sequence[Pool]) -> None:
         )
         for pool in pools
     ]
-    print_wide(plain_table(("at the end", *head), rows, right=head))
+    if methods := methods_column(pools):
+        rows = [(*row, method) for row, method in zip(rows, methods, strict=True)]
+    print_wide(plain_table(("at the end", *head, *["method"] * bool(methods)), rows, right=head))
 
 
 def _known(estimate: MeanEstimate) -> float | None:
@@ -262,12 +302,10 @@ class _Bars:
             highlight=False,
             soft_wrap=True,
         )
-        with contextlib.suppress(ConfigError):  # the report names the fault
-            record = read_record(result.folder)
-            for remark in (*remarks(record), *influence.warnings(record)):
-                print_line(self._progress.console, f"{result.task.title}: {escape_unprintable(remark)}")
-        for twin in result.task.twins:
-            print_line(self._progress.console, twin)
+        for remark in () if result.task.purpose else _remarks_on(result.folder):
+            print_line(self._progress.console, f"{result.task.title}: {escape_unprintable(remark)}")
+        for line in result.task.same_lines:
+            print_line(self._progress.console, line)
         self._progress.advance(self._all)
 
     def moved(self, shares: Mapping[int, float]) -> None:
@@ -278,6 +316,14 @@ class _Bars:
             if place not in self._each:
                 self._each[place] = self._progress.add_task(escape(self._tasks[place].title), total=100)
             self._progress.update(self._each[place], completed=int(100 * share))
+
+
+def _remarks_on(folder: Path) -> list[str]:
+    try:
+        record = read_record(folder)
+    except ConfigError:  # the report names the fault
+        return []
+    return [*remarks(record), *influence.warnings(record)]
 
 
 def _was_there(result: RunResult) -> str:
@@ -420,6 +466,21 @@ class Runs(Sequence[Run]):
         """Return the last row of the totals of each run."""
         return self._frame([run.totals[-1:] for run in self._runs])
 
+    def losses(self) -> Any:
+        """Return a row for each run, with its figures against its twin. They are NaN for a run without a twin."""
+        import pyarrow as pa
+
+        margin, unknown = figure_of(self._pools()).margin, dict.fromkeys(FIGURES, math.nan)
+        figures = (run.comparison.figures(margin) if run.comparison else unknown for run in self._runs)
+        rows = [known | of_run for known, of_run in zip(self._identifiers(), figures, strict=True)]
+        return _as_frame(pa.Table.from_pylist(rows))
+
+    def summary(self) -> Any:
+        """Return the table `results.csv`: a row for each scenario, with means and intervals over its seeds."""
+        import pyarrow as pa
+
+        return _as_frame(pa.Table.from_pylist(result_rows(self._pools())))
+
     def peers(self) -> Any:
         """Return a row for each measurement and measured peer, with the peer's name and class."""
         import pyarrow as pa
@@ -512,7 +573,8 @@ def simulate(
     tasks = run_specs(load_scenario(source, seeds, grid), grid, source)
     need_packages(tasks, "", report=True)
     console = Console(quiet=not progress)
-    results = run_with_progress(tasks, out, workers=workers, threads=1, dask="", console=console, is_command=False)
+    run = partial(run_with_progress, out=out, workers=workers, threads=1, dask="", console=console, is_command=False)
+    results = run_study(tasks, out, run, console)
     return Runs(with_figure(read_runs([result.folder for result in results]), tasks[0].scenario.figure))
 
 

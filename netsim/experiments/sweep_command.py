@@ -10,9 +10,10 @@ from netsim.experiments.workers import command_imports
 from peer.errors import ConfigError
 
 with command_imports():
-    from netsim.experiments.campaign import file_name, load_scenario, run_specs
+    from netsim.experiments.campaign import file_name, load_scenario, run_specs, with_twins
     from netsim.experiments.earlier_studies import source_for
     from netsim.experiments.running import common_options, parse_setting, parse_shard, run_and_report
+    from netsim.experiments.tuning import Tuning
 
 
 @click.command()
@@ -61,11 +62,14 @@ def sweep(
         raise click.UsageError("Missing option '--over'.")
     tasks = run_specs(read, grid, scenario, shard=parse_shard(shard))
     if dry_run:
-        for task in tasks:
+        tuning = Tuning(tasks, out)
+        for task in (*tuning.runs, *with_twins([task for task in tasks if not task.scenario.tuned])):
             state = "done" if (out / task.folder).exists() else "to do"
             click.echo(f"{task.folder}  {state}  {task.title}")
-            for twin in task.twins:
-                click.echo(f"{task.folder}  same   {twin}")
+            for line in task.same_lines:
+                click.echo(f"{task.folder}  same   {line}")
+        if num_tuned := sum(task.scenario.tuned for task in tasks):
+            click.echo(f"{num_tuned} further runs follow with the tuned rates, which decide their folders.")
         return
     page = out / f"{file_name(read.name)}-sweep.html"
     run_and_report(tasks, out, page if report else None, workers=workers, threads=threads, dask=dask, opens=opens)

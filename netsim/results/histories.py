@@ -1,6 +1,7 @@
-"""The optional files of a run, which record the graph and the user's metrics over time.
+"""The optional files of a run, which record the graph and further measurements over time.
 
 graphs.jsonl    a line for each measurement at which the graph had changed
+classes.jsonl   a line for each measurement by time, with each measured peer's right answers in each class
 metrics.jsonl   a line for each measurement, with each metric of `measure.metrics` for each measured peer
 """
 
@@ -17,7 +18,7 @@ from peer.errors import ConfigError, StoreError
 from peer.system.atomic import plain_reason
 from topology.graph import Graph
 
-GRAPHS, METRICS = "graphs.jsonl", "metrics.jsonl"
+GRAPHS, CLASSES, METRICS = "graphs.jsonl", "classes.jsonl", "metrics.jsonl"
 
 
 class GraphChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -105,6 +106,31 @@ def states_at(changes: Sequence[GraphChange], times_s: Sequence[float]) -> Itera
             online = online.difference(change.left).union(change.joined)
             edges = edges.difference(change.removed).union(change.added)
         yield GraphState(at_s, frozenset(online), frozenset(edges))
+
+
+class ClassesRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The answers at a measurement. `tested` counts the test samples by label.
+
+    `right[peer]` has the number of right answers for each label, in the order of `tested`.
+    """
+
+    at_s: float
+    tested: dict[int, int]
+    right: dict[int, list[int]]
+
+    def __post_init__(self) -> None:
+        if any(len(counts) != len(self.tested) for counts in self.right.values()):
+            raise ValueError("a peer has not one count for each class")
+
+
+def write_classes(folder: Path, row: ClassesRow) -> None:
+    """Add a measurement to the folder of a run. Raises `StoreError`."""
+    _append(folder / CLASSES, row)
+
+
+def classes_rows(run: Run) -> dict[float, ClassesRow]:
+    """Return the measurements by their time. Of two at one time, the later one counts. Raises `ConfigError`."""
+    return {row.at_s: row for row in _lines_in(run.folder / CLASSES, ClassesRow)}
 
 
 class UserMetricsRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@
     peers.parquet   a row for each measurement and measured peer
     by-time-*       the measurements again, with the models that existed at each time, if the others are by round
     timing.json     duration and machine, which differ when a run is repeated
-    graphs.jsonl    the changes of the graph; metrics.jsonl: the user's metrics, if any (see `histories.py`)
+    graphs.jsonl    the changes of the graph; classes.jsonl and metrics.jsonl: further measurements (see `histories.py`)
     model.safetensors   the mean of the honest peers' last models, with `measure.save_model`
     same.json       the requested settings that all give this run, if there are several
 
@@ -38,10 +38,13 @@ from peer.system.atomic import atomic_write, flush_to_disk, plain_reason, sync_f
 if TYPE_CHECKING:
     import pyarrow as pa
 
+    from netsim.results.twins import TwinComparison
+
 
 FORMAT_VERSION = 1
 RECORD, TOTALS, PEERS, TIMING = "run.json", "totals.jsonl", "peers.parquet", "timing.json"
 SAME = "same.json"
+TWINS, TUNING = "twins", "tuning"  # folders beside the runs, with their twins and the runs that chose their rates
 PART = ".part"
 BY_TIME = "by-time-"  # begins the names of the files of that series
 AFTER_MIXING = "mixing"
@@ -204,6 +207,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     last_round: int | None = None  # that the median peer has begun
     measured_less: dict[str, int] = {}  # the settings that `measure.adaptive` has chosen
     waits: WaitShares | None = None  # only for a simulated variant with a budget
+    twin: str = ""  # the name of its undisturbed twin's folder in `TWINS`, which may not exist
 
 
 class TotalsRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -263,6 +267,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     series: str = ""
     """The start of the names of the files with its measurements."""
     totals_by_time: list[TotalsRow] = []
+    comparison: TwinComparison | None = None
+    """The comparison with its twin, which `twins.with_twin` adds."""
 
     def by_time(self) -> Run:
         """Return the run with the measurements for an axis of time or bytes. A row by round may have later models."""
@@ -627,7 +633,7 @@ def unpack(files: Files, folder: Path) -> None:
     part = folder.with_name(f"{folder.name}.{secrets.token_hex(4)}{PART}")
     try:
         with _store_errors(folder):
-            part.mkdir()
+            part.mkdir(parents=True)
             for name, content in files.items():
                 atomic_write(part / name, content)
                 (part / name).chmod(0o644)

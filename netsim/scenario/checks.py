@@ -14,8 +14,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from aggregation.algorithms import registry as algorithms
-from aggregation.attacks import registry as attacks
-from aggregation.attacks.base import Attack
 from aggregation.codecs import registry as codecs
 from aggregation.errors import AggregationError, ConditionError
 from aggregation.mixers import registry as mixers
@@ -44,7 +42,7 @@ from netsim.scenario.reading import (
     warn_about_graph_file,
     warn_once,
 )
-from netsim.scenario.scenario_file import OF_SCRIPTS, Scenario
+from netsim.scenario.scenario_file import ATTACK_EVENTS, OF_SCRIPTS, Scenario
 from peer.config.components import SCRIPT_TASK, check_codec, check_profiles
 from peer.config.peer_file import check_attack
 from peer.config.protocols import (
@@ -198,10 +196,10 @@ def _checks_of_world(scenario: Scenario) -> Checks:
     yield "battery.capacity_j", _built(distributions, scenario.battery.capacity_j)
     if scenario.attack.attack is not None:
         yield "attack.attack", partial(check_attack, scenario.attack.attack)
-        yield "attack.attack", lambda: _check_labels(scenario)
     yield "attack.who", _built(targets, scenario.attack.who)
     for number, entry in enumerate(scenario.timeline):
         yield f"timeline[{number}].event", _built(happenings, entry.event)
+        yield f"timeline[{number}].event", partial(_check_timed_attack, entry.event, scenario)
         yield f"timeline[{number}].at_round", partial(_check_round, entry.at_round, scenario)
         yield f"timeline[{number}].at_s", partial(_check_time, entry.at_s, scenario)
     yield "topology.upkeep", lambda: _check_upkeep(scenario)
@@ -253,12 +251,13 @@ def _check_set(scenario: Scenario) -> None:
         content_hash(Path(scenario.data.path))
 
 
-def _check_labels(scenario: Scenario) -> None:
-    """Reject an attack on labels if only the task knows which part of its data are labels."""
-    attack = scenario.attack.attack
-    poisons = attack is not None and attacks.piece(attack.name).labels is not Attack.labels
-    if poisons and issubclass(tasks.piece(scenario.task.name), LocalTask):
-        raise ValueError("it changes labels, which is not possible for a task that reads files; choose another attack")
+def _check_timed_attack(event: ComponentSpec, scenario: Scenario) -> None:
+    if event.name not in ATTACK_EVENTS:
+        return
+    if scenario.attack.attack is None:
+        raise ValueError('no peer attacks; add a line such as attack = { attack = { name = "sign-flip" } }')
+    if scenario.stop.version:
+        raise ValueError("attackers always lie about versions; end the run by stop.time_s or rounds.total instead")
 
 
 def _targets(scenario: Scenario) -> Iterator[tuple[str, ComponentSpec]]:

@@ -46,11 +46,11 @@ DIGITS = Trial(
 
 
 def fitted_swarm(
-    scenario: Scenario, recipe: str, files: list[Path], *, keeps_step: bool
+    scenario: Scenario, recipe: str, files: list[Path], trials: dict[str, Trial], *, keeps_step: bool
 ) -> tuple[SwarmFile, tuple[str, ...]]:
     """Return the swarm, and the planner's notes. The founder has the first of the data's `files`.
 
-    Raises `ConfigError` and `ComponentError`.
+    `trials` keeps the trials for later calls. Raises `ConfigError` and `ComponentError`.
     """
     task = scenario.task
     if reads_local_data(task) and not files:
@@ -64,11 +64,18 @@ def fitted_swarm(
     trial: Trial | None
     if tasks.is_builtin(task.name) and issubclass(tasks.piece(task.name), ClassTask):
         plan = _as_python_file(plan, keeps_step=keeps_step)
-        trial = replace(plan.try_on("cpu") if wants_trial(plan.task) else DIGITS, is_public=False)
+        trial = replace(_tried(plan, trials) if wants_trial(plan.task) else DIGITS, is_public=False)
     else:
-        trial = plan.try_on("cpu") if wants_trial(plan.task) else None
+        trial = _tried(plan, trials) if wants_trial(plan.task) else None
     plan = plan.fitted(trial and _on_simulated_peer(trial, scenario, len(files)))
     return plan.swarm, plan.notes
+
+
+def _tried(plan: SwarmPlan, trials: dict[str, Trial]) -> Trial:
+    key = repr((plan.swarm, plan.task.in_place, plan.task.data))
+    if key not in trials:
+        trials[key] = plan.try_on("cpu")
+    return trials[key]
 
 
 def _as_python_file(plan: SwarmPlan, *, keeps_step: bool) -> SwarmPlan:

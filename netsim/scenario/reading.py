@@ -33,6 +33,7 @@ from peer.core.messages import PeerId
 from peer.errors import ConfigError
 from peer.quoting import listed
 from peer.tasks.least_squares import PARTS
+from peer.train.client.trial import Trial
 from peer.train.local_task import note
 from topology.errors import TopologyError
 from topology.families import registry as families
@@ -200,6 +201,8 @@ def _with_parts_for_peers(changed: Scenario, earlier_count: int) -> Scenario:
 
 ADVICE = "`murmuration sim --list` names those that come with murmuration"
 Change = Callable[[Path], Path]
+Trials = dict[str, Trial]
+"""The trials of a file's fits by their settings, so that variants with the same recipe share one."""
 
 IN_SCENARIOS = {"sampler": "topology.sampler", "topology": "topology.family"}
 """The key paths in a scenario for a recipe's settings outside `method`."""
@@ -214,21 +217,35 @@ DURATIONS = ("over_s", "for_s")
 """Parameters of events that shrink with `stop.time_s`."""
 
 
-def read_scenario(path: Path, overrides: Collection[str] = (), *, keeps_step: bool = False) -> Scenario:
+def read_scenario(
+    path: Path, overrides: Collection[str] = (), *, only: Collection[str] = (), keeps_step: bool = False
+) -> Scenario:
     """Read a scenario file, and make the paths in it absolute. Raises `ConfigError`.
 
     With a graph file and no `peers.count`, there is a peer for each node. If the task names a person column and
     `data.how` is not set, samples are split by person. `checks.check_scenario` checks the components.
     `overrides` has the key paths that `with_settings` will change, because a fit must suit them.
+    `only` names the variants that will run, if not all do. The others are left out, because a fit takes seconds.
     With `keeps_step`, a fit leaves the local step of a built-in task as it is.
     """
     folder = path.absolute().parent
     given = read_toml(path, advice=ADVICE)
     tables = variant_tables(given, str(path))
-    complete = partial(_completed, folder=folder, overrides=overrides, keeps_step=keeps_step)
+    complete = partial(_completed, folder=folder, overrides=overrides, keeps_step=keeps_step, trials={})
+    if not tables:
+        return complete(given, source=str(path))
+    names = only or ([given["variant"]] if isinstance(given.get("variant"), str) and given["variant"] else tables)
+    variants = {name: complete(_variant_in(tables, name), source=f"{path}, variant {name!r}") for name in names}
+    if given.get("fitted") is True:  # the file itself never runs, so it needs no trial
+        given = {key: value for key, value in given.items() if key not in ("fitted", "recipe", "method", "protocol")}
     scenario = complete(given, source=str(path))
-    variants = {name: as_tables(complete(one, source=f"{path}, variant {name!r}")) for name, one in tables.items()}
-    return msgspec.structs.replace(scenario, variants=variants)
+    return msgspec.structs.replace(scenario, variants={name: as_tables(one) for name, one in variants.items()})
+
+
+def _variant_in(variants: Mapping[str, Any], name: str) -> Any:
+    if name not in variants:
+        raise ConfigError(f"there is no variant {name!r}; known: {', '.join(variants) or 'none'}")
+    return variants[name]
 
 
 def scenario_from_swarm(swarm: SwarmFile, folder: Path, given: Mapping[str, Any]) -> Scenario:
@@ -244,13 +261,20 @@ def _on_swarm(swarm: SwarmFile, folder: Path, given: Mapping[str, Any]) -> dict[
 
 
 def _completed(
-    given: Mapping[str, Any], folder: Path, source: str, overrides: Collection[str] = (), *, keeps_step: bool = False
+    given: Mapping[str, Any],
+    folder: Path,
+    source: str,
+    overrides: Collection[str] = (),
+    *,
+    keeps_step: bool = False,
+    trials: Trials | None = None,
 ) -> Scenario:
     """Return the scenario of a parsed file, with the settings that follow from others."""
     own_graph = None
     sets_steps = isinstance(method := given.get("method"), Mapping) and "gossip_steps" in method
     if given.get("fitted") is True:
-        swarm = _fitted(given, folder, source, keeps_step=keeps_step or _tunes_step(given, overrides))
+        keeps_step = keeps_step or _tunes_step(given, overrides)
+        swarm = _fitted(given, folder, source, {} if trials is None else trials, keeps_step=keeps_step)
         own_graph = swarm.topology
         given = _on_fitted(swarm, folder, given)
     elif isinstance(name := given.get("swarm"), str) and name:
@@ -288,7 +312,7 @@ def _tunes_step(given: Mapping[str, Any], overrides: Collection[str]) -> bool:
     return any(key.startswith("method.step.") for key in overrides)
 
 
-def _fitted(given: Mapping[str, Any], folder: Path, source: str, *, keeps_step: bool) -> SwarmFile:
+def _fitted(given: Mapping[str, Any], folder: Path, source: str, trials: Trials, *, keeps_step: bool) -> SwarmFile:
     """Return the swarm that `swarm new` would create for a parsed file."""
     from netsim.scenario.fitted import fitted_swarm  # late, because it loads the planner
 
@@ -301,7 +325,7 @@ def _fitted(given: Mapping[str, Any], folder: Path, source: str, *, keeps_step: 
         path = Path(plain.data.path)
         files = [path] if path.exists() else entries(path) or [path]
     try:
-        swarm, notes = fitted_swarm(plain, str(given.get("recipe", "")), files, keeps_step=keeps_step)
+        swarm, notes = fitted_swarm(plain, str(given.get("recipe", "")), files, trials, keeps_step=keeps_step)
     except (ConfigError, TopologyError) as error:
         raise ConfigError(f"{source}: fitted: {error}") from error
     for line in notes:
@@ -369,7 +393,7 @@ def scenario_of(given: Mapping[str, Any], name: str) -> Scenario:
 def scenario_hash(scenario: Scenario) -> str:
     """Return the SHA-256, in hex, of all inputs that the results depend on. Raises `ConfigError`.
 
-    These are the settings except name, description, seeds and figure. Named files count by their content.
+    These are the settings except name, description, seeds, figure and twins. Named files count by their content.
     The code of plug-ins counts too, and so do the user's modules that this code or a named Python file imports.
     """
     plain = msgspec.structs.replace(scenario, name="x", about="", seeds=(1,), recipe="", swarm="", variants={})
@@ -434,7 +458,7 @@ def swarm_of(scenario: Scenario) -> bytes:
 
 def _hashed_settings(scenario: Scenario) -> dict[str, Any]:
     """Return the settings without those that came after the first release and are at their defaults."""
-    scenario = msgspec.structs.replace(scenario, figure=FigureSettings())  # no result depends on it
+    scenario = msgspec.structs.replace(scenario, figure=FigureSettings(), twins=True)  # no result depends on them
     tables = recorded(_with_files(scenario, _name_of))
     del tables["world"]["backend"], tables["world"]["device"]  # results are the same up to rounding
     for path, setting in settings_by_path(Scenario).items():
@@ -536,9 +560,7 @@ def with_settings(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
 
 
 def _variant(scenario: Scenario, name: str) -> Scenario:
-    if name not in scenario.variants:
-        raise ConfigError(f"there is no variant {name!r}; known: {', '.join(scenario.variants) or 'none'}")
-    return msgspec.structs.replace(scenario_of(scenario.variants[name], name), seeds=scenario.seeds)
+    return msgspec.structs.replace(scenario_of(_variant_in(scenario.variants, name), name), seeds=scenario.seeds)
 
 
 def _overridden(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:

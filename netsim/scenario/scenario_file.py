@@ -19,6 +19,7 @@ from topology.registry import ComponentSpec
 MAX_PEERS = 100_000
 ALONE, ONE_PLACE = BASELINES = ("alone", "one place")
 """The variants that a comparison adds."""
+ATTACK, END_ATTACK = ATTACK_EVENTS = ("attack", "end-attack")
 
 _Share = Annotated[float, setting("", ge=0.0, le=1.0)]
 Nat = Literal["full-cone", "restricted", "shifted", "symmetric"]
@@ -161,6 +162,14 @@ class SplitSettings(Section, frozen=True, kw_only=True):
             "Share of `path` that is held out from training, to evaluate all models.", ge=0.0, le=0.9, since="0.2.0"
         ),
     ] = 0.1
+    validation: Annotated[
+        bool,
+        setting(
+            "Whether models are measured on a fifth of the training samples, instead of on the test set. No peer trains"
+            " on that fifth. The runs of `tuned` use this.",
+            since="0.12.0",
+        ),
+    ] = False
     how: Annotated[
         Literal["iid", "dirichlet", "shards", "groups"],
         setting(
@@ -204,7 +213,10 @@ class SplitSettings(Section, frozen=True, kw_only=True):
 
 
 class AttackSettings(Section, frozen=True, kw_only=True):
-    """Byzantine peers. They know the models of all honest peers, and they collude."""
+    """Byzantine peers. They know the models of all honest peers, and they collude.
+
+    They attack from the beginning, unless the timeline has the event `attack`.
+    """
 
     attack: Annotated[
         ComponentSpec | None, setting("The attack. Not set: all peers are honest.", example={"name": "sign-flip"})
@@ -559,6 +571,14 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
         ),
     ] = False
     merged: Annotated[bool, setting("Whether the mean of all models is evaluated too.")] = True
+    classes: Annotated[
+        bool,
+        setting(
+            "Whether the right answers are counted for each class, if there are at most 256. Always on with events, "
+            "batteries or an attack.",
+            since="0.12.0",
+        ),
+    ] = False
     metrics: Annotated[
         str,
         setting(
@@ -576,7 +596,7 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
 
 
 class FigureSettings(Section, frozen=True, kw_only=True):
-    """The figure that opens the report. It changes no result, so finished runs are drawn again without a new run."""
+    """The report's first figure, and its margin. They change no run, so finished runs are drawn again at once."""
 
     x: Annotated[Literal["time", "rounds", "gradients", "exchanges", "bytes"], setting("Its horizontal axis.")] = "time"
     y: Annotated[
@@ -589,6 +609,20 @@ class FigureSettings(Section, frozen=True, kw_only=True):
         ),
     ] = "accuracy"
     log: Annotated[bool, setting("Whether the metric has a logarithmic axis.")] = False
+    margin: Annotated[
+        float,
+        setting(
+            "A run has recovered when its accuracy stays at most this far below its twin's. 0.02 is two points.",
+            ge=0.0,
+            le=1.0,
+            since="0.12.0",
+        ),
+    ] = 0.02
+
+    @property
+    def is_chosen(self) -> bool:
+        """Whether the scenario asks for another figure than the accuracy over time."""
+        return self != FigureSettings(margin=self.margin)
 
 
 class Scenario(Section, frozen=True, kw_only=True):
@@ -628,6 +662,12 @@ class Scenario(Section, frozen=True, kw_only=True):
     baselines: Annotated[
         bool, setting('Whether the variants "alone" and "one place" are added to `variants`.', since="0.5.0")
     ] = True
+    twins: Annotated[
+        bool,
+        setting(
+            "Whether each run with events, churn, batteries or an attack gets a twin without them.", since="0.12.0"
+        ),
+    ] = True
     paired: Annotated[
         bool,
         setting(
@@ -639,6 +679,14 @@ class Scenario(Section, frozen=True, kw_only=True):
     fitted: Annotated[
         bool,
         setting("Whether `swarm new --method RECIPE` gives the settings that this file leaves out.", since="0.6.0"),
+    ] = False
+    tuned: Annotated[
+        bool,
+        setting(
+            "Whether each variant gets the best of five learning rates. They are compared without events, on other "
+            "seeds, and on samples outside the test set.",
+            since="0.12.0",
+        ),
     ] = False
     task: Annotated[ComponentSpec, setting("The task: model, data and loss.")] = ComponentSpec("digits-mlp")
     protocol: Annotated[
@@ -678,6 +726,23 @@ class Scenario(Section, frozen=True, kw_only=True):
     @property
     def sampler(self) -> ComponentSpec:
         return self.topology.sampler
+
+    @property
+    def is_disturbed(self) -> bool:
+        return self.churn is not None or self._has_victims
+
+    @property
+    def measures_classes(self) -> bool:
+        return self.measure.classes or self._has_victims
+
+    @property
+    def _has_victims(self) -> bool:
+        return bool(self.timeline) or self.battery.who is not None or self.attack.attack is not None
+
+    @property
+    def attacks_at_once(self) -> bool:
+        """Whether the attackers, if there are any, wait for no event."""
+        return all(entry.event.name != ATTACK for entry in self.timeline)
 
     @property
     def strikes_hubs(self) -> bool:

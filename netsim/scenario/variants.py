@@ -3,7 +3,7 @@
     alone       the same peers, data and events, without any exchange
     one place   the first peer has the samples and the speed of all, and nothing fails
 
-Both train with the local step of the file itself.
+Both train with the local step of the file itself. A fitted file without a recipe gives them that of plain gossip.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from msgspec import ValidationError, convert
 from msgspec.structs import asdict, replace
 
 from aggregation.step_counts.rules import Between
-from netsim.scenario.scenario_file import ALONE, BASELINES, Scenario
+from netsim.scenario.scenario_file import ALONE, ATTACK_EVENTS, BASELINES, Scenario
+from peer.config.recipes import PLAIN
 from peer.errors import ConfigError
 from topology.registry import ComponentSpec
 
@@ -53,7 +54,8 @@ def variant_tables(given: Table, source: str) -> dict[str, dict[str, Any]]:
         if key := next((key for key in OF_THE_FILE if key in changes), ""):
             raise ConfigError(f"{source}: variants.{name}.{key}: all variants share it; set it at the top of the file")
     if variants and given.get("baselines", True):
-        variants = {**variants, **{name: variants.get(name, {}) for name in BASELINES}}
+        recipe = {"recipe": PLAIN} if given.get("fitted") is True and "recipe" not in given else {}
+        variants = {**variants, **{name: {**recipe, **variants.get(name, {})} for name in BASELINES}}
     base = {key: value for key, value in given.items() if key not in ("variants", "baselines")}
     if any(one.get("fitted") for one in (base, *variants.values())):
         base.setdefault("paired", True)
@@ -79,6 +81,7 @@ def as_baseline(scenario: Scenario) -> Scenario:
         world=replace(scenario.world, membership="directory"),
         privacy=USUAL.privacy,
         attack=USUAL.attack,
+        timeline=tuple(entry for entry in scenario.timeline if entry.event.name not in ATTACK_EVENTS),
         stop=stop,
     )
     if scenario.variant == ALONE:

@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from netsim.results.histories import write_metrics
+from netsim.results.histories import ClassesRow, write_classes, write_metrics
 from netsim.results.run_folder import RunWriter, TotalsRow
 from netsim.virtual.models.probe import Quality
 
@@ -54,6 +54,8 @@ class CurveWriter:
         each = np.array([quality.accuracy.get(peer, math.nan) for peer in instant.columns["peer"].tolist()])
         self._writer.row(row, {**instant.columns, "accuracy": each}, series)
         write_metrics(self._writer.part, row.at_s, quality.metrics, series)
+        if quality.tested:
+            write_classes(self._writer.part, ClassesRow(at_s=row.at_s, tested=quality.tested, right=quality.right))
         if not series:
             self._on_row(row)
 

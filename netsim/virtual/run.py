@@ -45,6 +45,7 @@ from netsim.scenario.mixing_matrix import filled_weights
 from netsim.scenario.network import is_physical
 from netsim.scenario.reading import graph_file, node_names, recorded, scenario_hash
 from netsim.scenario.scenario_file import ALONE, Scenario, StopSettings
+from netsim.scenario.twins import twin_name
 from netsim.scenario.user_code import describe_plug_ins
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.cohorts.build import cohort_of
@@ -54,7 +55,7 @@ from netsim.virtual.first_version import FirstVersion
 from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.attacked_pairs import AttackedPairs
 from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPushes
-from netsim.virtual.models.probe import ModelProbe, Quality, quality_of
+from netsim.virtual.models.probe import ModelProbe, Quality, quality_of, scored
 from netsim.virtual.models.rounds import PlannedRounds, RoundEffects, StepCounts
 from netsim.virtual.models.work import DeferredModels, Evaluation
 from netsim.virtual.native.adam import NativeAdam, with_native_adam
@@ -194,7 +195,8 @@ class Recorder:
             return quality
         accuracy = {peer: quality.accuracy[holder] for peer, holder in holders.items()}
         metrics = {peer: quality.metrics[holder] for peer, holder in holders.items() if quality.metrics}
-        return quality._replace(accuracy=accuracy, metrics=metrics)
+        right = {peer: quality.right[holder] for peer, holder in holders.items() if quality.right}
+        return quality._replace(accuracy=accuracy, metrics=metrics, right=right)
 
     def _holders(self) -> dict[int, int]:
         """Return for each measured online peer the peer that has its model."""
@@ -225,10 +227,12 @@ class Recorder:
     def _with_version(self, version: FirstVersion, quality: Quality) -> Quality:
         """Return the measurements after the sites have adopted their version."""
         learning = cast(Evaluation, self._world.learning)
-        accuracy: dict[int, float] = {}
+        scores = {}
         for models in self._site_models():
-            accuracy |= dict.fromkeys(models, float(learning.accuracy_of(version.model(models)[None])[0]))
-        return quality._replace(accuracy=accuracy, merged=next(iter(accuracy.values()), math.nan))
+            scores |= dict.fromkeys(models, learning.scores_of(version.model(models)[None])[0])
+        adopted = scored(learning, list(scores), np.array(list(scores.values()))) if scores else Quality({})
+        merged = next(iter(adopted.accuracy.values()), math.nan)
+        return quality._replace(accuracy=adopted.accuracy, right=adopted.right, merged=merged)
 
     def save_model(self, path: Path) -> None:
         """Write the mean of the measured peers' models and moments. Offline peers count only if none is online."""
@@ -432,7 +436,7 @@ def learning_of(world: World, threads: int) -> RoundModels:
 def _new_learning(world: World, threads: int) -> RoundModels:
     scenario = world.scenario
     attack = None
-    if scenario.attack.attack is not None:
+    if scenario.attack.attack is not None and world.population.attackers:
         attack = attacks.build(scenario.attack.attack.name, scenario.attack.attack.params)
     cohort = cohort_of(scenario, world.population, seed=world.seed, swarm=world.swarm, threads=threads, attack=attack)
     if isinstance(world.sampler, Affinity):  # all peers know all profiles from the start
@@ -443,7 +447,7 @@ def _new_learning(world: World, threads: int) -> RoundModels:
     composition = build_method(fitted, features_of(scenario), scenario.rounds.total)
     by_events = traits_of(scenario.protocol.name).is_asynchronous
     if scenario.world.backend != "torch":
-        why_not = _why_not_native(scenario, cohort, composition)
+        why_not = "peers attack" if attack else _why_not_native(scenario, cohort, composition)
         if not why_not:
             return (NativeShares if by_events else NativeModels)(
                 cohort,
@@ -490,8 +494,8 @@ def _site_sizes(world: World) -> SiteSizes | None:
 
 def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
     """Return why a scenario's models need torch, or "" if the C code can compute them."""
-    if scenario.method.codec is not None or scenario.privacy.is_on or scenario.attack.attack is not None:
-        return "models are encoded, hidden in noise or attacked"
+    if scenario.method.codec is not None or scenario.privacy.is_on:
+        return "models are encoded or hidden in noise"
     if scenario.method.site_weights != "off":
         return "sites count by their sizes"
     if method.features.hops:
@@ -633,4 +637,5 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
         has_places=bool((file := graph_file(scenario)) and file.places.on_map),
         last_round=world.progress.reached,
         waits=world.waits.shares(),
+        twin=twin_name(scenario, world.seed),
     )

@@ -31,6 +31,7 @@ from netsim.virtual.gossip import GossipMembership
 from netsim.virtual.invariants import InvariantChecker
 from netsim.virtual.membership import Directory, Membership
 from netsim.virtual.model_interface import RoundModels
+from netsim.virtual.models.work import DeferredModels
 from netsim.virtual.population import Population, distribution, key_of, population_of
 from netsim.virtual.protocols import build_protocol
 from netsim.virtual.schedule import EventSchedule
@@ -199,6 +200,7 @@ class World:
         self.learning = make_learning(self)
         cohort = getattr(self.learning, "cohort", None)  # a task's loader may have its own batch size
         self._batch_size: int = getattr(cohort, "batch_size", scenario.method.batch_size)
+        self.attack(is_on=scenario.attacks_at_once)
         self.batteries = Batteries(self)
         self.protocol = make_exchange(scenario.protocol, self)
         self.wire.endpoints = self.protocol.peers
@@ -488,6 +490,12 @@ class World:
             self.waits.stop(peer, self.queue.now)
             self.counters["data_losses"] += 1
             self.steps_changed(peer)
+
+    def attack(self, *, is_on: bool) -> Sequence[int]:
+        """Let the attackers begin or end their attack, and return them."""
+        if self.population.attackers and isinstance(self.learning, DeferredModels):
+            self.learning.set_attack(is_on=is_on)
+        return self.population.attackers
 
     def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         """Return the peers that a target selects for entry `number` of the timeline; by default among online peers."""

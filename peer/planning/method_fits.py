@@ -1,5 +1,6 @@
 """Fits the rate, the steps, the graph and the running mean of the main methods to the task of a new swarm.
 
+All get the same rounds and the same SGD, as far as their papers allow, so that a comparison measures the mixing.
 The papers chose theirs for other models, and for far more rounds. No rate here falls to zero, because a swarm must
 still learn new data after a year. No setting depends on the number of members, which a founder rarely knows. Instead,
 the graphs and MoNNA's f follow the members that are online. `benchmarks/methods.py` measures the results.
@@ -12,8 +13,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from aggregation.method import Composition
+from aggregation.recipes import RECIPES
 from peer.config.changes import changed
 from peer.config.components import SCRIPT_TASK, has_flower_app
+from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import MethodSettings, SwarmFile
 from peer.config.toml_text import as_tables
 from peer.config.traits import traits_in
@@ -39,6 +43,7 @@ class MethodFit(NamedTuple):
 
 _ROUND: Changes = {"method.local_steps": 20, "method.batch_size": 32, "method.local_epochs": 1}
 _SHORT_ROUND: Changes = {"method.local_steps": 5, "method.batch_size": 128, "rounds.interval_s": SHORT_ROUND_S}
+_SGD: Changes = {"method.step.lr": 0.05, "method.step.momentum": 0.9, "method.step.weight_decay": 1e-4}
 _RUNNING_MEAN: Changes = {"method.mean_rounds": 8}
 _PACE: Changes = {"method.max_growth": 1.0}  # slow devices do fewer and longer steps, and keep their weight
 
@@ -50,7 +55,7 @@ METHOD_FITS: Mapping[str, MethodFit] = {
         always={
             **_RUNNING_MEAN,
             **_PACE,
-            "method.step.lr": 0.05,
+            **_SGD,
             "method.step.decay": 1.0,
             "method.gossip_steps": 1,
             "topology": {"name": "hops"},  # each hop is a gossip step, and there are as many as the exact mean needs
@@ -58,12 +63,12 @@ METHOD_FITS: Mapping[str, MethodFit] = {
         for_table={"method.step.lr": 0.1},
     ),
     "modest": MethodFit(
-        always={"method.step": {"name": "sgd", "lr": 0.05, "momentum": 0.9}},
+        always=_SGD,
         for_table=_DAMPED_ADAM,
         takes_any_step=True,
     ),
     "vc-average": MethodFit(
-        always={**_RUNNING_MEAN, **_PACE, "method.step.lr": 0.05},
+        always={**_RUNNING_MEAN, **_PACE, **_SGD},
         for_table={},
         takes_any_step=True,
     ),
@@ -73,22 +78,40 @@ METHOD_FITS: Mapping[str, MethodFit] = {
             "method.step.lr": 0.2,
             "method.step.beta": 0.9,
             "method.step.hold": 0,
-            "method.local_steps": 10,
             "rounds.quorum": 1.0,  # otherwise it would lose the slowest models besides the f farthest ones
         },
         for_table={},
     ),
     "a2cid2": MethodFit(
-        always={"method.step.lr": 0.05, "protocol.rate": 2.0},
+        always={**_SGD, "protocol.rate": 2.0},
         for_table={},
         takes_any_step=True,
     ),
 }
 
+PLAIN_FIT = MethodFit(always={**_SGD, "method.step.keep": True}, for_table={}, takes_any_step=True)
+"""The fit of plain gossip, and of the other recipes that only choose partners or a mixing rule."""
+
+
+def fit_of(swarm: SwarmFile) -> MethodFit | None:
+    """Return the fit of a swarm's recipe, if it has one."""
+    if swarm.recipe in METHOD_FITS:
+        return METHOD_FITS[swarm.recipe]
+    return PLAIN_FIT if _only_mixes(swarm.recipe) and issubclass(tasks.piece(swarm.task.name), LocalTask) else None
+
+
+def _only_mixes(name: str) -> bool:
+    """Return whether a recipe leaves the local training open. The default one shares the state of Adam."""
+    if name == DEFAULT or name not in RECIPES:
+        return False
+    own, plain = RECIPES[name].composition, Composition()
+    is_plain = (own.step, own.algorithm, own.step_count, own.outer) == (plain.step, plain.algorithm, None, None)
+    return is_plain and _ROUND.keys().isdisjoint(RECIPES[name].further)
+
 
 def with_fitted_method(swarm: SwarmFile) -> SwarmFile:
     """Return the settings with the changes to their recipe. `script_fits.py` then removes those of the optimizer."""
-    fit = METHOD_FITS.get(swarm.recipe)
+    fit = fit_of(swarm)
     is_script = swarm.task.name == SCRIPT_TASK
     if fit is None or has_flower_app(swarm) or (is_script and swarm.method.step == MethodSettings().step):
         return swarm
@@ -109,12 +132,12 @@ def steps_of_fit(recipe: str) -> int:
 def compares_rates(swarm: SwarmFile) -> bool:
     """Return whether the trial should look for a rate. Adam needs none, and under epsilon it would reveal data."""
     is_scaled = "lr" in swarm.method.step.params and Trait.SCALE_FREE not in traits_in(swarm.method, "step")
-    return swarm.recipe in METHOD_FITS and is_scaled and not swarm.privacy.is_on
+    return fit_of(swarm) is not None and is_scaled and not swarm.privacy.is_on
 
 
 def with_tried_steps(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     """Return the settings with the rate that the trial has found, and with fewer steps if they are slow."""
-    if swarm.recipe not in METHOD_FITS or swarm.privacy.is_on:
+    if fit_of(swarm) is None or swarm.privacy.is_on:
         return swarm
     changes: dict[str, float] = {"method.local_steps": min(swarm.method.local_steps, 1 + int(ROUND_S / trial.step_s))}
     if trial.rate is not None:

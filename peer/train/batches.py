@@ -11,7 +11,7 @@ Functions import torch themselves, because the daemon imports this file. Shapes:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from peer.errors import TrainerError
@@ -83,6 +83,13 @@ def targets_of(batch: Any) -> Tensor | None:
     if not isinstance(targets, Tensor):
         return None
     return without_column(targets) if is_pair and are_labels(targets) else targets
+
+
+def with_other_targets(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
+    """Return a batch that has `targets_of`, with changed targets."""
+    if isinstance(batch, Mapping):
+        return {**batch, LABELS: change(batch[LABELS])}
+    return [batch[0], change(batch[1])]
 
 
 def has_labels(batch: Any) -> bool:

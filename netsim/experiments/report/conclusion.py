@@ -6,8 +6,9 @@ import math
 from collections.abc import Mapping, Sequence
 
 from netsim.events.base import counted
-from netsim.experiments.report.curves import Pool, comparable, has_one_model
+from netsim.experiments.report.curves import Pool, comparable
 from netsim.experiments.report.figure import USUAL, figure_of, final_value
+from netsim.results.twins import has_one_model
 from peer.cli.formatting import ratio
 from peer.quoting import capitalised
 

@@ -20,13 +20,14 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from aggregation.recipes import RECIPES, recipe_name
 from netsim.experiments.report import factors
 from netsim.experiments.report.factors import UNSET
 from netsim.results.run_folder import Run, TotalsRow
 from netsim.results.run_order import is_by_hash, requested_places
+from netsim.results.twins import has_one_model
 from netsim.scenario.reading import completed
 from netsim.scenario.scenario_file import ALONE, BASELINES
-from peer.config.protocols import traits_of
 from peer.config.toml_text import toml_key, toml_value
 from peer.errors import ConfigError
 from peer.monitoring.trackers import CurveRow, RunName, TensorBoard
@@ -152,7 +153,7 @@ def thresholds(finals: Sequence[float]) -> list[float]:
     return sorted(value for value in rounded if value > 0)
 
 
-IS_NO_SETTING = ("name", "about", "seeds", "figure")
+IS_NO_SETTING = ("name", "about", "seeds", "figure", "twins")
 """Keys that do not distinguish experiments."""
 
 
@@ -218,13 +219,16 @@ def _leaves(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 LABEL_LENGTH = 72
-
-
-def has_one_model(run: Run) -> bool:
-    """Return whether all peers share one model, as under MoDeST in a network that is not split."""
-    is_sampled = not traits_of(run.record.scenario.get("protocol", {}).get("name", "")).all_members_train
-    may_split = run.record.network == "physical" or any(event.name == "partition" for event in run.record.events)
-    return is_sampled and not may_split
+TITLES = {
+    "a2cid2": "A²CiD²",
+    "d-psgd": "D-PSGD",
+    "dadao": "DADAO",
+    "dfedsam-mgs": "DFedSAM-MGS",
+    "modest": "MoDeST",
+    "monna": "MoNNA",
+    "vc-average": "variance correction",
+}
+"""The main recipes as their papers spell them."""
 
 
 def is_undefined(run: Run, field: str) -> bool:
@@ -404,8 +408,16 @@ def _world(run: Run) -> str:
 
 
 def _scenario_with_world(run: Run) -> dict[str, Any]:
-    """Return the scenario of a run, with its world as an extra key."""
-    return {**run.record.scenario, factors.WORLD: _world(run)}
+    """Return the scenario of a run, with its world as an extra key.
+
+    If the variant is named after another recipe than the one that ran, it also gets that one's name.
+    """
+    scenario = {**run.record.scenario, factors.WORLD: _world(run)}
+    variant, recipe = scenario.get("variant", ""), scenario.get("recipe", "")
+    named_after = set(map(recipe_name, re.split(r"[\s,()]+", variant))).intersection(RECIPES)
+    if recipe and named_after and recipe not in named_after and TITLES.get(recipe, recipe) not in variant:
+        scenario["variant"] = f"{variant} ({TITLES.get(recipe, recipe)})"
+    return scenario
 
 
 def _labelled(

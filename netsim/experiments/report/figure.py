@@ -61,6 +61,6 @@ def why_no_figure(pools: Sequence[Pool]) -> str:
     known = [*FIELDS, *dict.fromkeys(name for run in runs for name in metric_series(run))]
     if figure.y not in known:
         return f"warning: figure.y: these runs have no metric {figure.y!r}; they have {listed(known, len(known))}"
-    if figure != USUAL and not any(getattr(run.totals[-1], AXES[figure.x]) for run in runs):
+    if figure.is_chosen and not any(getattr(run.totals[-1], AXES[figure.x]) for run in runs):
         return f"warning: figure.x: these runs have counted no {figure.x} (docs/reference/results.md)"
     return ""

@@ -6,6 +6,7 @@ Shapes: E edges.
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -17,6 +18,16 @@ SHORT_EDGES = 0.7  # of the mean distance of two peers: graphs that ignore posit
 
 Edges = npt.NDArray[np.int64]
 Points = npt.NDArray[np.float64]
+
+
+def layout_of(record: RunRecord) -> tuple[Points, str]:
+    """Return the `layout` of all edges that a run had at its beginning and at its end."""
+    return layout(record, as_edges([*record.edges_before, *record.edges_after]))
+
+
+def as_edges(pairs: Iterable[Sequence[int]]) -> Edges:
+    """Return pairs of peers as [E, 2], with the lower number first."""
+    return np.sort(np.array(list(pairs), dtype=np.int64).reshape(-1, 2), axis=1)
 
 
 def layout(record: RunRecord, edges_E2: Edges) -> tuple[Points, str]:
@@ -35,7 +46,7 @@ def layout(record: RunRecord, edges_E2: Edges) -> tuple[Points, str]:
     return by_degree(num_peers, edges_E2), "The best connected peers are drawn in the middle; nearness means nothing."
 
 
-@functools.lru_cache(maxsize=1)  # several pictures show the same graph
+@functools.lru_cache(maxsize=32)  # several pictures show the same graph
 def _remembered(num_peers: int, edges: bytes) -> Points:
     return by_forces(num_peers, np.frombuffer(edges, dtype=np.int64).reshape(-1, 2))
 

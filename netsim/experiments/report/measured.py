@@ -12,6 +12,7 @@ import numpy.typing as npt
 
 from netsim.experiments.report.curves import Vector, bands_over_peers, column
 from netsim.experiments.report.style import Unit, time_unit
+from netsim.results.disturbance import with_ends
 from netsim.results.histories import metric_rows
 from netsim.results.run_folder import EventRecord, Run
 
@@ -22,6 +23,7 @@ class RunArrays:
     def __init__(self, run: Run) -> None:
         self.run = run = run.by_time()
         self.record = run.record
+        self.events = with_ends(run.record)
         columns = run.peer_columns()
         self.peer: npt.NDArray[np.int32] = columns["peer"]
         self.accuracy: Vector = np.where(columns["alive"], columns["accuracy"], np.nan)
@@ -51,12 +53,19 @@ def time_label(runs: Sequence[Run], unit: Unit) -> str:
 
 
 def events_along(run: Run, field: str) -> list[EventRecord]:
-    """Return the events of a run for an axis of `field`. Their `at_s` is the value of that field at their time."""
-    events = run.record.events
+    """Return the events of a run for an axis of `field`. Their times are the values of that field at those times."""
+    events = with_ends(run.record)
     if field == "at_s":
-        return list(events)
-    places = np.interp([event.at_s for event in events], column(run.totals, "at_s"), column(run.totals, field))
-    return [msgspec.structs.replace(event, at_s=float(at)) for event, at in zip(events, places, strict=True)]
+        return events
+    times_s, values = column(run.totals, "at_s"), column(run.totals, field)
+
+    def along(at_s: float) -> float:
+        return float(np.interp(at_s, times_s, values))
+
+    return [
+        msgspec.structs.replace(event, at_s=along(event.at_s), ends_at_s=event.ends_at_s and along(event.ends_at_s))
+        for event in events
+    ]
 
 
 class Series(NamedTuple):

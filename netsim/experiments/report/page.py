@@ -6,7 +6,6 @@ Plots are embedded as data URIs, because the element ids of several inline SVGs 
 from __future__ import annotations
 
 import base64
-import math
 import re
 from collections.abc import Iterable, Sequence
 from html import escape
@@ -19,20 +18,26 @@ from netsim.experiments.report.curves import (
     as_toml,
     column,
     drawn_pools,
-    has_one_model,
     shown_value,
     thresholds,
     time_to,
 )
+from netsim.experiments.report.disaster_plots import DISASTER, GAP
 from netsim.experiments.report.factors import UNSET
+from netsim.experiments.report.fairness import methods_column, unequal_training
 from netsim.experiments.report.figure import USUAL, figure_of, final_value, why_no_figure, with_figure
+from netsim.experiments.report.graph_plots import graphs_left_out
+from netsim.experiments.report.losses import loss_tables, missing_twins
 from netsim.experiments.report.page_colours import in_page_colours
-from netsim.experiments.report.plots import FIGURE, colours_of, pool_plots
-from netsim.experiments.report.run_plots import run_plots
+from netsim.experiments.report.panels import colours_of
+from netsim.experiments.report.plots import plots_of_one, pool_plots
+from netsim.experiments.report.replay import replay
 from netsim.experiments.report.style import Plot, own_settings, png, svg
 from netsim.results import influence
+from netsim.results.disturbance import ENDINGS, with_ends
 from netsim.results.remarks import remarks
-from netsim.results.run_folder import RECORD, EventRecord, Run, read_run
+from netsim.results.run_folder import RECORD, TUNING, TWINS, EventRecord, Run, read_run
+from netsim.results.twins import has_one_model, with_twin
 from netsim.scenario.scenario_file import FigureSettings
 from peer.cli.formatting import bytes_, number, ratio, seconds, share
 from peer.errors import ConfigError, StoreError
@@ -49,12 +54,14 @@ def figures(plots: Iterable[Plot]) -> str:
 
 
 def _opening_and_rest(plots: Sequence[Plot]) -> tuple[str, list[str]]:
-    """Return the figures that open the page: the first plot and the final graphs. Return the sections with the rest."""
+    """Return the figures that open the page: the first plot and its companions. Return the sections with the rest."""
     curves = [plot for plot in plots if not plot.name.startswith("graph")]
     graphs = [plot for plot in plots if plot.name.startswith("graph")]
     final = [plot for plot in graphs if not plot.name.startswith(("graph-before", "graph-strip"))]
-    leading = curves[:1] + (final if len(final) <= MAX_LEADING_GRAPHS else [])
-    further = [plot for plot in curves[1:] if plot.title != curves[0].title]
+    final = [plot for plot in final if plot.name != "graphs"] if len(final) <= MAX_LEADING_GRAPHS else []
+    gap = [plot for plot in curves if plot.name == GAP]
+    leading = curves[:1] + (gap if curves and curves[0].name == DISASTER else final)
+    further = [plot for plot in curves if plot not in leading and plot.title != curves[0].title]
     sections = {"Curves": further, "Graphs": [plot for plot in graphs if plot not in leading]}
     rest = [f"<h2>{heading}</h2>\n{figures(shown)}" for heading, shown in sections.items() if shown]
     return f'<div class="plots lead">{"".join(map(_figure, leading))}</div>', rest
@@ -132,16 +139,16 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
     for run in runs:
         if not run.totals:
             raise ConfigError(f"{run.folder}: nothing was measured in this run")
-    return runs
+    return list(map(with_twin, runs))
 
 
 def run_folders(folders: Sequence[Path]) -> list[Path]:
     """Return the run folders among and directly in `folders`, each once, sorted within a parent folder.
 
-    HTML files are skipped, because a pattern such as `runs/study-*` also matches the report of a sweep.
+    A pattern such as `runs/*` also matches reports, and the folders of twins and of tuning. Those are skipped.
     """
     found: dict[Path, None] = {}
-    for folder in [one for one in folders if one.suffix != ".html"] or folders:
+    for folder in [one for one in folders if one.suffix != ".html" and one.name not in (TWINS, TUNING)] or folders:
         inside = sorted(path.parent for path in folder.glob(f"*/{RECORD}") if not path.parent.name.endswith(".part"))
         is_many = bool(inside) and not (folder / RECORD).exists()
         found.update(dict.fromkeys(inside if is_many else [folder]))
@@ -149,19 +156,21 @@ def run_folders(folders: Sequence[Path]) -> list[Path]:
 
 
 def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
-    asked_for = pool_plots([Pool("", [run], {})], only=FIGURE)
+    plots = plots_of_one(run)
     run = run.by_time()
     record = run.record
-    plots = asked_for + run_plots(run)
+    pools = [Pool(record.name, [run], {})]
     opening, rest = _opening_and_rest(plots)
     title = f"{record.name}, seed {record.seed}"
     body = [
         f"<h1>{escape(record.name)}</h1>",
-        _conclusion([Pool(record.name, [run], {})]),
+        _conclusion(pools),
         *map(paragraph, _notes(run)),
         paragraph(record.scenario.get("about")),
         opening,
         tiles(_glance(run)),
+        *_losses(pools),
+        replay(pools),
         "<h2>Events</h2>",
         _events(run),
         *rest,
@@ -193,6 +202,10 @@ def _of_many(
         "<h2>Results</h2>",
         paragraph(_how_pooled(group_by)) if len(runs) > len(pools) else "",
         _outcomes(pools),
+        *map(paragraph, unequal_training(pools)),
+        *_losses(pools),
+        replay(pools),
+        *map(paragraph, graphs_left_out(pools)),
         *_work(pools),
         *_warnings(pools),
         *_same(pools),
@@ -205,6 +218,14 @@ def _of_many(
     body += ["<h2>The scenario</h2>" if len(pools) == 1 else "<h2>The first scenario</h2>", _scenario(first)]
     body += ["<h2>The runs</h2>", _runs(pools)]
     return title, "\n".join(body), plots
+
+
+def _losses(pools: Sequence[Pool]) -> list[str]:
+    parts = [paragraph(line) for line in missing_twins(pools)]
+    for head, rows, about in loss_tables(pools):
+        cells = [list(map(escape, row)) for row in rows]
+        parts += [paragraph(about), table(list(map(escape, head)), cells, numeric=range(1, len(head)))]
+    return ["<h2>Losses</h2>", *parts] if parts else []
 
 
 def _how_pooled(group_by: str) -> str:
@@ -287,7 +308,7 @@ def _facts(run: Run) -> list[tuple[str, str]]:
 
 
 def _events(run: Run) -> str:
-    events = run.record.events
+    events = with_ends(run.record)
     if not events:
         return "<p>No event was on the timeline.</p>"
     rows = [[escape(cell) for cell in _event_cells(event, run)] for event in events[:MAX_EVENTS]]
@@ -298,19 +319,13 @@ def _events(run: Run) -> str:
 
 def _event_cells(event: EventRecord, run: Run) -> tuple[str, ...]:
     names = listed([run.record.peers[peer].name for peer in event.peers], MAX_MEMBERS)
-    return seconds(event.at_s), event.name, event.text, names, _end_of(event, run)
+    return seconds(event.at_s), event.name, event.text, names, _end_of(event)
 
 
-def _end_of(event: EventRecord, run: Run) -> str:
-    """Return when an event's peers return, or when its fault ends. The next `return` or `heal` may end it earlier."""
-    record = run.record
-    if event.name in ("join", "return", "heal"):
+def _end_of(event: EventRecord) -> str:
+    if event.name in (*ENDINGS, "join"):
         return ""
-    later = [other for other in record.events if other.at_s > event.at_s]
-    ends = [other.at_s for other in later if other.name == "return" and set(event.peers) & set(other.peers)]
-    ends += [other.at_s for other in later if other.name == "heal" and event.name == "partition"]
-    end_s = min([*ends, event.ends_at_s or math.inf])
-    return seconds(end_s) if end_s <= record.outcome.at_s else "the end of the run"
+    return "the end of the run" if event.ends_at_s is None else seconds(event.ends_at_s)
 
 
 def _weights(run: Run) -> list[str]:
@@ -369,11 +384,16 @@ def _outcomes(pools: Sequence[Pool]) -> str:
         ]
         for colour, pool in zip(colours_of(pools), pools, strict=True)
     ]
+    numeric = range(1, len(head) + (figure_of(pools).y != USUAL.y))
+    if methods := methods_column(pools):
+        head.append("method")
+        for row, method in zip(rows, methods, strict=True):
+            row.append(escape(method))
     if (figure := figure_of(pools)).y != USUAL.y:
         head.insert(2, escape(figure.y))
         for row, pool in zip(rows, pools, strict=True):
             row.insert(2, f"{final_value(pool, figure):.2g}")
-    return table(head, rows, numeric=range(1, len(head)))
+    return table(head, rows, numeric=numeric)
 
 
 def _work(pools: Sequence[Pool]) -> list[str]:

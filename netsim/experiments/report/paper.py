@@ -6,16 +6,20 @@ import csv
 import importlib.util
 import io
 import math
+import re
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from netsim.experiments.report.curves import MeanEstimate, Pool, Vector, comparable, estimate, is_undefined
-from netsim.experiments.report.plots import pool_plots
-from netsim.experiments.report.run_plots import run_plots
+from netsim.experiments.report.fairness import method_of, methods_column, unequal_training
+from netsim.experiments.report.figure import figure_of
+from netsim.experiments.report.losses import RECOVERY, TextTable, loss_tables, losses_of
+from netsim.experiments.report.plots import plots_of_one, pool_plots
 from netsim.experiments.report.style import PlotStyle, pdf, svg, using_style
 from netsim.results.run_folder import Run
 from peer.errors import StoreError
@@ -121,13 +125,15 @@ _LATEX = {
     "\\": r"\textbackslash{}",
     "~": r"\textasciitilde{}",
     "^": r"\textasciicircum{}",
+    "±": r"$\pm$",
+    "²": r"\textsuperscript{2}",
 }
 
 
 def write_paper(pools: Sequence[Pool], folder: Path, look: PlotStyle, drawn: Sequence[Pool] = ()) -> list[Path]:
     """Write the figures and tables of pools into a folder, and return the files. Raises `StoreError`, `ConfigError`.
 
-    A single run gets its detailed figures and no tables. `drawn` replaces the pools in the figures.
+    A single run gets its detailed figures, and tables only if it has a twin. `drawn` replaces the pools in the figures.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -143,7 +149,7 @@ def latex(text: str) -> str:
 
 def _figures(pools: Sequence[Pool], folder: Path, look: PlotStyle) -> Iterator[Path]:
     with using_style(look):
-        for plot in run_plots(run) if (run := _only(pools)) else pool_plots(pools):
+        for plot in plots_of_one(run) if (run := _only(pools)) else pool_plots(pools):
             for kind, content in (("pdf", pdf(plot.figure)), ("svg", svg(plot.figure))):
                 path = folder / f"{plot.name}.{kind}"
                 path.write_bytes(content)
@@ -151,7 +157,7 @@ def _figures(pools: Sequence[Pool], folder: Path, look: PlotStyle) -> Iterator[P
 
 
 def _tables(pools: Sequence[Pool], folder: Path) -> Iterator[Path]:
-    if _only(pools):
+    if (run := _only(pools)) and run.comparison is None:
         return
     tables = {"results.csv": _results_csv(pools), "results.tex": _results_tex(pools)}
     if len(pools) > 1:
@@ -166,24 +172,48 @@ def _only(pools: Sequence[Pool]) -> Run | None:
     return pools[0].runs[0] if len(pools) == 1 and len(pools[0].runs) == 1 else None
 
 
+def result_rows(pools: Sequence[Pool]) -> list[dict[str, Any]]:
+    """Return the rows of `results.csv`. They have the figures against the twins if any run has one."""
+    has_twins = any(run.comparison for pool in pools for run in pool.runs)
+    rows = []
+    for pool in pools:
+        row: dict[str, Any] = {"name": pool.label, "runs": len(pool.runs)}
+        row |= _with_intervals({name: pool.final(name) for name, _, _, _ in COLUMNS})
+        if has_twins:
+            losses = losses_of(pool, figure_of(pools).margin)
+            row |= {"twins": losses.num_pairs, "recovered": losses.figures[RECOVERY].num_runs}
+            row |= _with_intervals(losses.figures)
+        rows.append(row | {"method": method_of(pool)})
+    return rows
+
+
+def _with_intervals(figures: Mapping[str, MeanEstimate]) -> dict[str, float]:
+    pairs = (((name, value.mean), (f"{name}_ci95", value.half_width)) for name, value in figures.items())
+    return dict(chain.from_iterable(pairs))
+
+
 def _results_csv(pools: Sequence[Pool]) -> str:
-    names = [name for name, _, _, _ in COLUMNS]
-    head = ["name", "runs", *(column for name in names for column in (name, f"{name}_ci95"))]
-    finals = [[pool.final(name) for name in names] for pool in pools]
-    return _csv(
-        head,
-        (
-            [pool.label, len(pool.runs), *(value for final in row for value in (final.mean, final.half_width))]
-            for pool, row in zip(pools, finals, strict=True)
-        ),
-    )
+    rows = result_rows(pools)
+    return _csv(list(rows[0]), (list(row.values()) for row in rows))
 
 
 def _results_tex(pools: Sequence[Pool]) -> str:
     columns = [_column(pools, name, factor, digits) for name, _, factor, digits in COLUMNS]
+    head = ["", *(latex(title) for _, title, _, _ in COLUMNS)]
+    if methods := methods_column(pools):
+        head.append("method")
+        columns.append(list(map(latex, methods)))
     rows = ([latex(pool.label), *cells] for pool, *cells in zip(pools, *columns, strict=True))
     about = "Means over the runs, with half the width of their 95 % confidence intervals (Student's t)."
-    return _tabular(about, ["", *(latex(title) for _, title, _, _ in COLUMNS)], rows)
+    notes = [f"{{\\footnotesize {latex(line)}}}\n" for line in unequal_training(pools)]
+    return "\n\\medskip\n".join([_tabular(about, head, rows), *map(_text_tex, loss_tables(pools)), *notes])
+
+
+def _text_tex(table: TextTable) -> str:
+    rows = (
+        [latex(label), *(re.sub(r"^-(?=\d)", "$-$", latex(cell)) for cell in cells)] for label, *cells in table.rows
+    )
+    return _tabular(table.about, list(map(latex, table.head)), rows)
 
 
 def _column(pools: Sequence[Pool], name: str, factor: float, digits: int) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -13,23 +13,21 @@ from netsim.experiments.report.curves import (
     Vector,
     column,
     common_grid,
-    curves_and_panels,
-    has_one_model,
     is_undefined,
     mean_with_confidence,
     numeric_axis,
     stepped,
     straight,
 )
-from netsim.experiments.report.figure import FIELDS, USUAL, figure_of, values_of
-from netsim.experiments.report.graph_plots import graph_plots, graph_strip
+from netsim.experiments.report.disaster_plots import DISASTER_PLOTS, disaster_makers
+from netsim.experiments.report.figure import FIELDS, figure_of, values_of
+from netsim.experiments.report.graph_plots import graph_panels, graph_plots, graph_strip, pictured
+from netsim.experiments.report.means import Curve, band_caption, draw_events, draw_mean
 from netsim.experiments.report.measured import RunArrays, Series, events_along, mean_by_row, metric_series, time_label
-from netsim.experiments.report.run_plots import VIOLINS, violin
+from netsim.experiments.report.panels import Panels, colours_of
+from netsim.experiments.report.run_plots import VIOLINS, run_plots, violin
 from netsim.experiments.report.style import (
     ACCURACY,
-    DASHES,
-    INK,
-    MAX_MARKED,
     PALETTE,
     Plot,
     Unit,
@@ -38,13 +36,10 @@ from netsim.experiments.report.style import (
     count_axis,
     count_unit,
     current_style,
-    inches,
     labels,
-    legend_below,
     letters,
     line_width,
     log_axis,
-    mark_events,
     new_figure,
     percent_axis,
     plot_text,
@@ -54,21 +49,17 @@ from netsim.experiments.report.style import (
     time_unit,
     wrapped,
 )
-from netsim.results.run_folder import EventRecord, Run
+from netsim.results.run_folder import Run
+from netsim.results.twins import has_one_model
 from peer.quoting import capitalised
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-    from matplotlib.lines import Line2D
 
 
 FIGURE = "figure"  # the name of the plot that the scenario asks for
 COUNTS = ("num_alive", "largest_component")
-MAX_GRAPHS = 4
-CURVES_WITH_BANDS = 8  # in one panel
-PANEL_LETTERS = 18  # the least width of a panel
-LINE_LETTERS = 76  # the width of a figure on the page
-SAME_PLACE = 0.015  # events of two curves within this share of the axis get one line
+MAX_GRAPHS = 4  # pools that each get their own pictures of the graph
 PLAIN = Unit("", 1.0)
 PERCENT = Unit("%", 0.01)
 
@@ -82,21 +73,17 @@ class Axis(NamedTuple):
     is_logarithmic: bool = False
 
 
-def colours_of(pools: Sequence[Pool]) -> list[str]:
-    """Return the colour of each pool. A curve has the same colour in all panels."""
-    return [PALETTE[place % len(PALETTE)] for place in _places(pools)]
-
-
-def _places(pools: Sequence[Pool]) -> list[int]:
-    """Return the place of each pool in the legend."""
-    return [pool.rank[0] if pool.panel else place for place, pool in enumerate(pools)]
-
-
 def pool_plots(pools: Sequence[Pool], only: str = "") -> list[Plot]:
     """Return all plots that the pools have data for, or only the plot named `only`."""
     plots = [plot for name, draw in _makers(pools) if only in ("", name) and (plot := draw(name)) is not None]
-    swarms = [pool for pool in pools if not pool.is_baseline]
-    return plots + (_graphs(swarms) if 0 < len(swarms) <= MAX_GRAPHS and not only else [])
+    swarms = [] if only else pictured(pools)
+    return plots + ([graph_panels(swarms)] if len(swarms) > MAX_GRAPHS else _graphs(swarms))
+
+
+def plots_of_one(run: Run) -> list[Plot]:
+    """Return the plots of a single run: the one that its scenario asks for, those of its disaster, and its details."""
+    pools = [Pool("", [run], {})]
+    return [*(plot for name in (FIGURE, *DISASTER_PLOTS) for plot in pool_plots(pools, name)), *run_plots(run)]
 
 
 def _makers(pools: Sequence[Pool]) -> Iterator[tuple[str, Callable[[str], Plot | None]]]:
@@ -106,13 +93,14 @@ def _makers(pools: Sequence[Pool]) -> Iterator[tuple[str, Callable[[str], Plot |
     time, rounds = Axis("at_s", time_label(runs, unit), unit), Axis("round_median", "round")
     sent, mean = Axis("bytes_sent", f"sent by all peers, {size.name}", size), Axis("accuracy_mean", ACCURACY, PERCENT)
     consensus = Axis("consensus", "consensus distance", is_logarithmic=True)
-    if (figure := figure_of(pools)) != USUAL:
+    if (figure := figure_of(pools)).is_chosen:
         counts = {name: _count_axis(runs, name) for name in ("gradients", "exchanges")}
         along = {"time": time, "rounds": rounds, "bytes": sent, **counts}[figure.x]
         named = {"accuracy": mean, "loss": Axis(FIELDS["loss"], "training loss"), "consensus": consensus}
         shown = named.get(figure.y, Axis("", plot_text(figure.y)))._replace(is_logarithmic=figure.log)
         title = f"{capitalised(figure.y)} over {figure.x}"
         yield FIGURE, partial(_curves, pools, title, along, shown, partial(values_of, figure.y))
+    yield from disaster_makers(pools)
     curves = [
         ("accuracy-time", "Accuracy over time", time, mean),
         ("worst-time", "Accuracy of the worst peer", time, Axis("accuracy_min", "lowest accuracy, %", PERCENT)),
@@ -151,60 +139,13 @@ def _of_metric(series: dict[Any, Series | None], run: Run) -> Vector:
     return mean_by_row(series[run.folder, run.series], run)
 
 
-class _Panels:
-    """A figure with axes for each panel of the pools. All axes have the same scales."""
-
-    def __init__(self, pools: Sequence[Pool], title: str) -> None:
-        self._pools = pools
-        self.curves, titles = curves_and_panels(pools)
-        self._handles: dict[int, Any] = {}
-        if len(titles) == 1:
-            self.figure, stacked = new_figure(title)
-            self.axes: list[Axes] = list(stacked)
-            return
-        rows = -(-len(titles) // max(1, letters(LINE_LETTERS) // PANEL_LETTERS))
-        columns = -(-len(titles) // rows)
-        self.figure = blank_figure(title, inches(2.7 + 1.8 * (rows - 1)))
-        grid = self.figure.subplots(rows, columns, sharex=True, sharey=True, squeeze=False).ravel()
-        self.axes = list(grid[: len(titles)])
-        for place in range(len(titles), len(grid)):
-            grid[place].remove()
-            grid[place - columns].tick_params(labelbottom=True)
-        for axes, text in zip(self.axes, titles, strict=True):
-            style_axes(axes)
-            axes.set_title(wrapped(text, letters(LINE_LETTERS) // columns), fontsize=points(8.5), color=INK, pad=4)
-        self.axes[0].locator_params(axis="x", nbins=max(4, letters(10) // columns))
-
-    def __iter__(self) -> Iterator[tuple[Pool, Axes, int, str]]:
-        """Yield each pool with its axes, its place in the legend and its colour."""
-        for pool, place, colour in zip(self._pools, _places(self._pools), colours_of(self._pools), strict=True):
-            yield pool, self.axes[pool.rank[1]], place, colour
-
-    def name(self, place: int, handle: Any) -> None:
-        """Show the curve at `place` in the legend."""
-        self._handles[place] = handle
-
-    def finish(self, x_label: str, y_label: str) -> None:
-        """Add the labels of the axes and the legend."""
-        places = [place for place in sorted(self._handles) if self.curves[place]]
-        names = [wrapped(self.curves[place], letters(LINE_LETTERS) - 8) for place in places]
-        if len(self.axes) == 1:
-            labels(self.axes[0], x_label, y_label)
-            x_label = ""
-        else:
-            self.figure.supylabel(y_label, fontsize=points(9), color=INK, y=0.58)
-        handles = [self._handles[place] for place in places]
-        legend_below(self.figure, handles, names, x_label=x_label)
-
-
 def _curves(
     pools: Sequence[Pool], title: str, x: Axis, y: Axis, values: Callable[[Run], Vector], name: str
 ) -> Plot | None:
     """Draw `values` over `x` for every pool."""
     is_logarithmic, is_count = y.is_logarithmic, y.field in COUNTS
-    panels, means, curves = _Panels(pools, title), [], []
-    has_bands = len(panels.curves) <= CURVES_WITH_BANDS
-    for pool, axes, place, colour in panels:
+    panels, means, curves = Panels(pools, title), [], []
+    for pool, axes, look in panels:
         runs = pool.runs if x.field == "round_median" else [run.by_time() for run in pool.runs]
         xs, ys = [column(run.totals, x.field) for run in runs], [values(run) / y.unit.size for run in runs]
         if not all(np.isfinite(along).all() for along in xs):  # these runs did not count it
@@ -221,17 +162,10 @@ def _curves(
         elif is_count:
             low, high = np.clip([low, high], 0, max(len(run.record.peers) for run in pool.runs))
         means.append(mean)
-        drawn: dict[str, Any] = {"color": colour, "drawstyle": "steps-post" if is_count else "default"}
-        dashes = DASHES[place % len(DASHES)]
-        (line,) = axes.plot(grid / x.unit.size, mean, linewidth=line_width(1.6), ls=dashes, zorder=3 + place, **drawn)
-        panels.name(place, line)
+        line = draw_mean(axes, look, grid / x.unit.size, mean, (low, high), has_steps=is_count)
+        panels.name(pool, look, line)
         if not pool.is_baseline:
-            curves.append(_Curve(line, events_along(runs[0], x.field)))
-        if has_bands:
-            step: Literal["post"] | None = "post" if is_count else None
-            axes.fill_between(grid / x.unit.size, low, high, color=colour, alpha=0.22, linewidth=0, step=step)
-            for edge in (low, high):  # edges keep overlapping bands apart
-                axes.plot(grid / x.unit.size, edge, linewidth=0.3, alpha=0.6, **drawn)
+            curves.append(Curve(line, events_along(runs[0], x.field)))
     if not means:
         return None
     first = panels.axes[0]
@@ -247,50 +181,8 @@ def _curves(
     if x.field == "round_median":
         first.locator_params(axis="x", integer=True)
     panels.finish(x.label, y.label)
-    caption = _caption(pools, "Geometric mean" if is_logarithmic else "Mean", has_bands=has_bands)
-    return Plot(name, title, caption + _events(panels, curves, x.unit), panels.figure)
-
-
-def _caption(pools: Sequence[Pool], mean: str, *, has_bands: bool) -> str:
-    counts = sorted({len(pool.runs) for pool in pools})
-    if counts == [1]:
-        return "One run each: no confidence can be given."
-    runs = f"{counts[0]} to {counts[-1]}" if len(counts) > 1 else counts[0]
-    band = " with its 95 % confidence band (Student's t)" * has_bands
-    return f"{mean} over {runs} runs{band}."
-
-
-class _Curve(NamedTuple):
-    """A pool's line in a plot, and the events of its first run at their places on the x axis."""
-
-    line: Line2D
-    events: Sequence[EventRecord]
-
-
-def _events(panels: _Panels, curves: Sequence[_Curve], unit: Unit) -> str:
-    """Mark events by lines where all curves of a panel share them, otherwise by rings. Return a sentence on them."""
-    lined: dict[str, None] = {}
-    ringed: dict[str, None] = {}
-    for axes in panels.axes:
-        here = [curve for curve in curves if curve.line.axes is axes]
-        near = SAME_PLACE * np.ptp(axes.get_xlim()) * unit.size
-        if here and all(_are_same(here[0].events, curve.events, near) for curve in here):
-            mark_events([axes], here[0].events, unit, has_names=len(panels.axes) == 1)
-            lined |= dict.fromkeys(event.name for event in here[0].events)
-            continue
-        for line, events in here:
-            if len(events) <= MAX_MARKED:
-                xs = [event.at_s / unit.size for event in events]
-                ys = np.interp(xs, *np.asarray(line.get_xydata()).T)
-                axes.scatter(xs, ys, s=points(5) ** 2, facecolors="white", edgecolors=line.get_color(), zorder=20)
-                ringed |= dict.fromkeys(event.name for event in events)
-    lines = f" Marked events: {', '.join(lined)}." if lined and len(panels.axes) > 1 else ""
-    return lines + (f" Rings: {', '.join(ringed)}." if ringed else "")
-
-
-def _are_same(one: Sequence[EventRecord], other: Sequence[EventRecord], near: float) -> bool:
-    pairs = zip(one, other, strict=False)
-    return len(one) == len(other) and all(a.name == b.name and abs(a.at_s - b.at_s) <= near for a, b in pairs)
+    caption = band_caption(pools, "Geometric mean" if is_logarithmic else "Mean")
+    return Plot(name, title, caption + draw_events(panels, curves, x.unit), panels.figure)
 
 
 def _side_by_side(pools: Sequence[Pool], title: str, draw: Callable[[Pool, Axes, float, str, bool], None]) -> Any:
@@ -298,10 +190,10 @@ def _side_by_side(pools: Sequence[Pool], title: str, draw: Callable[[Pool, Axes,
     if pools[0].panel:
         from matplotlib.patches import Patch
 
-        panels = _Panels(pools, title)
-        for pool, axes, place, colour in panels:
-            draw(pool, axes, place, colour, False)
-            panels.name(place, Patch(color=colour))
+        panels = Panels(pools, title)
+        for pool, axes, look in panels:
+            draw(pool, axes, look.place, look.colour, False)
+            panels.name(pool, look, Patch(color=look.colour))
         panels.axes[0].set(xticks=[], xlim=(-0.6, len(panels.curves) - 0.4))
         percent_axis(panels.axes[0])
         panels.finish("", ACCURACY)
@@ -365,6 +257,8 @@ def _final_peers(pools: Sequence[Pool], name: str) -> Plot | None:
 
 
 def _graphs(pools: Sequence[Pool]) -> list[Plot]:
+    if not pools:
+        return []
     plots, firsts = [], [RunArrays(pool.runs[0]) for pool in pools]
     scale = np.concatenate([measured.final_accuracy() for measured in firsts])
     for place, (pool, measured) in enumerate(zip(pools, firsts, strict=True), 1):

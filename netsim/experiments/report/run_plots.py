@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from netsim.experiments.report.curves import Bands, Vector, bands_over_peers, has_one_model
+from netsim.experiments.report.curves import Bands, Vector, bands_over_peers
 from netsim.experiments.report.graph_plots import graph_plots, graph_strip
 from netsim.experiments.report.measured import RunArrays, Series, events_along, metric_series
 from netsim.experiments.report.style import (
@@ -31,6 +31,7 @@ from netsim.experiments.report.style import (
     points,
 )
 from netsim.results.run_folder import Run
+from netsim.results.twins import has_one_model
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -109,7 +110,7 @@ def _accuracy_of_peers(measured: RunArrays) -> Plot | None:
     labels(axes, measured.time_label, ACCURACY)
     percent_axis(axes)
     axes.set_xlim(measured.time[0], measured.time[-1] + 0.6 * width)
-    mark_events([axes], measured.record.events, measured.unit)
+    mark_events([axes], measured.events, measured.unit)
     return Plot("accuracy-peers", title, VIOLINS, figure)
 
 
@@ -314,4 +315,4 @@ def _all_of_time(measured: RunArrays, axes: Axes) -> None:
 
 def _events(measured: RunArrays, axes: Sequence[Axes]) -> None:
     _all_of_time(measured, axes[0])
-    mark_events(axes, measured.record.events, measured.unit)
+    mark_events(axes, measured.events, measured.unit)

@@ -178,8 +178,15 @@ def installed_font(font: str) -> str:
     return nearest
 
 
-PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-"""Source: [Okabe & Ito 2008, Color universal design], without its yellow, which is lost on white."""
+PALETTE = (
+    *("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9"),
+    *("#8F5FD0", "#A0652F", "#8FA31E", "#D81B60", "#1FB5B5"),
+)
+"""Eleven colours and four `DASHES` give 44 different curves.
+
+Source of the first six: [Okabe & Ito 2008, Color universal design].
+"""
+SPAN: dict[str, Any] = {"color": "#E69F00", "alpha": 0.16, "linewidth": 0}  # shades an event until its end
 
 ACCURACY = "accuracy on the test set, %"
 DASHES = ("-", "--", "-.", ":")
@@ -205,14 +212,15 @@ class Unit(NamedTuple):
 
     name: str
     size: float
+    symbol: str = ""
 
 
 def time_unit(longest_s: float) -> Unit:
     """Return the unit for an axis of times that ends at `longest_s`."""
-    for unit in (Unit("days", 86_400), Unit("hours", 3_600), Unit("minutes", 60)):
+    for unit in (Unit("days", 86_400, "d"), Unit("hours", 3_600, "h"), Unit("minutes", 60, "min")):
         if longest_s >= 4 * unit.size:
             return unit
-    return Unit("seconds", 1)
+    return Unit("seconds", 1, "s")
 
 
 def bytes_unit(most: float) -> Unit:
@@ -356,7 +364,7 @@ def markers(num_points: int) -> dict[str, Any]:
 
 
 def mark_events(axes: Sequence[Axes], events: Sequence[EventRecord], unit: Unit, *, has_names: bool = True) -> None:
-    """Draw a line through all axes for each event, with labels in rows above the first axes.
+    """Draw a line through all axes for each event, with labels in rows above the first axes. Shade it until its end.
 
     Events with the same name and nearly the same time share one line, labelled with their count. If there are too many
     lines (churn), the events become small marks along the upper edge.
@@ -373,6 +381,9 @@ def mark_events(axes: Sequence[Axes], events: Sequence[EventRecord], unit: Unit,
             _write(first, f"{len(events)} events", (low + high) / 2, 0, "center")
         first.set_xlim(low, high)
         return
+    for begin_s, end_s in dict.fromkeys((event.at_s, event.ends_at_s) for event in events if event.ends_at_s):
+        for one in axes:
+            one.axvspan(begin_s / unit.size, end_s / unit.size, zorder=0.4, **SPAN)
     width = 0.86 * current_style().width_in * 72
     ends: list[float] = []
     for time, text in marks:

@@ -1,6 +1,6 @@
 """The learning task of all simulated peers: one model, one training set, and each peer's share of it.
 
-Shapes: B rows, D entries of a model, N samples.
+Shapes: B rows, C classes, D entries of a model, N samples.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from aggregation.stages.reach import RoundLength
 from aggregation.store import Store
 from netsim.scenario.reading import entries
 from netsim.scenario.scenario_file import MeasureSettings, Site, SplitSettings
+from netsim.virtual.cohorts.classes import ClassCounter
 from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.stacked.model import StackedModel
 from netsim.virtual.stacked.oracle import StackedEvaluator, StackedOracle, num_steps
@@ -55,6 +56,21 @@ from peer.train.task import Data
 from peer.train.trainer.prototypes import ClassSums, ClassSumsOfRows
 
 PLAIN = ("answers", "collate")  # a task that overrides one of these cannot have its samples read as tensors
+VALIDATION_SHARE = 0.2
+VALIDATION_SEED = 0
+
+
+def validation_samples(free: Indices) -> Indices:
+    """Return the sorted training samples that replace the test set under `data.validation`."""
+    count = max(1, round(VALIDATION_SHARE * len(free)))
+    return np.sort(np.random.RandomState(VALIDATION_SEED).permutation(free)[:count])
+
+
+class Poison(NamedTuple):
+    """An attack on labels: its peers, and the function that gives the labels on which they train."""
+
+    peers: frozenset[int]
+    relabel: Callable[[Tensor], Tensor]
 
 
 class DeviceData(NamedTuple):
@@ -131,6 +147,10 @@ class UserDataset:
             self.test = unwrapped(common)[0]
         elif self._is_held_out.any():
             self.test = Subset(self._samples, np.flatnonzero(self._is_held_out).tolist())
+        if settings.validation:
+            chosen = validation_samples(self.free)
+            self.free = np.setdiff1d(self.free, chosen)
+            self.test = Subset(self._samples, chosen.tolist())
         if self.test is None:
             raise ConfigError("data.holdout: nothing is left to measure on; hold something out, or set data.test")
 
@@ -154,6 +174,10 @@ class UserDataset:
     def labels(self) -> Labels | None:
         """Return the labels of the free samples, int64 [N], or None if they have none."""
         return labels_of(self._task, Subset(self._samples, self.free.tolist()))
+
+    def test_labels(self) -> Labels | None:
+        """Return the labels of the test samples, or None if they have none or are a stream."""
+        return labels_of(self._task, self.test) if self.num_tests else None
 
     @cached_property
     def files(self) -> dict[str, range]:
@@ -264,6 +288,11 @@ class Cohort(ABC):
     """The source of the samples, if they are in files."""
     label_counts: Sequence[dict[int, int]] = ()
     """The number of each peer's samples by label, if the labels were read."""
+    classes: ClassCounter | None = None
+    """The classes of the test set, if the right answers are counted for each."""
+    poison: Poison | None = None
+    is_attacked = True
+    """Whether the attackers, if there are any, attack at present."""
     user_metrics: UserMetrics | None = None
     """The functions of `measure.metrics`, if it is set."""
     own_first_model: Callable[[str], Tensor] | None = None
@@ -315,6 +344,11 @@ class Cohort(ABC):
         own = num_steps(self._shares[peer].numel(), batch_size, epochs=epochs, steps=steps)
         return site.common_steps(own, epochs, batch_size) if own and site.typical and not steps else own
 
+    def relabel_of(self, peer: int) -> Callable[[Tensor], Tensor] | None:
+        """Return the function that changes the peer's labels at present, if there is one."""
+        poison = self.poison
+        return poison.relabel if poison and self.is_attacked and peer in poison.peers else None
+
     def private_of(self, peer: int) -> Mapping[str, Tensor]:  # noqa: ARG002  most cohorts have none
         """Return the buffers of a peer's model that it does not exchange."""
         return {}
@@ -349,8 +383,15 @@ class Cohort(ABC):
         return None if sums_of is None else ClassSumsOfRows([partial(sums_of, peer) for peer in peers])
 
     @abstractmethod
-    def metric(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Tensor:
-        """Return each row's metric on the test set, float64 [B]. `peers` are the rows' owners, if they have any."""
+    def classifies(self) -> bool:
+        """Return whether the model gives each test sample a score for each class."""
+
+    @abstractmethod
+    def scores(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Tensor:
+        """Return each row's metric on the test set, and its right answers in each of `classes`, float64 [B, 1 + C].
+
+        `peers` are the rows' owners, if they have any.
+        """
 
 
 class StackedCohort(Cohort):
@@ -382,8 +423,8 @@ class StackedCohort(Cohort):
         def oracle_of(rows: Tensor, ctx_b: Ctx) -> StackedOracle:
             return StackedOracle(
                 self.model,
-                self.train_set,
-                [self._shares[peers[row]] for row in rows.tolist()],
+                self._training_data,
+                [self._trained_on(peers[row]) for row in rows.tolist()],
                 batch_size=batch_size,
                 epochs=epochs,
                 steps=H[rows].tolist(),
@@ -394,7 +435,26 @@ class StackedCohort(Cohort):
         return np.asarray(loss_B.numpy())
 
     def evaluator(self, peers: Sequence[int], rng: Rng) -> StackedEvaluator:
-        return StackedEvaluator(self.model, self.train_set, [self._shares[peer] for peer in peers], rng)
+        return StackedEvaluator(self.model, self._training_data, [self._trained_on(peer) for peer in peers], rng)
 
-    def metric(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Tensor:  # noqa: ARG002  all rows are alike
-        return self.model.metric(x_BD, self.test_set)
+    @cached_property
+    def _training_data(self) -> Data:
+        """The training set. Under an attack on labels, a copy with the attack's labels follows it."""
+        if self.poison is None:
+            return self.train_set
+        inputs, targets = self.train_set
+        return Data(torch.cat([inputs, inputs]), torch.cat([targets, self.poison.relabel(targets)]))
+
+    def _trained_on(self, peer: int) -> Tensor:
+        """Return the places of the peer's samples in `_training_data`."""
+        return self._shares[peer] + len(self.train_set.targets) if self.relabel_of(peer) else self._shares[peer]
+
+    def classifies(self) -> bool:
+        return self.model.outputs(self._first[None], self.test_set.inputs[:2]).ndim == 3
+
+    def scores(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Tensor:  # noqa: ARG002  all rows are alike
+        if self.classes is None:
+            return self.model.metric(x_BD, self.test_set)[:, None]
+        is_right_BP = torch.empty(len(x_BD), len(self.test_set.targets), dtype=torch.bool)
+        metric_B = self.model.metric(x_BD, self.test_set, is_right_BP)
+        return torch.column_stack([metric_B, self.classes.count(is_right_BP)])

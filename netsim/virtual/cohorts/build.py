@@ -24,7 +24,8 @@ from aggregation.stages.reach import RoundLength
 from netsim.scenario.data_by_node import files_by_name, partition_of, samples_of_sites
 from netsim.scenario.reading import warn_once
 from netsim.scenario.scenario_file import ONE_PLACE, MeasureSettings, Scenario, SplitSettings
-from netsim.virtual.cohorts.base import Cohort, StackedCohort, UserDataset
+from netsim.virtual.cohorts.base import Cohort, Poison, StackedCohort, UserDataset, validation_samples
+from netsim.virtual.cohorts.classes import classes_of
 from netsim.virtual.cohorts.measuring import affordable_measure
 from netsim.virtual.cohorts.sequential import Personal, SequentialCohort
 from netsim.virtual.cohorts.user_metrics import Functions, UserMetrics, functions_in
@@ -55,6 +56,7 @@ from peer.train.oracles.base import (
 from peer.train.oracles.batch_norm import averaged_layers
 from peer.train.oracles.local import LocalOracle, evaluated_at_once
 from peer.train.task import Data, Task, tasks
+from peer.train.trainer.attacker import changes_labels, relabelling
 from peer.train.trainer.prototypes import ClassSums
 
 NOTHING: Indices = np.empty(0, dtype=np.int64)
@@ -207,22 +209,26 @@ class _CohortBuilder:
             raise ConfigError("task: its targets are not labels [N], which this split or algorithm needs")
         public = public_numbers(len(train.targets), public_size[0] if public_size else 0)
         free = np.setdiff1d(np.arange(len(train.targets)), public)
+        if self.scenario.data.validation:
+            validated = validation_samples(free)
+            free = np.setdiff1d(free, validated)
+            test = Data(train.inputs[validated], train.targets[validated])
         partition = partition_of(self.scenario)
         assigned = None if partition is None else partition.samples(len(train.targets), {})
         if sites := self.scenario.peers.sites:
             assigned = samples_of_sites(sites, {}, free, self.seed)
         groups = None if groups is None else np.asarray(groups)[free]
-        shares, counts = self._shares(free, train.targets.numpy()[free] if has_labels else None, groups, assigned)
-        if self.attack is not None and type(self.attack).labels is not Attack.labels:
-            if not has_labels:
-                raise ConfigError("attack.attack: it changes labels, but the targets of this task are not labels [N]")
-            train, shares = _poisoned(train, shares, self.attack, self.population.attackers)
+        labels = train.targets.numpy() if has_labels else None
+        shares, counts = self._shares(free, None if labels is None else labels[free], groups, assigned)
         model, space = self._model_of(task)
         measure = affordable_measure(self.scenario, list(map(len, shares)), len(test.targets), space.width)
         if (chosen := self._tested(len(test.targets), measure)) is not None:
             test = Data(test.inputs[chosen], test.targets[chosen])
         cohort = self._of_tensors(task, train, test, shares, model, space)
         cohort.measure = measure
+        cohort.poison = self._poison(labels)
+        if self.scenario.measures_classes and has_labels and cohort.classifies():
+            cohort.classes = classes_of(test.targets.numpy())
         of_task: Functions = getattr(task, "further_metrics", dict)()
         if functions := {**of_task, **functions_in(measure.metrics, model)}:
             cohort.user_metrics = UserMetrics(functions, model, space, (test.inputs, test.targets))
@@ -239,6 +245,14 @@ class _CohortBuilder:
 
         cohort.sums_of = self._sums_of(model, space, oracle_of)
         return cohort
+
+    def _poison(self, labels: Labels | None) -> Poison | None:
+        """Return the attack on labels, if there is one. `labels` are those of the whole training set."""
+        if self.attack is None or not changes_labels(self.attack):
+            return None
+        if labels is None:
+            raise ConfigError("attack.attack: it changes labels, but this task has not one label for each sample")
+        return Poison(frozenset(self.population.attackers), relabelling(self.attack, labels))
 
     def _of_tensors(
         self, task: Task, train: Data, test: Data, shares: list[Tensor], model: nn.Module, space: ParamSpace
@@ -284,7 +298,8 @@ class _CohortBuilder:
         for warning in own.recognise(model):
             warn_once(warning)
         is_by_label = data.how in ("dirichlet", "shards") or any(one.labels for one in self.scenario.peers.classes)
-        is_by_label |= self.scenario.topology.sampler.name == "affinity"
+        is_by_label |= self.scenario.topology.sampler.name == "affinity" or self.scenario.measures_classes
+        labels = own.labels() if is_by_label else None
         assigned: list[Indices] | None
         if sites:
             in_files = {site.path: own.free_in(site.path) for site in sites}
@@ -293,13 +308,16 @@ class _CohortBuilder:
             assigned = files_by_name(self.scenario, own.files, self.population.holds_data)
         else:
             assigned = partition.samples(len(own), own.files)
-        shares, counts = self._shares(own.free, own.labels() if is_by_label else None, own.groups, assigned)
+        shares, counts = self._shares(own.free, labels, own.groups, assigned)
         measure = affordable_measure(self.scenario, list(map(len, shares)), own.num_tests, space.width)
         if (chosen := self._tested(own.num_tests, measure)) is not None:
             own.keep_tests(chosen)
         cohort = self._of_own_set(own, shares, task, model, space)
         cohort.measure = measure
         cohort.label_counts = counts
+        cohort.poison = self._poison(labels)
+        if self.scenario.measures_classes and labels is not None and cohort.classifies():
+            cohort.classes = classes_of(own.test_labels())
         if (public_size := self._public_size) is not None:
             scores = scores_on_file(task, public_size[0], _device_of(model))
             cohort.public_of = _public_of(
@@ -480,17 +498,6 @@ def _stacked(task: Task | PairTask, model: nn.Module, space: ParamSpace, data: D
         return None
     is_measured = not isinstance(task, PairTask) or can_measure(stacked, space.flatten(model), data)
     return stacked if is_measured else None
-
-
-def _poisoned(
-    train_set: Data, shares: Sequence[Tensor], attack: Attack, attackers: Sequence[int]
-) -> tuple[Data, list[Tensor]]:
-    """Give the attackers a copy of the training set with the attack's labels."""
-    targets = train_set.targets
-    others = attack.labels(targets, int(targets.max()) + 1)
-    moved = [share + len(targets) if peer in attackers else share for peer, share in enumerate(shares)]
-    inputs = torch.cat([train_set.inputs, train_set.inputs])
-    return Data(inputs, torch.cat([targets, others])), moved
 
 
 def _ignore(*_: object) -> None:

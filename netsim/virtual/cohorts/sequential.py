@@ -187,6 +187,7 @@ class SequentialCohort(Cohort):
         self._buffers.load(self._buffers.of(peer))
         oracle = self._oracle_of(self._shares[peer])
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
+        oracle.relabel = self.relabel_of(peer)
         oracle.plan_freeze(st, int(ctx.t[0]))
         if self._personal is not None:
             oracle.after_gradient = self._personal.layers.new_round(self._personal.step, float(ctx.lr[0]))
@@ -215,7 +216,7 @@ class SequentialCohort(Cohort):
 
         return None if public_of is None else PublicOfRows([partial(turn_of, peer) for peer in peers])
 
-    def metric(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Tensor:
+    def scores(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Tensor:
         buffers = [self._buffers.of(None if peers is None else peers[row]) for row in range(len(x_BD))]
         is_fitted = peers is not None and self._tester.has_own_statistics
         is_new = torch.tensor(  # equal rows are common at the start and on dense graphs
@@ -230,15 +231,27 @@ class SequentialCohort(Cohort):
         )
         rows = is_new.nonzero()[:, 0].tolist()
 
-        def test(place: int) -> float:
+        def test(place: int) -> list[float]:
             row = rows[place]
             self._buffers.load(buffers[row])
             tester = self._oracle_of(self._shares[peers[row]]) if peers is not None and is_fitted else self._tester
             common = tester.accuracy(x_BD[row]).common
-            return torch.nan if common is None or common.value is None else common.value
+            metric = torch.nan if common is None or common.value is None else common.value
+            return [metric, *self._right_answers(tester, x_BD[row])]
 
         found = torch.tensor(list(self._tests.each(test, len(rows))), dtype=torch.float64)
         return found[is_new.cumsum(0) - 1]
+
+    def _right_answers(self, tester: GradientOracle, x_D: Tensor) -> list[float]:
+        if self.classes is None:
+            return []
+        answers = tester.tested_answers(x_D, on_common=True)
+        is_right_P = torch.cat([(scores.argmax(dim=-1) == labels).cpu() for scores, labels in answers])
+        return self.classes.count(is_right_P[None])[0].tolist()
+
+    def classifies(self) -> bool:
+        answers = self._tester.tested_answers(self._first, on_common=True)
+        return bool(answers) and all(one.labels is not None and one.scores.ndim == 2 for one in answers)
 
 
 class _RowEvaluators:

@@ -36,7 +36,8 @@ class AttackedPairs(PlannedPairs):
 
     def freeze(self, peer: int, round: int, at: float) -> Version:
         version = super().freeze(peer, round, at)
-        self._forged[self._of_version[version].row] = self._forge(peer, round, at) if peer in self._attackers else {}
+        attacks = peer in self._attackers and self._cohort.is_attacked
+        self._forged[self._of_version[version].row] = self._forge(peer, round, at) if attacks else {}
         return version
 
     def verdict(self, peer: int, version: Version) -> str:

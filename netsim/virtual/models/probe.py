@@ -34,15 +34,29 @@ class Quality(NamedTuple):
     consensus: float = math.nan
     trained: Mapping[int, float] = {}
     metrics: Mapping[int, Mapping[str, float]] = {}  # the user's, by peer and name
+    tested: dict[int, int] = {}  # noqa: RUF012  the test samples by label, if `right` was counted
+    right: dict[int, list[int]] = {}  # noqa: RUF012  each peer's right answers for these labels
 
 
 def quality_of(models: Measurable, peers: Sequence[int], *, has_merged: bool) -> Quality:
     """Measure the peers' current models."""
     if not peers:
         return Quality({})
-    accuracy = dict(zip(peers, models.accuracy(peers).tolist(), strict=True))
-    found = Quality(accuracy, models.merged_accuracy(peers) if has_merged else math.nan, models.consensus(peers))
-    return found._replace(metrics=models.metrics(peers)) if isinstance(models, Evaluation) else found
+    if isinstance(models, Evaluation):
+        found = scored(models, peers, models.scores(peers))._replace(metrics=models.metrics(peers))
+    else:
+        found = Quality(dict(zip(peers, models.accuracy(peers).tolist(), strict=True)))
+    merged = models.merged_accuracy(peers) if has_merged else math.nan
+    return found._replace(merged=merged, consensus=models.consensus(peers))
+
+
+def scored(models: Evaluation, peers: Sequence[int], scores: npt.NDArray[np.float64]) -> Quality:
+    """Return the quality that the peers' rows of `Evaluation.scores_of` describe."""
+    found = Quality(dict(zip(peers, scores[:, 0].tolist(), strict=True)))
+    if (classes := models.cohort.classes) is None:
+        return found
+    right = dict(zip(peers, scores[:, 1:].astype(np.int64).tolist(), strict=True))
+    return found._replace(tested=classes.tested, right=right)
 
 
 class _Round:
@@ -79,8 +93,8 @@ class _ModelCopies(Evaluation):
 
     def __init__(self, source: Evaluation, peers: Sequence[int]) -> None:
         self._cohort = source.cohort
-        self.accuracy_of = source.accuracy_of  # type: ignore[method-assign]  # it may be faster
-        self.known: dict[int, float] = {}  # the accuracy of copies that have been measured
+        self.scores_of = source.scores_of  # type: ignore[method-assign]  # it may be faster
+        self.known: dict[int, npt.NDArray[np.float64]] = {}  # the scores of copies that have been measured
         self._place = {peer: place for place, peer in enumerate(peers)}
         self._matrix = torch.empty(len(peers), self._cohort.space.width)
         for start in range(0, len(peers), CHUNK_ROWS):
@@ -92,10 +106,10 @@ class _ModelCopies(Evaluation):
         for peer in rows:
             self.known.pop(peer, None)
 
-    def accuracy(self, peers: Sequence[int]) -> npt.NDArray[np.float64]:
+    def scores(self, peers: Sequence[int]) -> npt.NDArray[np.float64]:
         new = [peer for peer in peers if peer not in self.known]
-        self.known |= zip(new, super().accuracy(new).tolist(), strict=True)
-        return np.array([self.known[peer] for peer in peers])
+        self.known |= zip(new, super().scores(new), strict=True)
+        return np.array([self.known[peer] for peer in peers]) if peers else np.empty((0, 1))
 
     def models(self, peers: Sequence[int]) -> Tensor:
         return self._matrix[[self._place[peer] for peer in peers]]
@@ -150,12 +164,13 @@ class ModelProbe:
             found = self._rounds[round]
             if new := {peers[row]: row for row in rows if peers[row] not in found.accuracy}:
                 x_bD = x_BD[list(new.values())]
-                found.accuracy |= self._accuracy(list(new), x_bD)
+                scores = dict(zip(new, self._models.scores_of(x_bD, list(new)), strict=True))
+                found.accuracy |= {peer: float(score[0]) for peer, score in scores.items()}
                 found.metrics |= self._models.metrics_of(x_bD, list(new))
                 found.add(x_bD, self._models.cohort.space.parameters)
                 if self._mixed is not None:
                     last = {peer: row for row, peer in enumerate(peers)}
-                    self._mixed.known |= {peer: found.accuracy[peer] for peer, row in new.items() if row == last[peer]}
+                    self._mixed.known |= {peer: scores[peer] for peer, row in new.items() if row == last[peer]}
 
     def _due(self, peers: Sequence[int], rounds: Sequence[int | None]) -> dict[int, list[int]]:
         rows = defaultdict(list)

@@ -269,7 +269,7 @@ class PlannedRounds(DeferredModels):
         if peer in self._sent:
             self.release(self._sent[peer])
         self._sent[peer] = version
-        if peer in self._attackers:
+        if peer in self._attackers and self._cohort.is_attacked:
             return self._craft(peer, round)
         self.hold(version)
         return version

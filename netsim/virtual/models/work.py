@@ -7,7 +7,7 @@ for asynchronous peers.
 Work runs when a measurement needs it, when an attacker's model must be checked, or when `window` items are waiting.
 Results do not depend on that time, because batches keep the order of planning and have a fixed size.
 
-Shapes: S rows, D entries of a model.
+Shapes: S rows, B measured models, C classes, D entries of a model.
 """
 
 from __future__ import annotations
@@ -112,9 +112,13 @@ class Evaluation(ABC):
         """The live state of the method, with a row for each peer. It is empty if C code keeps the state."""
         return Store()
 
+    def scores_of(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> npt.NDArray[np.float64]:
+        """Return `Cohort.scores` of any models, [B, 1 + C]. `peers` are their owners, if they have any."""
+        return np.asarray(self._cohort.scores(x_BD, peers).numpy())
+
     def accuracy_of(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> npt.NDArray[np.float64]:
-        """Return the metric of any models, [B]. `peers` are their owners, if they have any."""
-        return np.asarray(self._cohort.metric(x_BD, peers).numpy())
+        """Return only the metric, [B]."""
+        return self.scores_of(x_BD, peers)[:, 0]
 
     @abstractmethod
     def models(self, peers: Sequence[int]) -> Tensor:
@@ -124,9 +128,13 @@ class Evaluation(ABC):
         for some in _cut(peers):
             yield self.models(some)
 
+    def scores(self, peers: Sequence[int]) -> npt.NDArray[np.float64]:
+        """Return `scores_of` the peers' current models."""
+        parts = [self.scores_of(self.models(some), some) for some in _cut(peers)]
+        return np.concatenate(parts) if parts else np.empty((0, 1))
+
     def accuracy(self, peers: Sequence[int]) -> npt.NDArray[np.float64]:
-        parts = [self.accuracy_of(self.models(some), some) for some in _cut(peers)]
-        return np.concatenate(parts) if parts else np.empty(0)
+        return self.scores(peers)[:, 0]
 
     def metrics_of(self, x_BD: Tensor, peers: Sequence[int]) -> dict[int, dict[str, float]]:
         """Return the user's metrics of the peers' models `x_BD`, by peer; nothing if the user has none."""
@@ -216,6 +224,11 @@ class DeferredModels(Evaluation):
 
     def forget_data(self, peer: int) -> None:
         self._has_lost_data[peer] = True
+
+    def set_attack(self, *, is_on: bool) -> None:
+        """Begin or end the attack. Work that is planned already does not change."""
+        self.compute()
+        self._cohort.is_attacked = is_on
 
     def hold(self, version: Version) -> None:
         self._holders[version] += 1

@@ -192,16 +192,20 @@ class Perceptrons:
             self._is_wanted = np.isin(np.arange(len(self.losses)), [] if probe is None else list(probe.peers))
         return self._is_wanted
 
-    def accuracy(self, models: Tensor, data: Data) -> Floats:
-        """Return the accuracy of models [R, D] on `data`, [R]."""
-        rows, right = self._as_rows(models), np.zeros(len(models), np.int64)
+    def right_answers(self, models: Tensor, parts: Sequence[Data]) -> Floats:
+        """Return the right answers of models [R, D] in each part of a test set, [R, len(parts)]."""
+        rows = self._as_rows(models)
+        return np.stack([self._count_right(rows, part) for part in parts], axis=1, dtype=np.float64)
+
+    def _count_right(self, rows: Tensor, data: Data) -> npt.NDArray[np.int64]:
+        right = np.zeros(len(rows), np.int64)
         inputs, labels = data.inputs.flatten(1).contiguous(), data.targets.contiguous()
         places = [ctypes.c_void_p(tensor.data_ptr()) for tensor in (rows, inputs, labels)]
         sizes = ctypes.c_int64(len(rows)), ctypes.c_int64(len(labels))
         player, found = ctypes.byref(self._player), ctypes.c_void_p(right.ctypes.data)
         if not self._library.count_right(player, places[0], sizes[0], *places[1:], sizes[1], found):
             raise MemoryError
-        return right / max(1, len(labels))
+        return right
 
     def models(self, rows: Sequence[int]) -> Tensor:
         return self._by_row["models"][torch.tensor(rows, dtype=torch.int64)].index_select(1, self._places)
@@ -302,8 +306,12 @@ class NativeModels(Evaluation):
         layers = native_layers(cohort)
         assert layers is not None
         self._cohort = cohort
-        model, self._tests = cohort.model, cohort.test_set
-        self._measures_accuracy = isinstance(model, StackedPerceptron) and model.is_accurate_on(self._tests)
+        model, tests = cohort.model, cohort.test_set
+        self._measures_accuracy = isinstance(model, StackedPerceptron) and model.is_accurate_on(tests)
+        self._num_tests = len(tests.targets)
+        self._tests = [tests]
+        if cohort.classes is not None:
+            self._tests = [Data(tests.inputs[some], tests.targets[some]) for some in cohort.classes.samples()]
         self._rate = method.step.rate
         self._rates = np.empty(0)
         self.space_hash = cohort.space.space_hash
@@ -468,8 +476,12 @@ class NativeModels(Evaluation):
         self.compute()
         return self._rows.models([self._row_of[peer] for peer in peers])
 
-    def accuracy_of(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Floats:
-        return self._rows.accuracy(x_BD, self._tests) if self._measures_accuracy else super().accuracy_of(x_BD, peers)
+    def scores_of(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Floats:
+        if not self._measures_accuracy:
+            return super().scores_of(x_BD, peers)
+        right_BC = self._rows.right_answers(x_BD, self._tests)
+        accuracy_B1 = right_BC.sum(axis=1, keepdims=True) / max(1, self._num_tests)
+        return accuracy_B1 if self._cohort.classes is None else np.hstack([accuracy_B1, right_BC])
 
     def mean_loss(self, peers: Sequence[int]) -> float:
         self.compute()

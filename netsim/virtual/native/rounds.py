@@ -57,7 +57,7 @@ def why_not(world: WorldAccess, protocol: Rounds) -> str:
     algorithm = algorithms.build(scenario.method.algorithm.name, scenario.method.algorithm.params)
     reasons = {
         "the network can split": may_split(scenario),
-        "peers attack": scenario.attack.attack is not None,
+        "peers attack": bool(world.population.attackers),
         "peers have batteries": scenario.battery.who is not None,
         "access links are limited": world.population.is_limited,
         "links have jitter": scenario.links.jitter_s is not None,

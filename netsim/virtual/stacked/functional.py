@@ -29,8 +29,10 @@ _DROPOUTS = nn.modules.dropout._DropoutNd  # noqa: SLF001  torch has no public b
 Named = dict[str, Tensor]
 
 
-def metric_of_rows(task: Task | PairTask, outputs: Callable[[Tensor, Tensor], Tensor], x: Tensor, data: Data) -> Tensor:
-    """Return the task's metric of each row of `x` [B, D] over `data`, float64 [B].
+def metric_of_rows(
+    task: Task | PairTask, outputs: Callable[[Tensor, Tensor], Tensor], x: Tensor, data: Data, is_right: Tensor | None
+) -> Tensor:
+    """Return `StackedModel.metric`.
 
     `outputs` returns [B, P, ...] for rows and shared inputs. The batches are the same as the trainer's, because a
     metric need not be a mean over samples.
@@ -41,8 +43,12 @@ def metric_of_rows(task: Task | PairTask, outputs: Callable[[Tensor, Tensor], Te
         inputs, targets = data.inputs[start:stop], data.targets[start:stop]
         num_rows = max(1, PIECE_SAMPLES // (stop - start))
         for first in range(0, len(x), num_rows):
-            for row, output in enumerate(outputs(x[first : first + num_rows], inputs), first):
+            output_BPC = outputs(x[first : first + num_rows], inputs)
+            for row, output in enumerate(output_BPC, first):
                 found[row].append(_sums(task, output, targets))
+            if is_right is not None:
+                numbers = task.class_numbers(output_BPC[0], targets) if isinstance(task, PairTask) else targets
+                is_right[first : first + num_rows, start:stop] = output_BPC.argmax(dim=2) == numbers
     return torch.tensor([_value(total(of_row)) for of_row in found], dtype=torch.float64)
 
 
@@ -136,8 +142,8 @@ class FunctionalModel:
     def outputs_of_own(self, x: Tensor, inputs: Tensor) -> Tensor:
         return self._outputs(x, inputs, 0)
 
-    def metric(self, x: Tensor, data: Data) -> Tensor:
-        return metric_of_rows(self._task, self.outputs, x, data)
+    def metric(self, x: Tensor, data: Data, is_right: Tensor | None = None) -> Tensor:
+        return metric_of_rows(self._task, self.outputs, x, data, is_right)
 
     @torch.no_grad()
     def _outputs(self, x: Tensor, inputs: Tensor, rows_of_inputs: int | None) -> Tensor:

@@ -68,8 +68,11 @@ class StackedModel(Protocol):
     def outputs_of_own(self, x: Tensor, inputs: Tensor) -> Tensor:
         """Return each row's outputs [B, N, ...] on its part of `inputs` [B, N, ...], in evaluation mode."""
 
-    def metric(self, x: Tensor, data: Data) -> Tensor:
-        """Return the task's metric of each row over `data`, float64 [B], as `ModelOracle.evaluate` computes it."""
+    def metric(self, x: Tensor, data: Data, is_right: Tensor | None = None) -> Tensor:
+        """Return the task's metric of each row over `data`, float64 [B], as `ModelOracle.evaluate` computes it.
+
+        `is_right` [B, P], if given, is set to whether each sample's label has the highest score.
+        """
 
 
 class MiniBatches(NamedTuple):
@@ -158,6 +161,11 @@ class PairTask:
         """Return the sums of the metric for a batch of outputs."""
         model, inputs = _stand_ins(output)
         return sums_of(self._task.metric(model, (inputs, target)))
+
+    def class_numbers(self, output: Tensor, target: Tensor) -> Tensor:
+        """Return the number of the output that stands for each label, [N]."""
+        model, inputs = _stand_ins(output)
+        return cast(Tensor, self._task.answers(model, (inputs, target)).labels)
 
 
 def can_measure(model: StackedModel, x: Tensor, data: Data) -> bool:

@@ -276,8 +276,8 @@ class StackedPerceptron:
         with self._scratch.borrow() as scratch:
             return self._forward(self._weights(x), inputs, scratch)[-1].clone()
 
-    def metric(self, x: Tensor, data: Data) -> Tensor:
-        return metric_of_rows(self._task, self.outputs, x, data)
+    def metric(self, x: Tensor, data: Data, is_right: Tensor | None = None) -> Tensor:
+        return metric_of_rows(self._task, self.outputs, x, data, is_right)
 
     def _takes(self, x: Tensor, inputs: Tensor) -> bool:
         """Return whether the inputs are float32 samples [N, I] after flattening."""

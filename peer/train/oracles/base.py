@@ -178,6 +178,7 @@ class GradientOracle(ABC):
         self._gradient: Tensor | None = None
         self._newest = -1
         self.after_gradient: Callable[[], None] = ignore  # called once for each batch, while the model has its gradient
+        self.relabel: Callable[[Tensor], Tensor] | None = None  # gives the labels on which an attacker trains
 
     @abstractmethod
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:
@@ -314,7 +315,8 @@ class ModelOracle(GradientOracle):
         self._space.unflatten_(self._model, x[0])
         self._model.train()
         chosen = self._batches[h].to(self._data.targets.device)
-        loss = self._task.loss(self._model(self._data.inputs[chosen]), self._data.targets[chosen])
+        inputs, targets = self._data.inputs[chosen], self._data.targets[chosen]
+        loss = self._task.loss(self._model(inputs), targets if self.relabel is None else self.relabel(targets))
         if learns:
             loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
         return loss.detach()

@@ -27,7 +27,7 @@ from peer.config.disclosure import MIN_SUMMED
 from peer.core.sources import Source
 from peer.errors import TrainerError
 from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
-from peer.train.batches import Answers, size_of, targets_of
+from peer.train.batches import Answers, size_of, targets_of, with_other_targets
 from peer.train.client.notices import NoticeHook, Topic, other_unit
 from peer.train.client.settings import TrainConfig
 from peer.train.conventions.checks import broken_conventions
@@ -213,6 +213,8 @@ class LocalOracle(GradientOracle):
         self._on_progress("training", h, self._num_steps)
         while self._at < h:
             self._batch, self._at = self._next(), self._at + 1
+            if self.relabel is not None:
+                self._batch = with_other_targets(self._batch, self.relabel)
 
         def passed() -> Tensor:
             self._binding.load(x[0], self._gradient if learns else None)

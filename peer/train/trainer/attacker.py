@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import torch
@@ -17,6 +17,7 @@ from peer.config.peer_file import AttackerSettings
 from peer.core.messages import PeerId
 from peer.identity import public_key_of
 from peer.status.site_figures import SetFigures, SiteFigures
+from peer.train.data.partition import Labels
 from topology.registry import ComponentSpec
 
 FORGED_FACTOR = 1000
@@ -72,6 +73,25 @@ class Attacker:
         )
         crafted = self._attack.craft(view, replace(ctx, rng=_of_first(ctx.rng)), self._state)
         return crafted[0].clone()
+
+
+def changes_labels(attack: Attack) -> bool:
+    """Return whether attackers train on other labels."""
+    return type(attack).labels is not Attack.labels
+
+
+def relabelling(attack: Attack, labels: Labels) -> Callable[[Tensor], Tensor]:
+    """Return a function that gives the attack's labels for a batch of a data set, which has these `labels`.
+
+    The attack sees the classes as 0, 1, ..., whatever numbers the data set gives them.
+    """
+    known_C = torch.from_numpy(labels).long().unique()
+    others_C = known_C[attack.labels(torch.arange(len(known_C)), len(known_C))]
+
+    def relabel(targets: Tensor) -> Tensor:
+        return others_C[torch.searchsorted(known_C, targets.long().cpu().contiguous())].to(targets)
+
+    return relabel
 
 
 def forged_figures(honest: SiteFigures) -> SiteFigures:
