@@ -8,14 +8,13 @@ from collections.abc import Iterable, Iterator
 
 from aggregation.catalogue import RECIPE, CatalogueEntry, entry_of, recipe_entries
 from docs.tools.reference import table_head, table_row
-from docs.tools.scenarios import KINDS as SCENARIO_KINDS
-from peer.cli.methods import KINDS
+from peer.cli.methods import KINDS, scenario_kinds
 
 
 def component_pages() -> dict[str, str]:
     """Return a page for each kind of component, by its name."""
     pages = {RECIPE: _page(RECIPE, "Choose one with `swarm new --method NAME`.", recipe_entries())}
-    for registry in (*KINDS, *SCENARIO_KINDS):
+    for registry in (*KINDS, *scenario_kinds()):
         entries = [entry_of(registry, name) for name in registry.builtin_names()]
         pages[registry.kind] = _page(registry.kind, f"Entry points: `{registry.entry_point_group}`.", entries)
     return pages

@@ -20,16 +20,13 @@ from docs.tools.reference import (
     write_pages,
 )
 from netsim.churn import registry as churns
-from netsim.distributions import registry as distributions
-from netsim.events import registry as happenings
 from netsim.results.run_folder import PEERS_COLUMN_DOCS, TOTALS_COLUMN_DOCS
+from netsim.results.twins import FIGURE_DOCS
 from netsim.scenario.scenario_file import Scenario
+from peer.cli.methods import scenario_kinds
 from peer.config.declarations import declared_settings
 from peer.config.swarm_file import SwarmFile
-from topology.disruption import registry as targets
 from topology.registry import Registry
-
-KINDS: tuple[Registry[Any], ...] = (happenings, targets, churns, distributions)
 
 
 def scenario_page() -> str:
@@ -57,10 +54,10 @@ def scenario_page() -> str:
         "## Components",
         "",
         "These components exist only in scenarios, and [Components](components.md) lists all others.",
-        "The section *Components* of the site (`make site`) has formulas, defaults and sources.",
+        "`murmuration methods NAME` shows the formula, the parameters and the source of each.",
         "",
     ]
-    for registry in KINDS:
+    for registry in scenario_kinds():
         lines += _kind_text(registry)
     return "\n".join(lines)
 
@@ -75,6 +72,18 @@ def _kind_text(registry: Registry[Any]) -> Iterable[str]:
     yield ""
     if registry is churns:  # the formula of a trace is its file format
         yield from ("#### trace", "", "```", *entry_of(churns, "trace").formula, "```", "")
+
+
+TWINS_TEXT = """\
+A run with events, churn, batteries or an attack has a *twin* without them, in the folder `twins` beside the runs.
+`twin` in `run.json` names it. The two have the same method, seed, data and first weights.
+
+The *gap* at a measurement is the twin's mean accuracy minus the run's. Both means cover the honest peers that are online in the disturbed run.
+The twin is interpolated linearly to the run's measurements by time. If one of the two has ended, it keeps its last values.
+
+`results.csv` has the mean of each figure over the seeds, and half the width of its 95 % interval as `NAME_ci95`. It leaves out the seeds that lack a figure.
+`twins` counts the seeds with a twin, and `recovered` those with a finite `recovery_s`. GROUP is `connected`, `isolated` or `returned`.
+A peer has returned if it was offline at a measurement since the first disturbance. It was isolated if it was always online, but outside the largest component of its method's graph."""
 
 
 def results_page() -> str:
@@ -99,6 +108,8 @@ def results_page() -> str:
             "| `totals.jsonl` | the swarm as a whole: a line for each measurement |",
             "| `peers.parquet` | each measured peer: a row for each measurement |",
             "| `graphs.jsonl` | the peers and edges that were added or removed: a line for each change |",
+            "| `classes.jsonl` | with events, an attack or `measure.classes`: each peer's right answers in each class, "
+            "a line for each measurement by time |",
             "| `metrics.jsonl` | with `measure.metrics`: each metric of each peer, a line for each measurement |",
             "| `by-time-*` | if those lines are by round: the same files, with the models that existed at each time |",
             "| `timing.json` | duration, machine, and the reason if the run was slow |",
@@ -115,6 +126,12 @@ def results_page() -> str:
             "## peers.parquet",
             "",
             *_columns(PEERS_COLUMN_DOCS),
+            "",
+            "## Twins",
+            "",
+            TWINS_TEXT,
+            "",
+            *_columns(FIGURE_DOCS),
             "",
         ]
     )

@@ -13,7 +13,7 @@ registry: Registry[TimelineEvent] = Registry(
     "murmuration.events",
     {
         "area-blackout": "netsim.events.builtin:AreaBlackout",
-        "attack": "netsim.events.builtin:BeginAttack",
+        "begin-attack": "netsim.events.builtin:BeginAttack",
         "crash": "netsim.events.builtin:Crash",
         "data-loss": "netsim.events.builtin:DataLoss",
         "end-attack": "netsim.events.builtin:EndAttack",

@@ -400,7 +400,7 @@ class EndAttack(Event):
 
         sent_i ← x_i,   for i in attack.who
 
-    Source: see the event `attack`.
+    Source: see `begin-attack`.
     """
 
     class Config(Parameters, frozen=True):

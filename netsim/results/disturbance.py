@@ -7,8 +7,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from netsim.results.run_folder import EventRecord, Run, RunRecord
-from netsim.scenario.scenario_file import ATTACK, END_ATTACK
+from netsim.scenario.scenario_file import BEGIN_ATTACK, END_ATTACK
 
+ATTACK = "attack"  # the name of `begin-attack` in a record
 ENDINGS = ("return", "heal", END_ATTACK)
 """The events that end other events."""
 
@@ -49,7 +50,7 @@ def disturbances(record: RunRecord) -> list[EventRecord]:
     """Return the events that disturb the run, with their ends. An attack without an event begins with the run."""
     events = [event for event in with_ends(record) if event.name not in ENDINGS]
     attackers = [number for number, peer in enumerate(record.peers) if peer.is_byzantine]
-    is_timed = any(entry["event"]["name"] == ATTACK for entry in record.scenario.get("timeline", ()))
+    is_timed = any(entry["event"]["name"] == BEGIN_ATTACK for entry in record.scenario.get("timeline", ()))
     if not attackers or is_timed:
         return events
     ends_s = [event.at_s for event in record.events if event.name == END_ATTACK]

@@ -9,7 +9,7 @@ Shapes: T times, N peers.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -86,7 +86,7 @@ class TwinComparison:
         return {CONNECTED: stayed & ~was_cut_off, ISOLATED: stayed & was_cut_off, RETURNED: is_online & was_offline}
 
     def figures(self, margin: float) -> dict[str, float]:
-        """Return the figures that docs/reference/results.md defines. A figure that does not exist is NaN."""
+        """Return the figures of `FIGURE_DOCS`. A figure that does not exist is NaN."""
         gap_T = self.curve.gap
         since_start = gap_T[(self._times_T >= self.span.begins_s) & np.isfinite(gap_T)]
         found = {
@@ -210,3 +210,26 @@ def _mean(values_TN: Floats, counts_TN: Mask) -> Floats:
 def _at(curve: PairedCurve, row: int, name: str) -> dict[str, float]:
     values = {"accuracy": curve.accuracy, "twin": curve.twin, "loss": curve.gap}
     return {f"{name}_{key}": float(value_T[row]) for key, value_T in values.items()}
+
+
+FIGURE_DOCS: Mapping[str, str] = {
+    "deepest_loss": (
+        "The largest gap since the first disturbance, 0 to 1. Noise alone makes it positive, so compare it with the "
+        "swings of the twin's curve."
+    ),
+    "final_loss": "The gap at the end.",
+    "recovery_s": (
+        "Seconds until the first measurement from which the gap stays at most `figure.margin`. They count from the end "
+        "of the last event, or from its start if it lasts. 0: no later gap is larger. Infinite: it never recovers."
+    ),
+    "GROUP_accuracy": "Accuracy of the group's peers at the end. Peers that are offline then belong to no group.",
+    "GROUP_twin": "Accuracy of the same peers in the twin.",
+    "GROUP_loss": "The gap between these two.",
+    "victims_classes_accuracy": (
+        "Accuracy on the test samples of the classes of which the peers that events have hit had over half of the "
+        "training samples. It is that of the last measurement before the last event ends, or of the end if that lasts."
+    ),
+    "victims_classes_twin": "The same in the twin.",
+    "victims_classes_loss": "The gap between these two: what the peers have forgotten.",
+}
+"""The figures of `TwinComparison.figures`, for docs/reference/results.md."""

@@ -19,7 +19,7 @@ from topology.registry import ComponentSpec
 MAX_PEERS = 100_000
 ALONE, ONE_PLACE = BASELINES = ("alone", "one place")
 """The variants that a comparison adds."""
-ATTACK, END_ATTACK = ATTACK_EVENTS = ("attack", "end-attack")
+BEGIN_ATTACK, END_ATTACK = ATTACK_EVENTS = ("begin-attack", "end-attack")
 
 _Share = Annotated[float, setting("", ge=0.0, le=1.0)]
 Nat = Literal["full-cone", "restricted", "shifted", "symmetric"]
@@ -215,7 +215,7 @@ class SplitSettings(Section, frozen=True, kw_only=True):
 class AttackSettings(Section, frozen=True, kw_only=True):
     """Byzantine peers. They know the models of all honest peers, and they collude.
 
-    They attack from the beginning, unless the timeline has the event `attack`.
+    They attack from the beginning, unless the timeline has the event `begin-attack`.
     """
 
     attack: Annotated[
@@ -742,7 +742,7 @@ class Scenario(Section, frozen=True, kw_only=True):
     @property
     def attacks_at_once(self) -> bool:
         """Whether the attackers, if there are any, wait for no event."""
-        return all(entry.event.name != ATTACK for entry in self.timeline)
+        return all(entry.event.name != BEGIN_ATTACK for entry in self.timeline)
 
     @property
     def strikes_hubs(self) -> bool:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import difflib
+import pkgutil
 import re
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -24,6 +26,13 @@ if TYPE_CHECKING:
 
 KINDS: tuple[Registry[Any], ...] = (*METHOD_KINDS, tasks, samplers, protocols)
 """All kinds of component that a swarm file can name."""
+SCENARIO_KINDS = ("netsim.events", "topology.disruption", "netsim.churn", "netsim.distributions")
+"""The modules with the further kinds that a scenario can name. A device does not depend on them."""
+
+
+def scenario_kinds() -> tuple[Registry[Any], ...]:
+    """Return the registries of events, targets, churn models and distributions."""
+    return tuple(pkgutil.resolve_name(f"{module}:registry") for module in SCENARIO_KINDS)
 
 
 @click.command()
@@ -32,12 +41,13 @@ KINDS: tuple[Registry[Any], ...] = (*METHOD_KINDS, tasks, samplers, protocols)
 def methods(what: str | None, as_json: bool) -> None:
     """List the published methods and their components, with formula and source.
 
-    WHAT is a kind of component (mixer) or the name of one (linear), which is then shown in full. Components from other
-    installed packages are listed too.
+    WHAT is a kind of component (mixer, event, churn) or the name of one (linear, area-blackout), which is then shown in
+    full. Components from other installed packages are listed too.
     """
-    if what and not any(what in registry.names() for registry in KINDS):
+    kinds = (*KINDS, *scenario_kinds())
+    if what and not any(what in registry.names() for registry in kinds):
         what = recipe_name(what)
-    chosen = _chosen(what)
+    chosen = _chosen(what, kinds)
     found = [entry for entry in chosen if not isinstance(entry, BrokenComponentError)]
     broken = [entry for entry in chosen if isinstance(entry, BrokenComponentError)]
     if as_json:
@@ -51,16 +61,16 @@ def methods(what: str | None, as_json: bool) -> None:
         click.echo(f"murmuration: {error}", err=True)
 
 
-def _chosen(what: str | None) -> list[CatalogueEntry | BrokenComponentError]:
+def _chosen(what: str | None, kinds: Sequence[Registry[Any]]) -> list[CatalogueEntry | BrokenComponentError]:
     if what is None:
-        return [*recipe_entries(), *(entry for registry in KINDS for entry in entries(registry))]
+        return [*recipe_entries(), *(entry for registry in kinds for entry in entries(registry))]
     if RECIPE in _singular(what):
         return list(recipe_entries())
-    of_kind = [registry for registry in KINDS if _singular(what) & _words(registry)]
+    of_kind = [registry for registry in kinds if _singular(what) & _words(registry)]
     if of_kind:
         return [entry for registry in of_kind for entry in entries(registry)]
     named: list[CatalogueEntry | BrokenComponentError] = [entry for entry in recipe_entries() if entry.name == what]
-    for registry in KINDS:
+    for registry in kinds:
         if what in registry.names():
             try:
                 named.append(entry_of(registry, what))
@@ -69,7 +79,7 @@ def _chosen(what: str | None) -> list[CatalogueEntry | BrokenComponentError]:
     if named:
         return named
     known = [RECIPE, *(entry.name for entry in recipe_entries())]
-    known += [name for registry in KINDS for name in (registry.kind, *registry.names())]
+    known += [name for registry in kinds for name in (registry.kind, *registry.names())]
     close = difflib.get_close_matches(what, known, n=1, cutoff=0.7)
     hint = f"; did you mean {close[0]!r}?" if close else "; `murmuration methods` lists all"
     raise ConfigError(f"unknown component {what!r}{hint}")

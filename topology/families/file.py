@@ -40,7 +40,8 @@ class File:
     and `%` begin comments. A heading with `source` and `target`, or `from` and `to`, selects the columns. A first line
     with one number is the number of nodes, as DecentralizePy writes it.
     A square table of numbers in such a file, `.npy`, `.npz` (scipy.sparse), `.mtx` (MatrixMarket): a matrix, in which
-    each entry above 0 is an edge. If all rows sum to 1, it is a mixing matrix, and scenarios mix with its weights.
+    each entry above 0 is an edge. Text may have fractions such as 1/3, and percentages.
+    If all rows sum to 1, it is a mixing matrix, and scenarios mix with its weights.
     `.graphml`, `.gexf`, `.json` (node-link): the node ids are the names. `.gml`, `.net` (Pajek): the labels are the
     names, or the ids if labels repeat. `.graph`, `.metis`: METIS. `.adjlist`: a node and its neighbours on each line.
     A `meshviewer.json` gives its online routers. Lines `time a b` are a contact trace, whose edges come and go in a

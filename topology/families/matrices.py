@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -17,6 +19,7 @@ Table = Sequence[Sequence[str]]
 ROUNDING = 0.005  # the error of a weight with two decimals
 MAX_ROUNDING = 0.05  # of a whole row
 MAX_COLUMNS = 4  # of a square table that is taken for an edge list without a question
+NO_NUMBER = "the matrix has {cell!r}, which is no number; write weights such as 0.25, 1/4 or 25%, and 0 for no edge"
 _BRACKETS = "[] "  # of a printed array
 
 
@@ -89,8 +92,12 @@ def matrix_in(table: Table, name: str, *, is_certain: bool = False) -> Matrix | 
         table = [[bare for cell in row if (bare := cell.strip(_BRACKETS))] for row in table]
     if len(table) < 2:
         return None
+    first_error = None
     for names, body, has_both in _readings(table):
         rows = _numbers(body)
+        if rows is None and (has_both or is_certain):
+            cell = next(cell for row in body for cell in row if _number(cell) is None)
+            first_error = first_error or BadParameterError(f"{name}: {NO_NUMBER.format(cell=cell[:40])}")
         if rows is None:
             continue
         matrix = Matrix.of(names, rows)
@@ -101,7 +108,10 @@ def matrix_in(table: Table, name: str, *, is_certain: bool = False) -> Matrix | 
             raise BadParameterError(
                 f'{name}: is this a matrix or an edge list? Set format = "matrix" or format = "edges" beside the path'
             )
+    if first_error:
+        raise first_error
     _check_shape(table, name)
+    _check_cells(table, name)
     return None
 
 
@@ -127,10 +137,15 @@ def _readings(table: Table) -> Iterable[tuple[Sequence[str], Table, bool]]:
 
 
 def _number(cell: str) -> float | None:
-    """Return the number in a cell, which may have a decimal comma. An empty cell is 0."""
+    """Return the number in a cell. It may have a decimal comma, or be a fraction or a percentage. Empty means 0."""
+    text = {"": "0", "true": "1", "false": "0"}.get(cell.lower(), cell.replace(",", "."))
+    with contextlib.suppress(ValueError):
+        return float(text)
+    text = unicodedata.normalize("NFKC", text).replace("\N{FRACTION SLASH}", "/").replace("%", "/100")
+    numerator, _, denominator = text.partition("/")
     try:
-        return float({"": "0", "true": "1", "false": "0"}.get(cell.lower(), cell.replace(",", ".")))
-    except ValueError:
+        return float(numerator) / float(denominator)
+    except ValueError, ZeroDivisionError:
         return None
 
 
@@ -166,3 +181,15 @@ def _check_shape(table: Table, name: str) -> None:
             f"{name}: looks like a matrix, but its {len(table)} rows do not have {len(table)} numbers each; if it is an"
             ' edge list, set format = "edges" beside the path'
         )
+
+
+def _check_cells(table: Table, name: str) -> None:
+    """Reject a matrix of symbols. As an edge list, its lines would repeat each other, or share no node at all."""
+    if len(table) < 3 or min(map(len, table[1:])) < max(3, len(table) - 1):
+        return
+    edges = {(row[0], row[1]) for row in table if len(row) > 1 and row[0] != row[1]}
+    is_disjoint = len({node for edge in edges for node in edge}) == 2 * len(table) and len(table) >= MAX_COLUMNS
+    cell = next((cell for row in table for cell in row if _number(cell) is None), None)
+    if cell is not None and (2 * len(edges) <= len(table) or is_disjoint):
+        advice = 'if it is an edge list, set format = "edges" beside the path'
+        raise BadParameterError(f"{name}: {NO_NUMBER.format(cell=cell[:40])}; {advice}")

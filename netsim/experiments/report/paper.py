@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import importlib.util
 import io
 import math
@@ -23,6 +22,7 @@ from netsim.experiments.report.plots import plots_of_one, pool_plots
 from netsim.experiments.report.style import PlotStyle, pdf, svg, using_style
 from netsim.results.run_folder import Run
 from peer.errors import StoreError
+from peer.evaluation.tables import write_table
 from peer.system.atomic import plain_reason
 
 MEASURES = ("accuracy_mean", "accuracy_min")
@@ -278,8 +278,7 @@ def _probability(p: float) -> str:
 
 
 def _csv(head: Sequence[str], rows: Iterator[list[object]]) -> str:
+    known = [["" if isinstance(cell, float) and math.isnan(cell) else cell for cell in row] for row in rows]
     text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(head)
-    writer.writerows(["" if isinstance(cell, float) and math.isnan(cell) else cell for cell in row] for row in rows)
+    write_table([{name: [row[place] for row in known] for place, name in enumerate(head)}], text)
     return text.getvalue()

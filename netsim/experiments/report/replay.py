@@ -12,11 +12,10 @@ from netsim.experiments.report.curves import Pool, Vector, column
 from netsim.experiments.report.graph_layout import Points, layout_of
 from netsim.experiments.report.graph_plots import ON_PAGE, pictured
 from netsim.experiments.report.style import time_unit
-from netsim.results.disturbance import disturbances
+from netsim.results.disturbance import ATTACK, disturbances
 from netsim.results.histories import GraphState, changes_of, states_at
 from netsim.results.run_folder import EventRecord, Run
 from netsim.results.twins import accuracy_by_peer, cut_off_peers
-from netsim.scenario.scenario_file import ATTACK
 
 MAX_PEERS = 500
 MAX_EDGES = 4000  # in one frame

@@ -20,7 +20,8 @@ HONOURED = (
     *("topology.sampler", "links.loss", "world.step_s", "world.step_samples", "world.spread"),
     *("churn", "attack.attack", "attack.who", "timeline", "stop.time_s", "stop.accuracy", "stop.version"),
     *("measure.every_s", "measure.every_rounds", "measure.peers", "measure.test_samples", "measure.merged"),
-    *("measure.metrics", "measure.trained", "figure.x", "figure.y", "figure.log"),
+    *("measure.metrics", "measure.trained", "figure.x", "figure.y", "figure.log", "figure.margin"),
+    *("twins", "tuned", "measure.classes"),
 )
 """`differences` and `refusals` name the values of these that daemons cannot follow."""
 
