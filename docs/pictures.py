@@ -1,4 +1,4 @@
-"""Makes the manual's pictures: `python -m docs.pictures [NAME ...]`. All but the first are made light and dark.
+"""Makes the manual's pictures: `python -m docs.pictures [NAME ...]`. All but the first suit light and dark.
 
 demo      a recording of `make demo`, sped up
 page      a screenshot of `murmuration open`, while the four hospitals of the quick start train on loopback
@@ -22,15 +22,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 import matplotlib as mpl
-import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
 
 import murmuration
 from docs.recording import screens_of, write_gif
-from netsim.results.histories import GraphState, changes_of, states_at
-from netsim.results.run_folder import read_run
+from netsim.experiments.report.page_colours import in_page_colours
+from netsim.experiments.report.style import own_settings, svg
 from peer.config.template import change_setting
 from tests.manual import ROOT, blocks, text_of
 from tests.page.browser import PROGRAM, running_browser
@@ -179,42 +177,9 @@ def blackout(folder: Path) -> None:
     scenario = next(block for block in blocks("docs/research/simulation.md", "toml") if 'name = "blackout"' in block)
     (folder / "blackout.toml").write_text(scenario, encoding="utf-8")
     smaller_and_longer = {"peers.count": 50, "topology.family.degree": 10, "rounds.total": 100, "measure.every_s": 3.0}
-    murmuration.simulate(folder / "blackout.toml", smaller_and_longer, seeds=[1], out=folder / "runs", workers=1)
-    run = read_run(next((folder / "runs").glob("blackout-*-s1")))
-    places = np.array([peer.position for peer in run.record.peers])
-    rows = [row for row in run.totals if row.accuracy_mean is not None]
-    times_s = [row.at_s for row in rows]
-    dark_s = [row.at_s for row in rows if row.num_alive < len(places)]
-    moments = {"before": max(at for at in times_s if at < dark_s[0]), "during": dark_s[-1], "after": times_s[-1]}
-    states = list(states_at(changes_of(run), list(moments.values())))
-    for figure, colours in figures("blackout", 8, 5):
-        panels = figure.subplot_mosaic([list(moments), ["curve"] * len(moments)])
-        for name, state in zip(moments, states, strict=True):
-            panels[name].set_title(f"{name}: {len(state.online)} peers online", fontsize=10)
-            _graph(panels[name], colours, places, state)
-        curve = panels["curve"]
-        curve.axvspan(dark_s[0], dark_s[-1], color=colours.warning, alpha=0.15, linewidth=0, label="blackout")
-        curve.plot(times_s, [100 * row.accuracy_mean for row in rows], color=colours.main, label="mean of online peers")
-        curve.plot(times_s, [100 * row.accuracy_min for row in rows], "--", color=colours.soft, label="worst of them")
-        curve.set(
-            xlabel="simulated time (s)",
-            ylabel="accuracy (%)",
-            xlim=(0, times_s[-1]),
-            ylim=(0, 115),
-            yticks=range(0, 101, 25),
-        )
-        curve.spines[["top", "right"]].set_visible(False)
-        curve.legend(loc="upper left", frameon=False, ncols=3)
-
-
-def _graph(axes: Axes, colours: Colours, places: np.ndarray, state: GraphState) -> None:
-    is_online = np.isin(np.arange(len(places)), list(state.online))
-    lines = LineCollection(places[np.array(sorted(state.edges))], colors=colours.line, linewidths=0.6)
-    axes.add_collection(lines)
-    axes.scatter(*places[is_online].T, s=14, color=colours.main, zorder=2)
-    axes.scatter(*places[~is_online].T, s=20, color=colours.warning, marker="x", linewidths=0.8, zorder=2)
-    axes.set_aspect("equal")
-    axes.set_axis_off()
+    runs = murmuration.simulate(folder / "blackout.toml", smaller_and_longer, seeds=[1], out=folder / "runs", workers=1)
+    with own_settings():
+        (IMAGES / "blackout.svg").write_bytes(in_page_colours(svg(runs.plot("disaster").figure)))
 
 
 PICTURES = {"demo": demo, "page": page, "routers": routers, "blackout": blackout}

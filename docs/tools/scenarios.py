@@ -78,12 +78,15 @@ TWINS_TEXT = """\
 A run with events, churn, batteries or an attack has a *twin* without them, in the folder `twins` beside the runs.
 `twin` in `run.json` names it. The two have the same method, seed, data and first weights.
 
-The *gap* at a measurement is the twin's mean accuracy minus the run's. Both means cover the honest peers that are online in the disturbed run.
-The twin is interpolated linearly to the run's measurements by time. If one of the two has ended, it keeps its last values.
+The *gap* at a measurement is the twin's mean accuracy minus the run's. Both means cover the honest peers that are
+online in the disturbed run. The twin is interpolated linearly to the run's measurements by time. If one of the two
+has ended, it keeps its last values.
 
-`results.csv` has the mean of each figure over the seeds, and half the width of its 95 % interval as `NAME_ci95`. It leaves out the seeds that lack a figure.
-`twins` counts the seeds with a twin, and `recovered` those with a finite `recovery_s`. GROUP is `connected`, `isolated` or `returned`.
-A peer has returned if it was offline at a measurement since the first disturbance. It was isolated if it was always online, but outside the largest component of its method's graph."""
+`results.csv` has the mean of each figure over the seeds, and half the width of its 95 % interval as `NAME_ci95`. It
+leaves out the seeds that lack a figure. `twins` counts the seeds with a twin, and `recovered` those with a finite
+`recovery_s`. GROUP is `connected`, `isolated` or `returned`. A peer has returned if it was offline at a measurement
+since the first disturbance. It was isolated if it was always online, but outside the largest component of its
+method's graph."""
 
 
 def results_page() -> str:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 from rich.console import Console
 
@@ -30,12 +31,14 @@ from netsim.emulation.run import Emulation, fill_folders
 from netsim.emulation.stage import NUM_BOOTSTRAP, LivePeer
 from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
 from netsim.experiments.earlier_studies import source_for
-from netsim.experiments.running import final_figure, parse_setting, print_line
+from netsim.experiments.report.curves import pools_of
+from netsim.experiments.report.page import read_runs
+from netsim.experiments.running import final_figure, parse_setting, print_line, print_losses, run_with_progress, tuned
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.plan import PUBLIC
 from netsim.results.pace import RETURN_HEADINGS, pace_warnings, return_rows
 from netsim.results.remarks import missed_events
-from netsim.results.run_folder import PART, RECORD, RunRecord, read_record
+from netsim.results.run_folder import PART, RECORD, TWINS, RunRecord, read_record
 from netsim.results.run_order import note_order
 from netsim.scenario.reading import warn_once
 from netsim.scenario.scenario_file import BASELINES, Scenario
@@ -171,33 +174,46 @@ def check_relay(population: LivePopulation, source: str) -> None:
 
 
 def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Console, *, keeps: bool = False) -> None:
-    """Do the runs in turn. `keeps` leaves their containers running.
+    """Do the runs in turn, each followed by its twin. `keeps` leaves their containers running, and so allows no twin.
 
     Raises `SwarmError` if a daemon ended unexpectedly, after the results are written.
     """
     died = []
+    simulate = partial(run_with_progress, out=out, workers=0, threads=1, dask="", console=console, is_command=False)
+    tasks = tuned(tasks, out, simulate, console)
     print_line(console, f"Unlike in the simulation, seconds are real; {LIVE_WORLDS[world].unlike_simulation}.")
     for task in tasks:
-        options = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in task.settings.items())
-        replay = f"murmuration emulate {shlex.quote(task.source)} --in {world} --seed {task.seed}{options}"
         folder = free_folder(out, f"{task.folder}-{world}")
-        print_line(console, f"{task.title}: {task.scenario.peers.count} daemons start")
-        with Display(console) as display:
-            watch = partial(_show, display)
-            run = Emulation(task.scenario, task.seed, world, folder, replay=replay, watch=watch, keeps=keeps)
-            try:
-                run.play()
-            finally:
-                if folder.exists():
-                    print_line(console, f"{task.title}: {folder} ({run.reason})")
-                    print_line(console, f"{task.title}: {final_figure(folder)}")
-                    _print_pace(console, task.title, read_record(folder))
+        has_twin = task.scenario.twins and task.scenario.is_disturbed and not keeps
+        twin_folder = free_folder(out / TWINS, folder.name)
+        run = _play(task, world, folder, console, keeps=keeps, twin=twin_folder.name if has_twin else "")
         note_order(out, task.sweep)
         if run.kept:
             print_line(console, run.kept)
         died += run.died
+        if has_twin:
+            died += _play(task.twin(), world, twin_folder, console, num_first=run.num_first).died
+            print_losses(pools_of(read_runs([folder])))
     if died:
         raise SwarmError(f"{len(died)} daemons ended by themselves; the log of the first ends with:\n{died[0]}")
+
+
+def _play(task: RunSpec, world: str, folder: Path, console: Console, **options: Any) -> Emulation:
+    """Do one run, and print its outcome. `options` are those of `Emulation`."""
+    settings = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in task.settings.items())
+    replay = f"murmuration emulate {shlex.quote(task.source)} --in {world} --seed {task.seed}{settings}"
+    print_line(console, f"{task.title}: {task.scenario.peers.count} daemons start")
+    with Display(console) as display:
+        watch = partial(_show, display)
+        run = Emulation(task.scenario, task.seed, world, folder, replay=replay, watch=watch, **options)
+        try:
+            run.play()
+        finally:
+            if folder.exists():
+                print_line(console, f"{task.title}: {folder} ({run.reason})")
+                print_line(console, f"{task.title}: {final_figure(folder)}")
+                _print_pace(console, task.title, read_record(folder))
+    return run
 
 
 def _print_pace(console: Console, title: str, record: RunRecord) -> None:

@@ -50,7 +50,7 @@ class _Emulate(ArgumentsWithScript):
     type=click.Path(path_type=Path, file_okay=False),
     help="Output folder.",
 )
-@click.option("--keep", is_flag=True, help="With `--in compose`: leave the containers running in the end.")
+@click.option("--keep", is_flag=True, help="With `--in compose`: leave the containers running, and run no twin.")
 @click.option(
     "--write",
     metavar="FOLDER",
@@ -71,7 +71,8 @@ def emulate(
     """Run SCENARIO with real daemons. As for `sim`, it is a file or the name of a bundled scenario.
 
     The scenario runs in real time. Without a script, each seed leaves a folder that `murmuration report` can compare
-    with those of `sim`. Ctrl-C ends a run early and keeps the results so far.
+    with those of `sim`. A disturbed run is followed by its undisturbed twin, unless `--set twins=false`. Ctrl-C
+    ends a run early and keeps the results so far.
 
     With a command after --, each site trains with that script, and {site} becomes its name. The scenario `disasters`
     tries a kill, a stopped site, a cut-off site, two halves, a late site and a slow line:

@@ -22,6 +22,7 @@ REJECTED = {
     "battery.who": _NO_BATTERY,
     "mobility.fastest_per_s": _NO_MOVES,
     "links.latency_matrix": _NO_MATRIX,
+    "data.validation": "only `murmuration sim` measures on training samples",
     "stop.gradients": _NO_BUDGET,
     "stop.bytes": _NO_BUDGET,
 }

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import click
 import msgspec
+from msgspec.structs import replace
 from rich.console import Console
 
 from aggregation.recipes import RECIPES
@@ -494,7 +495,7 @@ def _emulate(tasks: Sequence[RunSpec], folders: Sequence[Path], world: str, out:
     for task, folder in zip(tasks, folders, strict=True):
         if not folder.exists():
             try:
-                emulate_all([task], world, out, console)
+                emulate_all([replace(task, scenario=replace(task.scenario, twins=False))], world, out, console)
             except SwarmError as error:
                 if not folder.exists():
                     raise

@@ -16,7 +16,7 @@ from netsim.scenario.mixing_matrix import filled_weights
 from netsim.scenario.network import is_physical
 from netsim.scenario.peers import names_of
 from netsim.scenario.reading import content_hash, graph_file, recorded
-from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.scenario_file import ATTACK_EVENTS, Scenario
 from netsim.scenario.upkeep import Upkeep
 from netsim.scenario.user_code import plug_ins_in
 from netsim.virtual.population import Population, distribution, population_of
@@ -69,6 +69,7 @@ def _modules_of(task: ComponentSpec) -> dict[str, bytes]:
 
 SAMPLES = "samples.txt"
 WIRING = "wiring.json"
+ATTACKING = "attacking"  # exists in an attacker's folder while it attacks
 PATIENCE_S = 600.0
 """Hang timeout of trainers. It is long, because early trainers are stopped until all peers have begun."""
 STORE = StoreSettings(keep=16, max_bytes=16 * 1024**3)
@@ -148,7 +149,11 @@ class LivePopulation:
         code = code_of_task(swarm_task(self.scenario.task))
         if peer in bad:
             accomplices = tuple(self.identities[other].peer_id for other in bad if other != peer)
-            attack = AttackerSettings(attack=self.scenario.attack.attack, accomplices=accomplices)
+            is_timed = any(entry.event.name in ATTACK_EVENTS for entry in self.scenario.timeline)
+            while_file = Path(ATTACKING) if is_timed else None
+            attack = AttackerSettings(
+                attack=self.scenario.attack.attack, accomplices=accomplices, while_file=while_file
+            )
         return PeerFile(
             swarm=SwarmSettings(bootstrap=bootstrap),
             net=msgspec.structs.replace(net, max_links=self.max_links, wiring=Path(WIRING)),

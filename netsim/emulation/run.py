@@ -107,6 +107,8 @@ class Emulation:
         replay: str,
         watch: Watcher,
         keeps: bool = False,
+        twin: str = "",
+        num_first: int = 0,
     ) -> None:
         self.population = LivePopulation(scenario, seed)
         self._is_sampled = not traits_of(scenario.protocol.name).all_members_train
@@ -120,6 +122,9 @@ class Emulation:
         self.died: list[str] = []
         """The last log lines of each daemon that ended unexpectedly."""
         self.kept = ""
+        self.num_first = num_first
+        """The daemons that begin together. A twin gets the number of its run, because the swarm's id depends on it."""
+        self._twin = twin
         self._keeps = keeps
         self._scenario = scenario
         self._hash = scenario_hash(scenario)  # of the code that the daemons begin with
@@ -193,13 +198,15 @@ class Emulation:
         stage = EmulatedWorld(population, self.devices, backend, self.queue)
         names, churns = population.names, population.roles.churns
         self._schedule = EventSchedule(self._scenario, population.seed, stage, self.queue, names=names, churns=churns)
-        self._num_first = self._schedule.plan_arrivals()
+        num_first = self._schedule.plan_arrivals()
+        self.num_first = self.num_first or num_first
+        stage.attack(is_on=self._scenario.attacks_at_once)
         return stage
 
     def _measures(self, stage: EmulatedWorld, writer: RunWriter) -> LiveRecorder:
         """Complete the folders of all daemons, and load the evaluator."""
         population = self.population
-        cohort = fill_folders(population, [device.daemon.folder for device in self.devices], self._num_first)
+        cohort = fill_folders(population, [device.daemon.folder for device in self.devices], self.num_first)
         samples = [cohort.num_samples(device.index) for device in self.devices]
         self._peers = peer_records(self._scenario, population.roles, cohort, samples)
         ids = [identity.peer_id for identity in population.identities]
@@ -362,6 +369,7 @@ class Emulation:
             ),
             command=self._replay,
             measured_after=AFTER_MIXING,
+            twin=self._twin,
             network="physical" if is_physical(scenario) else "overlay",
             live=LiveRecord(
                 world=self._kind,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from netsim.emulation.backends import Backend
 from netsim.emulation.graphs import LiveGraph
-from netsim.emulation.population import SAMPLES, LivePopulation
+from netsim.emulation.population import ATTACKING, SAMPLES, LivePopulation
 from netsim.local_swarm import LocalDaemon, SwarmError
 from netsim.namespaces.plan import PUBLIC
 from netsim.results.run_folder import EventRecord, LiveReturn
@@ -340,6 +340,16 @@ class EmulatedWorld:
         for device in map(self._devices.__getitem__, peers):
             (device.daemon.folder / SAMPLES).write_text("")
             device.signal_trainer(signal.SIGKILL)
+
+    def attack(self, *, is_on: bool) -> Sequence[int]:
+        attackers = self._population.roles.attackers
+        for peer in attackers:
+            switch = self._devices[peer].daemon.folder / ATTACKING
+            if is_on:
+                switch.touch()
+            else:
+                switch.unlink(missing_ok=True)
+        return attackers
 
     def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         population = self._population

@@ -129,7 +129,9 @@ def with_twin(run: Run) -> Run:
     if not run.record.twin or not folder.is_dir():
         return run
     twin = read_run(folder)
-    if not twin.totals or twin.record.versions.murmuration != run.record.versions.murmuration:
+    if not twin.totals or twin.record.outcome.reason in ("interrupt", "error"):  # it lacks its end
+        return run
+    if twin.record.versions.murmuration != run.record.versions.murmuration:
         return run
     return msgspec.structs.replace(run, comparison=TwinComparison(run, twin))
 

@@ -48,6 +48,14 @@ class AttackerSettings(Section, frozen=True, kw_only=True):
             max_length=1024,
         ),
     ] = ()
+    while_file: Annotated[
+        Path | None,
+        setting(
+            "The device forges its models or labels only while this file exists. It always lies about versions.",
+            example="attacking",
+            since="0.12.0",
+        ),
+    ] = None
 
 
 def check_attack(spec: ComponentSpec) -> None:

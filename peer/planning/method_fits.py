@@ -89,15 +89,20 @@ METHOD_FITS: Mapping[str, MethodFit] = {
     ),
 }
 
-PLAIN_FIT = MethodFit(always={**_SGD, "method.step.keep": True}, for_table={}, takes_any_step=True)
-"""The fit of plain gossip, and of the other recipes that only choose partners or a mixing rule."""
+PLAIN_FIT = MethodFit(always={**_SGD, "method.step.keep": True}, for_table={})
+"""The fit of plain gossip, and of the other recipes that only choose partners or a mixing rule.
+
+Tables and pretrained models keep the optimizer of their task, which was tuned for plain averaging.
+"""
 
 
 def fit_of(swarm: SwarmFile) -> MethodFit | None:
     """Return the fit of a swarm's recipe, if it has one."""
     if swarm.recipe in METHOD_FITS:
         return METHOD_FITS[swarm.recipe]
-    return PLAIN_FIT if _only_mixes(swarm.recipe) and issubclass(tasks.piece(swarm.task.name), LocalTask) else None
+    kind = tasks.piece(swarm.task.name)
+    is_network = issubclass(kind, LocalTask) and kind.traits.trains_from_scratch and not kind.traits.has_columns
+    return PLAIN_FIT if is_network and _only_mixes(swarm.recipe) else None
 
 
 def _only_mixes(name: str) -> bool:

@@ -76,9 +76,13 @@ def test_json_has_everything(capsys: pytest.CaptureFixture[str]) -> None:
     assert {(entry["kind"], entry["name"]) for entry in found} >= {
         (registry.kind, name) for registry in KINDS for name in registry.builtin_names()
     }
-    assert all(
-        entry["formula"] and entry["source"] for entry in found if not entry["outside"] and entry["kind"] != "task"
-    )
+    of_methods = [entry for entry in found if entry["kind"] not in ("task", "target", "churn", "distribution")]
+    assert all(entry["formula"] and entry["source"] for entry in of_methods if not entry["outside"])
+
+
+@pytest.mark.parametrize(("name", "parameter"), [("area-blackout", "radius_km"), ("renewal", "parameter")])
+def test_events_and_churn_are_explained(capsys: pytest.CaptureFixture[str], name: str, parameter: str) -> None:
+    assert parameter in listed(capsys, name)
 
 
 def test_recipes_are_listed_and_shown(capsys: pytest.CaptureFixture[str]) -> None:

@@ -24,7 +24,7 @@ def new(recipe="d-psgd", task=TASKS[0]):
 def test_every_task_counts_rows_bounds_its_steps_and_waits_for_slow_sites(task):
     swarm = new(task=task)
     assert swarm.method.site_weights == "rows"
-    assert swarm.method.step_count.params["most"] <= 200
+    assert 0 < (swarm.method.local_steps or swarm.method.step_count.params["most"]) <= 200
     assert (swarm.rounds.quorum, swarm.rounds.max_wait_s) == (1.0, 600.0)
     assert swarm.topology.params["complete_up_to"] == 8
 

@@ -189,3 +189,23 @@ def test_a_damaged_file_is_rejected_in_one_line(tmp_path, name, text, message):
         load(tmp_path / name, text)
     assert str(caught.value).startswith(str(tmp_path / name))
     assert "\n" not in str(caught.value)
+
+
+def ring_of(weight, separator=","):
+    rows = ([weight if (row - column) % 6 in (0, 1, 5) else "0" for column in range(6)] for row in range(6))
+    return "\n".join(map(separator.join, rows))
+
+
+@pytest.mark.parametrize("weight", ["1/3", "⅓", "33.3%"])
+def test_a_matrix_may_have_fractions(tmp_path, weight):
+    (tmp_path / "ring.csv").write_text(ring_of(weight), encoding="utf-8")
+    family = load(tmp_path / "ring.csv")
+    assert len(family.graph.edges) == 6
+    assert family.weights["0", "1"] == pytest.approx(1 / 3)
+
+
+@pytest.mark.parametrize("text", [ring_of("w"), ring_of("1/3", " & ")])
+def test_a_matrix_of_symbols_is_rejected(tmp_path, text):
+    (tmp_path / "ring.csv").write_text(text)
+    with pytest.raises(BadParameterError, match="which is no number"):
+        load(tmp_path / "ring.csv")

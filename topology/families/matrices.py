@@ -95,7 +95,7 @@ def matrix_in(table: Table, name: str, *, is_certain: bool = False) -> Matrix | 
     first_error = None
     for names, body, has_both in _readings(table):
         rows = _numbers(body)
-        if rows is None and (has_both or is_certain):
+        if rows is None and (is_certain or (has_both and len(body) > 2)):
             cell = next(cell for row in body for cell in row if _number(cell) is None)
             first_error = first_error or BadParameterError(f"{name}: {NO_NUMBER.format(cell=cell[:40])}")
         if rows is None:
@@ -188,7 +188,7 @@ def _check_cells(table: Table, name: str) -> None:
     if len(table) < 3 or min(map(len, table[1:])) < max(3, len(table) - 1):
         return
     edges = {(row[0], row[1]) for row in table if len(row) > 1 and row[0] != row[1]}
-    is_disjoint = len({node for edge in edges for node in edge}) == 2 * len(table) and len(table) >= MAX_COLUMNS
+    is_disjoint = len({node for edge in edges for node in edge}) == 2 * len(table) and len(table) > MAX_COLUMNS
     cell = next((cell for row in table for cell in row if _number(cell) is None), None)
     if cell is not None and (2 * len(edges) <= len(table) or is_disjoint):
         advice = 'if it is an edge list, set format = "edges" beside the path'

@@ -35,6 +35,7 @@ from netsim.experiments.report.replay import replay
 from netsim.experiments.report.style import Plot, own_settings, png, svg
 from netsim.results import influence
 from netsim.results.disturbance import ENDINGS, with_ends
+from netsim.results.pace import RETURN_HEADINGS, pace_warnings, return_rows
 from netsim.results.remarks import remarks
 from netsim.results.run_folder import RECORD, TUNING, TWINS, EventRecord, Run, read_run
 from netsim.results.twins import has_one_model, with_twin
@@ -170,6 +171,7 @@ def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
         opening,
         tiles(_glance(run)),
         *_losses(pools),
+        *_returns(pools),
         replay(pools),
         "<h2>Events</h2>",
         _events(run),
@@ -204,6 +206,7 @@ def _of_many(
         _outcomes(pools),
         *map(paragraph, unequal_training(pools)),
         *_losses(pools),
+        *_returns(pools),
         replay(pools),
         *map(paragraph, graphs_left_out(pools)),
         *_work(pools),
@@ -346,7 +349,20 @@ def _weights(run: Run) -> list[str]:
 
 
 def _notes(run: Run) -> list[str]:
-    return [*remarks(run.record), *influence.warnings(run.record)]
+    slow = [f"warning: {line}" for line in pace_warnings(run.record)]
+    return [*slow, *remarks(run.record), *influence.warnings(run.record)]
+
+
+def _returns(pools: Sequence[Pool]) -> list[str]:
+    """Return the planned and the real time of each return of a real daemon."""
+    rows = [
+        [escape(f"{pool.label}, seed {run.record.seed}"), *map(escape, row)]
+        for pool in pools
+        for run in pool.runs
+        for row in return_rows(run.record)
+    ]
+    shown = table(("run", *RETURN_HEADINGS), rows[:MAX_EVENTS], numeric=(2, 3, 4))
+    return ["<h2>Returns of real daemons</h2>", shown] if rows else []
 
 
 def _warnings(pools: Sequence[Pool]) -> list[str]:

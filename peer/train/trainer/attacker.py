@@ -15,6 +15,7 @@ from aggregation.seeding import Rng
 from aggregation.store import Store
 from peer.config.peer_file import AttackerSettings
 from peer.core.messages import PeerId
+from peer.errors import TrainerError
 from peer.identity import public_key_of
 from peer.status.site_figures import SetFigures, SiteFigures
 from peer.train.data.partition import Labels
@@ -36,17 +37,26 @@ class Attacker:
         self._attack = attacks.build(piece.name, piece.params)
         self._accomplices = {public_key_of(PeerId(peer)) for peer in settings.accomplices}
         self._state = Store(x=torch.zeros(1 + len(self._accomplices), 1))
+        self._while_file = settings.while_file
         self._observed: dict[str, list[Tensor]] = {}
 
     @property
     def changes_labels(self) -> bool:
-        return type(self._attack).labels is not Attack.labels
+        return changes_labels(self._attack)
 
-    def labels(self, targets: Tensor) -> Tensor:
-        """Return the labels that the attacker trains on, given those of the whole data set."""
-        if targets.is_floating_point():
-            return targets
-        return self._attack.labels(targets, int(targets.max()) + 1)
+    @property
+    def _is_active(self) -> bool:
+        return self._while_file is None or self._while_file.exists()
+
+    def relabelling(self, labels: Labels | None) -> Callable[[Tensor], Tensor]:
+        """Return the function that gives the labels to train on. `labels` are all that the device knows.
+
+        Raises `TrainerError` without labels.
+        """
+        if labels is None:
+            raise TrainerError("an attack on labels needs one label for each sample, and no stream")
+        relabel = relabelling(self._attack, labels)
+        return lambda targets: relabel(targets) if self._is_active else targets
 
     def observe(self, channel: str, models: Values, authors: Sequence[bytes] | None = None) -> None:
         """Remember the `models` [1, K, W] of one exchange, except those of accomplices.
@@ -62,6 +72,8 @@ class Attacker:
 
     def sent(self, channel: str, own: Tensor, ctx: Ctx) -> Tensor:
         """Return the forged message [1, W] for `own` [1, W]. Accomplices are assumed to have the same model."""
+        if not self._is_active:
+            return own.clone()
         num_bad = len(self._state["x"])
         honest = [vector[None].to(own) for vector in self._observed.get(channel, ())]
         view = AttackView(

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 import torch
 from torch import Tensor, nn
+from torch.utils.data import ConcatDataset
 
 from aggregation import vector_pool
 from aggregation.contribution import with_scoring
@@ -28,7 +29,7 @@ from peer.system.native import keep_freed_memory, speed_up_mixing
 from peer.train.client.notices import NoticeHook
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import own_share, public_numbers
-from peer.train.data.splits import split_data
+from peer.train.data.splits import labels_of, split_data
 from peer.train.hardware.devices import choose_device, device_for, with_gpu_notice
 from peer.train.local_task import LocalTask
 from peer.train.models.layout import space_of
@@ -170,8 +171,9 @@ def load_task_data(setup: Setup, config: TrainConfig, on_progress: ProgressHook,
 def _load_files(
     setup: Setup, task: LocalTask, config: TrainConfig, on_progress: ProgressHook, on_notice: NoticeHook
 ) -> LoadedData:
-    if setup.attacker is not None and setup.attacker.changes_labels:
-        raise TrainerError("an attack on labels needs a public set; the task reads this device's own data")
+    poisoner = setup.attacker if setup.attacker is not None and setup.attacker.changes_labels else None
+    if poisoner is not None and config.privacy.epsilon:
+        raise TrainerError("an attack on labels is not possible with privacy.epsilon")
     if config.privacy.epsilon:
         from peer.train.private.oracle import PrivateOracle  # Opacus needs seconds to load
 
@@ -184,6 +186,9 @@ def _load_files(
     oracle = LocalOracle(
         setup.model, setup.space, task, sets, common_test, config, setup.device, on_progress, on_notice
     )
+    if poisoner is not None:
+        parts = [sets.train] if sets.held_out is None else [sets.train, sets.held_out]
+        oracle.relabel = poisoner.relabelling(None if sets.is_stream else labels_of(task, ConcatDataset(parts)))
     return LoadedData(oracle, public)
 
 
@@ -195,6 +200,9 @@ def _load_public_set(setup: Setup, task: Task, config: TrainConfig, on_progress:
         common = inputs[public_numbers(len(inputs), num_public)].to(setup.device)
         public = _public_samples(setup, scores_on(common), train.targets)
     oracle = ModelOracle(setup.model, setup.space, task, train, on_progress, test=test, config=config)
+    if setup.attacker is not None and setup.attacker.changes_labels:
+        targets = task.train_data().targets
+        oracle.relabel = setup.attacker.relabelling(None if targets.is_floating_point() else targets.numpy())
     return LoadedData(oracle, public)
 
 
@@ -203,8 +211,6 @@ def share_of_public_set(setup: Setup, task: Task, config: TrainConfig) -> tuple[
     whole = task.train_data()
     test = task.test_data()
     inputs, targets = whole
-    if setup.attacker is not None:
-        targets = setup.attacker.labels(targets)
     data = config.data
     if data.of > 1 or data.samples is not None or _num_public(setup):
         if data.samples is None and (whole.targets.ndim != 1 or whole.targets.is_floating_point()):

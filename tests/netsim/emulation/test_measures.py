@@ -24,7 +24,7 @@ class Swarm:
     def __init__(self, folder, **measure):
         population = LivePopulation(scenario(3, measure=measure), 1)
         cohort = cohort_of(population.scenario, population.roles, seed=1, swarm=b"")
-        cohort.metric = lambda x, peers=None: x[:, 0].double()
+        cohort.scores = lambda x, peers=None: x[:, :1].double()
         self._width, self._count, self.rows = cohort.space.width, 0, Rows()
         self.rows.part = folder
         self.devices = [

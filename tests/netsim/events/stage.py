@@ -52,6 +52,10 @@ class RecordingStage:
     def leave(self, peers: Iterable[int]) -> None:
         self._note("leave", list(peers))
 
+    def attack(self, *, is_on: bool) -> list[int]:
+        self._note("attack" if is_on else "be honest", [7, 8])
+        return [7, 8]
+
     def freeze(self, peers: Iterable[int]) -> None:
         self._note("freeze", list(peers))
 

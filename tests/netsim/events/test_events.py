@@ -14,6 +14,8 @@ THREE = {"name": "random", "count": 3}  # on this stage: 3, 4, 5 of those there;
 INSIDE = [5, 6, 7, 8, 9]  # half of everybody: an area concerns newcomers, too
 
 STORIES = [
+    ("begin-attack", {"for_s": 4.0}, [(0.0, "attack", [7, 8]), (4.0, "be honest", [7, 8])]),
+    ("end-attack", {}, [(0.0, "be honest", [7, 8])]),
     ("crash", {"who": THREE}, [(0, "crash", [3, 4, 5])]),
     ("crash", {"who": THREE, "for_s": 7}, [(0, "crash", [3, 4, 5]), (7, "come", [3, 4, 5])]),
     ("crash", {"who": THREE, "over_s": 4}, [(0, "crash", [3]), (2, "crash", [4]), (4, "crash", [5])]),
@@ -81,6 +83,8 @@ BAD = [
     ("partition", {"how": "north"}, "how"),
     ("partition", {"who": THREE, "how": "area"}, "give either who"),
     ("return", {"who": {"count": 3}}, "who: each target needs a name"),
+    ("begin-attack", {"for_s": -1}, "for_s"),
+    ("end-attack", {"for_s": 3}, "it takes no parameters"),
     ("heal", {"for_s": 3}, "it takes no parameters"),
 ]
 
@@ -106,7 +110,7 @@ def test_what_happens_is_noted_when_it_happens_with_those_whom_it_concerns(name)
     stage = RecordingStage()
     stage.play(built(name, story[0]))
     at_s, noted, text, peers = stage.notes[0]
-    assert (at_s, noted) == (100.0, name)
+    assert (at_s, noted) == (100.0, name.removeprefix("begin-"))
     assert text
     if name not in ("heal", "link-loss", "partition"):
         hit = story[1][0][2]

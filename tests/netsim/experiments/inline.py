@@ -32,5 +32,5 @@ def inline_executor(workers: int, dask: str, *, is_command: bool = True) -> Iter
 
 def leave_out_plots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have reports draw no plots, which take seconds. test_report.py tests them."""
-    for name in ("run_plots", "pool_plots"):
+    for name in ("plots_of_one", "pool_plots"):
         monkeypatch.setattr(f"netsim.experiments.report.page.{name}", lambda _, only="": [])

@@ -52,9 +52,8 @@ BAD = [
     ),
     ('task = { name = "file", flie = "a.py" }', "task: task 'file' has no parameter 'flie'; did you mean 'file'?"),
     (
-        'task = { name = "file", file = "few.edges" }\n[data]\npath = "few.edges"\n'
-        '[attack]\nattack = { name = "label-flip" }',
-        "attack.attack: it changes labels",
+        'timeline = [{ at_s = 1.0, event = { name = "begin-attack" } }]',
+        "timeline[0].event: no peer attacks",
     ),
     ('[data]\npath = "a.csv"', "data.path: task 'digits-mlp' brings its own set: leave it out"),
     (

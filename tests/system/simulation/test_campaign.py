@@ -113,7 +113,7 @@ def test_settings_that_come_to_the_same_run_are_told(scenario):
     first, second = planned(scenario, world__step_s=ways)
     one, other = 'world.step_s={ name = "constant", value = 0.1 }', 'world.step_s={ value = 0.1, name = "constant" }'
     assert (first.title, first.same) == (f"{one} seed 1", (other,))
-    assert second.twins == [f"{other} seed 2: the same run as {one} seed 2"]
+    assert second.same_lines == [f"{other} seed 2: the same run as {one} seed 2"]
     assert [task.same for task in planned(scenario, links__loss=[0.1, 0.1])] == [(), ()]
 
 
@@ -285,7 +285,7 @@ def test_sim_demo_at_a_smaller_size(out, capsys, inline):
     smaller = ["peers.count=12", "rounds.total=4", "timeline[0].at_round=2", "measure.test_samples=50"]
     options = [option for setting in smaller for option in ("--set", setting)]
     assert exit_code_of(["sim", "demo", "--out", str(out), *options, "--no-open"]) == 0
-    (run,) = (path for path in out.iterdir() if path.is_dir())
+    (run,) = out.glob("demo-*")
     record = read_run(run).record
     assert record.outcome.reason == "rounds"
     assert [event.name for event in record.events] == ["hub-loss"]

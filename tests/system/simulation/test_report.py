@@ -149,10 +149,8 @@ def test_every_colour_of_the_page_has_a_dark_variant() -> None:
     assert "#" not in re.sub(r":root \{.*", "", STYLE)
 
 
-def test_the_page_opens_with_the_plot_and_the_graph_and_ends_with_the_hash(
-    page_of_one: Page, root: Path, folder: Path
-) -> None:
-    assert re.findall(r'<figure id="([\w-]+)"', (root / "one.html").read_text())[:2] == ["accuracy-time", "graph-after"]
+def test_the_page_opens_with_the_disaster_and_ends_with_the_hash(page_of_one: Page, root: Path, folder: Path) -> None:
+    assert re.findall(r'<figure id="([\w-]+)"', (root / "one.html").read_text())[:2] == ["disaster", "accuracy-time"]
     assert re.search(rf"{read_run(folder).record.scenario_hash}\s*Written by", page_of_one.text)
 
 
@@ -182,7 +180,7 @@ def test_every_plot_is_on_the_page_and_a_file(page_of_one: Page, root: Path) -> 
     files = sorted(path.stem for path in (root / "png").iterdir())
     assert files == [
         "accuracy-bytes", "accuracy-groups", "accuracy-peers", "accuracy-time", "alive-time", "consensus-time",
-        "final-accuracy", "graph-after", "graph-before", "loss-time", "rounds-time", "traffic-time",
+        "disaster", "final-accuracy", "graph-after", "graph-before", "loss-time", "rounds-time", "traffic-time",
     ]  # fmt: skip
     assert all((root / "png" / f"{name}.png").read_bytes().startswith(PNG) for name in files)
     assert page_of_one.tags.count("img") == len(files)
@@ -203,7 +201,7 @@ def test_seeds_are_pooled_and_scenarios_compared(root: Path) -> None:
     assert re.search(r"links.loss = 0.3\s*2", page.text)
     assert page.text.count("murmuration sim hub-loss --seed 2") == 2
     assert "never" in page.text  # half as accurate: the upper thresholds are out of reach
-    assert page.tags.count("img") == 10 + 4
+    assert page.tags.count("img") == 11 + 4
 
 
 def test_text_of_runs_is_never_markup(root: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
