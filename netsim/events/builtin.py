@@ -6,7 +6,6 @@ Their notes become part of `run.json`, and so of a run's digest.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import partial
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -138,11 +137,11 @@ class Return(Event):
 class Freeze(Event):
     """Peers are suspended and later resume, like a laptop with its lid closed.
 
-         all events of i in [t, t + for_s) are delayed to t + for_s,   for i in who
+        all events of i in [t, t + for_s) are delayed to t + for_s,   for i in who
 
     They keep their memory and their incoming messages. Other peers see only silence, and may declare them dead.
-     Source: omission and timing failures as in [Cachin, Guerraoui & Rodrigues 2011, Reliable and Secure Distributed
-     Programming, §2.2].
+    Source: omission and timing failures as in [Cachin, Guerraoui & Rodrigues 2011, Reliable and Secure Distributed
+    Programming, §2.2].
     """
 
     class Config(Parameters, frozen=True):
@@ -194,11 +193,11 @@ class SlowDown(Event):
 class DataLoss(Event):
     """Peers lose their training sets, and from then on only mix and forward models.
 
-         H_i ← 0   for i in who
+        H_i ← 0   for i in who
 
     The links stay, so this separates the loss of data from the loss of connectivity.
-     Source: [Palmieri et al. 2023, Exploring the Impact of Disrupted Peer-to-Peer Communications on Fully Decentralized
-     Learning in Disaster Scenarios].
+    Source: [Palmieri et al. 2023, Exploring the Impact of Disrupted Peer-to-Peer Communications on Fully Decentralized
+    Learning in Disaster Scenarios].
     """
 
     class Config(Parameters, frozen=True):
@@ -219,10 +218,10 @@ class DataLoss(Event):
 class HubLoss(Event):
     """The peers with the most neighbours vanish at once.
 
-         alive ← alive ∖ {the ⌈share·n⌋ peers of the largest degree}
+        alive ← alive ∖ {the ⌈share·n⌋ peers of the largest degree}
 
     This is a `crash` with the target `hubs`: the attack that breaks scale-free graphs.
-     Source: [Albert, Jeong & Barabási 2000, Error and attack tolerance of complex networks].
+    Source: [Albert, Jeong & Barabási 2000, Error and attack tolerance of complex networks].
     """
 
     class Config(Parameters, frozen=True):
@@ -250,13 +249,13 @@ _Place = Annotated[float, msgspec.Meta(ge=-1, le=2, description="Place on the ma
 class AreaBlackout(Event):
     """All peers within a circle on the map vanish at once, as in a flood, an earthquake or a power cut.
 
-         alive ← alive ∖ {i : ‖p_i − (x, y)‖ < radius}
+        alive ← alive ∖ {i : ‖p_i − (x, y)‖ < radius}
 
     Newcomers and returning peers in the circle also stay offline until the blackout ends.
-     Peers of graph families without places (all but geometric, torus, clustered and files with coordinates) are
-     scattered at random.
-     Source: correlated failures by area as in [Neumayer, Zussman, Cohen & Modiano 2011, Assessing the Vulnerability of
-     the Fiber Infrastructure to Disasters].
+    Peers of graph families without places (all but geometric, torus, clustered and files with coordinates) are
+    scattered at random.
+    Source: correlated failures by area as in [Neumayer, Zussman, Cohen & Modiano 2011, Assessing the Vulnerability of
+    the Fiber Infrastructure to Disasters].
     """
 
     class Config(Parameters, frozen=True):
@@ -301,12 +300,12 @@ class AreaBlackout(Event):
 class Partition(Event):
     """The network falls into parts that cannot reach each other.
 
-         (i, j) can talk  iff  part(i) = part(j)
+        (i, j) can talk  iff  part(i) = part(j)
 
     Links between parts go silent, and members of other parts time out. After the partition heals, lost members are
-     dialed again. The parts are random, vertical strips of the map, or `who` and all others.
-     Source: network partitions as in [Gilbert & Lynch 2002, Brewer's Conjecture and the Feasibility of Consistent,
-     Available, Partition-Tolerant Web Services].
+    dialed again. The parts are random, vertical strips of the map, or `who` and all others.
+    Source: network partitions as in [Gilbert & Lynch 2002, Brewer's Conjecture and the Feasibility of Consistent,
+    Available, Partition-Tolerant Web Services].
     """
 
     class Config(Parameters, frozen=True):
@@ -392,7 +391,11 @@ class BeginAttack(Event):
         peers = stage.attack(is_on=True)
         stage.note("attack", f"{counted(peers)} attack", peers, self._config.for_s)
         if self._config.for_s:
-            stage.after(self._config.for_s, partial(stage.attack, is_on=False))
+            stage.after(self._config.for_s, _end_attack, stage)
+
+
+def _end_attack(stage: EventContext) -> None:
+    stage.attack(is_on=False)
 
 
 class EndAttack(Event):
@@ -442,10 +445,10 @@ class LinkLoss(Event):
 class Throttle(Event):
     """The access links of peers get another capacity: a congested cell, a tethered phone.
 
-         (up, down) ← factor · (up, down)
+        (up, down) ← factor · (up, down)
 
     Unlimited links (`links.up_bytes_s`, `links.down_bytes_s`) are not affected.
-     Source: ours.
+    Source: ours.
     """
 
     class Config(Parameters, frozen=True):

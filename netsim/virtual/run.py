@@ -7,6 +7,7 @@ import platform
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
+from itertools import pairwise
 from pathlib import Path
 from typing import cast
 
@@ -316,7 +317,16 @@ def live_graph(world: World) -> Graph[PeerId]:
             other for other in around if world.is_online(index[other]) and world.wire.can_reach(peer, index[other])
         ]
     mutual = {name: [other for other in around if name in adjacency[other]] for name, around in adjacency.items()}
-    return Graph(mutual)
+    graph = Graph(mutual)
+    return graph if traits_of(world.scenario.protocol.name).all_members_train else _with_paths(world, graph)
+
+
+def _with_paths(world: World, graph: Graph[PeerId]) -> Graph[PeerId]:
+    """Join the components that can reach each other, because a sample does not follow the edges."""
+    firsts = [world.index_of[component[0]] for component in graph.components()]
+    pairs = (pair for part in world.wire.parts(firsts) for pair in pairwise(part))
+    joining = [(world.names[one], world.names[other]) for one, other in pairs]
+    return Graph.from_edges(graph.nodes, [*graph.edges, *joining]) if joining else graph
 
 
 def measured_peers(peers: list[int], count: int, seed: int) -> list[int]:

@@ -251,6 +251,7 @@ class Pool(NamedTuple):
     panel: str = ""
     rank: tuple[int, int] = (0, 0)  # the places of its curve and its panel
     is_ordered: bool = True  # False: the order in which the scenarios were requested is unknown
+    has_one_panel: bool = False  # the user has asked for that, however many curves there are
 
     @property
     def variant(self) -> str:
@@ -320,7 +321,8 @@ def pools_of(runs: Sequence[Run], group_by: str = "", panels: str = "", *, joins
         keys: Sequence[Any] = places or [factors.by_value(toml_value(dict(sorted(first.items())))) for first in firsts]
         members = [members[place] for place in sorted(range(len(members)), key=keys.__getitem__)]
     tables = [{path: _value_at(settings[id(one[0])], path) for path in paths} for one in members]
-    return [pool._replace(is_ordered=is_ordered) for pool in _labelled(members, tables, panels, joins_worlds)]
+    pools = _labelled(members, tables, panels, joins_worlds)
+    return [pool._replace(is_ordered=is_ordered, has_one_panel=panels == factors.ONE_PANEL) for pool in pools]
 
 
 def drawn_pools(runs: Sequence[Run], names: Sequence[str] = (), group_by: str = "", panels: str = "") -> list[Pool]:
@@ -348,7 +350,9 @@ def named(pools: Sequence[Pool], names: Sequence[str]) -> list[Pool]:
                 "`sweep`, which skips finished runs and records the order"
             )
         _check_order([pool.label for pool in pools], names)
-        return [Pool(name, pool.runs, pool.settings) for pool, name in zip(pools, names, strict=True)]
+        return [
+            pool._replace(label=name, curve="", panel="", rank=(0, 0)) for pool, name in zip(pools, names, strict=True)
+        ]
     curves, panels = curves_and_panels(pools)
     if not pools[0].panel or len(names) not in (len(curves), len(curves) + len(panels)):
         then = f"; and then, if you like, the panels: {'; '.join(panels)}" * bool(pools[0].panel)

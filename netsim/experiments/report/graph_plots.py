@@ -239,7 +239,7 @@ def draw_moments(figure: Figure, place: SubplotSpec, measured: RunArrays, side_i
     moments = _moments(measured)
     scenes = _scenes(measured, changes_of(measured.run), list(moments.values()))
     painter = _Painter(measured.record, np.concatenate([scene.accuracy for scene in scenes]), side_in)
-    grid = [figure.add_subplot(cell) for cell in place.subgridspec(1, len(moments))]
+    grid = list(place.subgridspec(1, len(moments)).subplots(squeeze=False)[0])
     num_marks = 0
     for axes, scene, (name, row) in zip(grid, scenes, moments.items(), strict=True):
         num_marks += painter.draw(axes, scene) + len(scene.is_online)

@@ -69,7 +69,7 @@ def _arranged(pools: Sequence[Pool], max_curves: int) -> list[_Panel]:
         return [_Panel(title, [n for n, pool in enumerate(pools) if pool.rank[1] == rank]) for rank, title in titles]
     baselines = [number for number, pool in enumerate(pools) if pool.is_baseline]
     others = [number for number, pool in enumerate(pools) if not pool.is_baseline]
-    if len(others) <= max_curves:
+    if len(others) <= max_curves or pools[0].has_one_panel:
         return [_Panel("", list(range(len(pools))))]
     if len(others) <= MAX_PANELS:
         return [_Panel(pools[number].label, [number, *baselines], is_legend=True) for number in others]
@@ -98,7 +98,7 @@ class Panels:
         height_in = inches(first_row_in + 1.6 * (rows - 1))
         self.figure = blank_figure(title, above_in + height_in)
         whole = self.figure.add_gridspec(2, 1, height_ratios=(above_in, height_in)) if above_in else None
-        self.above = whole and whole[0]
+        self.above = None if whole is None else whole[0]
         below = whole[1].subgridspec(rows, self._columns) if whole else self.figure.add_gridspec(rows, self._columns)
         grid = below.subplots(sharex=True, sharey=True, squeeze=False).ravel()
         self.axes: list[Axes] = list(grid[:count])

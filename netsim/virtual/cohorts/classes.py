@@ -3,6 +3,7 @@
 Shapes: B models, P test samples, C classes.
 """
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -15,12 +16,13 @@ class ClassCounter:
     """The classes of a test set. `tested` has the number of its samples by label, in the order of the labels."""
 
     def __init__(self, labels_P: Labels) -> None:
-        labels_C, self._class_P, counts_C = torch.from_numpy(labels_P).unique(return_inverse=True, return_counts=True)
+        labels_C, class_P, counts_C = np.unique(labels_P, return_inverse=True, return_counts=True)
+        self._class_P = torch.from_numpy(class_P)
         self.tested: dict[int, int] = dict(zip(labels_C.tolist(), counts_C.tolist(), strict=True))
 
     def samples(self) -> list[Tensor]:
         """Return the places of each class's samples in the test set."""
-        return list(self._class_P.argsort(stable=True).split(list(self.tested.values())))
+        return list(torch.split(self._class_P.argsort(stable=True), list(self.tested.values())))
 
     def count(self, is_right_BP: Tensor) -> Tensor:
         """Return the right answers of each model in each class, float64 [B, C]."""

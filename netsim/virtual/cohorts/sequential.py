@@ -246,7 +246,7 @@ class SequentialCohort(Cohort):
         if self.classes is None:
             return []
         answers = tester.tested_answers(x_D, on_common=True)
-        is_right_P = torch.cat([(scores.argmax(dim=-1) == labels).cpu() for scores, labels in answers])
+        is_right_P = torch.cat([scores.argmax(dim=-1).eq(cast(Tensor, labels)).cpu() for scores, labels in answers])
         return self.classes.count(is_right_P[None])[0].tolist()
 
     def classifies(self) -> bool:

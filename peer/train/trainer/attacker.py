@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -97,7 +98,7 @@ def relabelling(attack: Attack, labels: Labels) -> Callable[[Tensor], Tensor]:
 
     The attack sees the classes as 0, 1, ..., whatever numbers the data set gives them.
     """
-    known_C = torch.from_numpy(labels).long().unique()
+    known_C = torch.from_numpy(np.unique(labels)).long()
     others_C = known_C[attack.labels(torch.arange(len(known_C)), len(known_C))]
 
     def relabel(targets: Tensor) -> Tensor:

@@ -62,10 +62,8 @@ def recomputed(folder, ends_s):
     """Return the figures from the files alone. Both runs are measured at the same times."""
     record = json.loads((folder / "run.json").read_text())
     twin = folder.parent / "twins" / record["twin"]
-    own, other = (
-        {(row["at_s"], row["peer"]): row["accuracy"] for row in pq.read_table(one / "peers.parquet").to_pylist() if row["alive"]}
-        for one in (folder, twin)
-    )  # fmt: skip
+    tables = [pq.read_table(one / "peers.parquet").to_pylist() for one in (folder, twin)]
+    own, other = ({(row["at_s"], row["peer"]): row["accuracy"] for row in rows if row["alive"]} for rows in tables)
     times = sorted({at_s for at_s, _ in own})
     gap = {at_s: fmean(other[key] - own[key] for key in own if key[0] == at_s) for at_s in times}
     good = [at_s for at_s in times if at_s >= ends_s and all(gap[later] <= 0.02 for later in times if later >= at_s)]
@@ -132,7 +130,8 @@ def test_an_event_without_victims_costs_exactly_nothing(simulate, lines):
 def test_a_crash_of_weak_peers_is_no_gain_and_a_lasting_loss_never_recovers(simulate):
     alone = 'protocol = { name = "rounds", schedule = { name = "window", begin = 1000 } }\n'
     [run] = simulate(SMALL + alone + CRASH.format(who=THREE, for_s=0.0))
-    assert run.totals[-1].accuracy_mean != run.comparison.curve.twin[0]
+    twin = read_run(run.folder.parent / "twins" / run.record.twin)
+    assert run.totals[-1].accuracy_mean != twin.totals[-1].accuracy_mean
     assert not run.comparison.curve.gap.any()
     runs = simulate(SMALL + CRASH.format(who=THREE, for_s=0.0))
     assert "never" in loss_tables(pools_of(list(runs)))[0].rows[0]
@@ -172,7 +171,7 @@ def test_flipped_labels_of_a_python_file_hurt_only_from_their_event_until_its_en
 
 
 def test_a_rate_is_tuned_on_other_seeds_and_samples(simulate, study):
-    text = f"tuned = true\nmethod.step.lr = 0.002\n{SMALL}".replace("16.0", "4.0")
+    text = f"tuned = true\nmethod.step = {{ name = 'sgd', lr = 0.002 }}\n{SMALL}".replace("16.0", "4.0")
     [run] = simulate(text)
     trials = [read_run(folder).record for folder in (study.folder / "runs" / "tuning").iterdir()]
     assert run.record.scenario["method"]["step"]["params"]["lr"] == 0.018

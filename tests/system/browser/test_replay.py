@@ -21,7 +21,8 @@ def test_slider_and_button_move_through_a_run(tmp_path, monkeypatch, browser):
     browser.open(runs.report(tmp_path / "a.html").as_uri(), width=1100)
     assert browser.evaluate(STATES) == "o" * 8
     assert NAME in browser.evaluate("document.querySelector('#replay option').textContent")
-    browser.evaluate("slider = document.querySelector('#replay input'); slider.value = 10; slider.dispatchEvent(new Event('input'))")  # fmt: skip  # noqa: E501
+    browser.evaluate("slider = document.querySelector('#replay input'); slider.value = 10")
+    browser.evaluate("slider.dispatchEvent(new Event('input'))")
     states = browser.evaluate(STATES)
     assert [peer for peer, state in enumerate(states) if state == "x"] == runs[0].record.events[0].peers
     assert browser.evaluate("document.querySelector('#replay output').textContent") == "10 s, 5 of 8 online, crash"

@@ -96,16 +96,25 @@ def test_flipped_labels_leave_the_share_of_the_data_as_it_is(tmp_path: Path) -> 
     honest, bad = Trainer(digits(tmp_path / "honest")), attacker(tmp_path / "bad", ComponentSpec("label-flip"))
     honest.open()
     assert torch.equal(honest.learner.oracle._data.inputs, bad.learner.oracle._data.inputs)
-    assert torch.equal(9 - honest.learner.oracle._data.targets, bad.learner.oracle._data.targets)
+    assert torch.equal(bad.learner.oracle.relabel(torch.arange(10)), 9 - torch.arange(10))
     assert torch.equal(honest.learner.oracle._test.targets, bad.learner.oracle._test.targets)
     assert torch.equal(torch.from_numpy(values(bad.train(0).path)), bad.learner.x)
 
 
-def test_labels_of_own_data_are_not_flipped_silently(tmp_path: Path) -> None:
+@pytest.mark.parametrize("attack", ["label-flip", "sign-flip"])
+def test_a_device_with_local_data_attacks_only_while_its_file_exists(tmp_path: Path, attack: str) -> None:
     config = team(tmp_path, "def data(path): return TensorDataset(*pairs())")
-    settings = AttackerSettings(attack=ComponentSpec("label-flip"))
-    with pytest.raises(TrainerError, match=r"attack on labels.*public set"):
-        new_trainer(msgspec.structs.replace(config, attacker=settings)).open()
+    (tmp_path / "on").touch()
+    sent = {}
+    for name in ("honest", "on", "off"):
+        settings = AttackerSettings(
+            attack=None if name == "honest" else ComponentSpec(attack), while_file=tmp_path / name
+        )
+        trainer = new_trainer(msgspec.structs.replace(config, attacker=settings, folder=tmp_path / f"of-{name}"))
+        trainer.open()
+        sent[name] = torch.from_numpy(values(trainer.train(0).path))
+    assert torch.equal(sent["off"], sent["honest"])
+    assert not torch.equal(sent["on"], sent["honest"])
 
 
 def test_a_sampled_peer_attacks_with_what_it_averages(tmp_path: Path) -> None:
