@@ -27,7 +27,7 @@ HTML = """<h2>Replay</h2>
 <figure id="replay">
 <div class="controls"><select aria-label="run"></select><button type="button">Play</button>
 <input type="range" min="0" value="0" aria-label="time"><output></output></div>
-<div class="views"><div><svg class="graph" viewBox="-20 -20 1040 1040" role="img" aria-label="the graph"></svg></div>
+<div class="views"><div><svg class="graph" viewBox="-40 -40 1080 1080" role="img" aria-label="the graph"></svg></div>
 <div><svg class="curves" viewBox="0 0 560 360" role="img" aria-label="accuracy over time"></svg>
 <ul class="legend"><li><i class="scale"></i><span class="range"></span><li>&times; offline
 <li>&#9678; outside the largest component<li><b>&#9632;</b> attacks<li>&#9675; not measured</ul>
