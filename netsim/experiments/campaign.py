@@ -30,15 +30,16 @@ from typing import Any
 import msgspec
 
 from netsim.experiments.workers import import_simulator
-from netsim.results.run_folder import PART, TOTALS, TWINS, Files, note_settings, packed, unpack
-from netsim.results.run_order import HASH_DIGITS, note_order
+from netsim.results.run_folder import PART, TOTALS, TWINS, Files, note_settings, packed, read_record, unpack
+from netsim.results.run_order import note_order
 from netsim.scenario.checks import check_scenario, rejects_step
 from netsim.scenario.reading import ADVICE, read_scenario, scenario_hash, with_settings
-from netsim.scenario.scenario_file import BASELINES, Scenario
+from netsim.scenario.scenario_file import BASELINES, HASH_DIGITS, Scenario
 from netsim.scenario.twins import twin_name, twin_of
 from peer.config.reading import read_text
 from peer.config.toml_text import short_toml, toml_value
 from peer.errors import ConfigError, MurmurationError, StoreError
+from peer.release import VERSION
 from peer.system.atomic import plain_reason
 
 FOLDER = Path(str(files("netsim"))) / "scenarios"
@@ -205,9 +206,18 @@ def _first_of_each_twin(tasks: Iterable[RunSpec]) -> set[str]:
     return set(firsts.values())
 
 
-def with_twins(tasks: Sequence[RunSpec]) -> list[RunSpec]:
-    """Return the tasks, followed by their twins."""
-    return [*tasks, *(task.twin() for task in tasks if task.brings_twin)]
+def with_twins(tasks: Sequence[RunSpec], out: Path) -> list[RunSpec]:
+    """Return the tasks, followed by their twins. A finished run of another release gets none, as it may differ."""
+    return [*tasks, *(task.twin() for task in tasks if task.brings_twin and not other_release(out / task.folder))]
+
+
+def other_release(folder: Path) -> str:
+    """Return the release that has made a finished run, unless that is this one."""
+    try:
+        release = read_record(folder).versions.murmuration
+    except ConfigError:  # there is no run yet, or the report names its fault
+        return ""
+    return "" if release == VERSION else release
 
 
 def folder_name(scenario: Scenario, seed: int, digits: str = "") -> str:

@@ -24,6 +24,7 @@ from netsim.experiments.campaign import (
     RunSpec,
     Shard,
     load_scenario,
+    other_release,
     remove_parts,
     run_campaign,
     run_specs,
@@ -150,7 +151,7 @@ def tuned(tasks: Sequence[RunSpec], out: Path, run: Runner, console: Console) ->
 
 def run_study(tasks: Sequence[RunSpec], out: Path, run: Runner, console: Console) -> list[RunResult]:
     """Tune the tasks, and `run` them with their twins. Return only their own results."""
-    return run(with_twins(tuned(tasks, out, run, console)))[: len(tasks)]
+    return run(with_twins(tuned(tasks, out, run, console), out))[: len(tasks)]
 
 
 def run_and_report(
@@ -330,10 +331,8 @@ def _was_there(result: RunResult) -> str:
     """Return the remark on a run that was not repeated. It names the release that made it, if that is another one."""
     if not result.was_there:
         return ""
-    with contextlib.suppress(ConfigError):
-        if (release := read_record(result.folder).versions.murmuration) != VERSION:
-            other = escape(escape_unprintable(release))
-            return f" (was there, from murmuration {other}; a new --out runs it with {VERSION})"
+    if release := escape(escape_unprintable(other_release(result.folder))):
+        return f" (was there, from murmuration {release}; a new --out runs it with {VERSION})"
     return " (was there)"
 
 

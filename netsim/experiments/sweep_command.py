@@ -63,7 +63,7 @@ def sweep(
     tasks = run_specs(read, grid, scenario, shard=parse_shard(shard))
     if dry_run:
         tuning = Tuning(tasks, out)
-        for task in (*tuning.runs, *with_twins([task for task in tasks if not task.scenario.tuned])):
+        for task in (*tuning.runs, *with_twins([task for task in tasks if not task.scenario.tuned], out)):
             state = "done" if (out / task.folder).exists() else "to do"
             click.echo(f"{task.folder}  {state}  {task.title}")
             for line in task.same_lines:

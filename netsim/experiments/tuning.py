@@ -14,9 +14,8 @@ from msgspec.structs import asdict, replace
 from aggregation.steps import registry as steps
 from netsim.experiments.campaign import RunSpec, folder_name
 from netsim.results.run_folder import TUNING, read_run
-from netsim.results.run_order import HASH_DIGITS
 from netsim.scenario.reading import scenario_hash
-from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.scenario_file import HASH_DIGITS, Scenario
 from netsim.scenario.twins import twin_of
 from peer.errors import ConfigError
 from topology.registry import ComponentSpec

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from netsim.results.run_folder import Run
+from netsim.scenario.scenario_file import HASH_DIGITS
 from peer.errors import StoreError
 from peer.system.atomic import atomic_write
 
 ORDER = ".order"
-HASH_DIGITS = 12
 FOLDER_NAME = re.compile(rf"(?P<name>.+)-(?P<hash>[0-9a-f]{{{HASH_DIGITS}}})-s\d+.*")
 
 

@@ -17,6 +17,7 @@ from peer.config.swarm_file import (
 from topology.registry import ComponentSpec
 
 MAX_PEERS = 100_000
+HASH_DIGITS = 12  # of a scenario's hash, in the names of its folders
 ALONE, ONE_PLACE = BASELINES = ("alone", "one place")
 """The variants that a comparison adds."""
 BEGIN_ATTACK, END_ATTACK = ATTACK_EVENTS = ("begin-attack", "end-attack")

@@ -2,10 +2,9 @@
 
 from msgspec.structs import replace
 
-from netsim.results.run_order import HASH_DIGITS
 from netsim.scenario.network import is_physical
 from netsim.scenario.reading import scenario_hash
-from netsim.scenario.scenario_file import BASELINES, Scenario
+from netsim.scenario.scenario_file import BASELINES, HASH_DIGITS, Scenario
 from netsim.scenario.variants import USUAL
 
 TWIN = "twin"

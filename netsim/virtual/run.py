@@ -13,6 +13,7 @@ from typing import cast
 
 import msgspec
 import numpy as np
+import numpy.typing as npt
 import torch
 
 from aggregation.algorithms.pairwise import asks_for_graph
@@ -228,7 +229,7 @@ class Recorder:
     def _with_version(self, version: FirstVersion, quality: Quality) -> Quality:
         """Return the measurements after the sites have adopted their version."""
         learning = cast(Evaluation, self._world.learning)
-        scores = {}
+        scores: dict[int, npt.NDArray[np.float64]] = {}
         for models in self._site_models():
             scores |= dict.fromkeys(models, learning.scores_of(version.model(models)[None])[0])
         adopted = scored(learning, list(scores), np.array(list(scores.values()))) if scores else Quality({})

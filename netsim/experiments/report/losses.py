@@ -95,7 +95,7 @@ def missing_twins(pools: Sequence[Pool]) -> list[str]:
     is_old = [run for run in runs if "twins" not in run.record.scenario]
     if any(run.record.events or run.record.scenario.get("churn") for run in is_old):
         return ["Runs of releases before 0.12.0 have no twins. To measure their losses, run them into a new --out."]
-    if num_missing := sum(bool(run.record.twin and run.record.scenario["twins"]) for run in runs):
+    if num_missing := sum(bool(run.record.twin and run.record.scenario.get("twins")) for run in runs):
         return [
             f"The folder twins beside the runs lacks a whole twin for {num_missing} of them, from the same release."
         ]

@@ -141,11 +141,12 @@ def test_runs_that_differ_only_in_their_events_share_a_twin_which_one_shard_runs
     late = '[variants.late]\ntimeline = [{ at_s = 9.0, event = { name = "hub-loss" } }]'
     text = f"baselines = false\n{SMALL}topology.network = 'physical'\n{CRASH.format(who=THREE, for_s=1.0)}"
     path = study.write("study.toml", f'name = "study"\n{text}[variants.early]\n{late}')
-    shards = [with_twins(run_specs(load_scenario(path), {}, path, shard=Shard(number, 2))) for number in (1, 2)]
+    planned = (run_specs(load_scenario(path), {}, path, shard=Shard(number, 2)) for number in (1, 2))
+    shards = [with_twins(tasks, study.folder) for tasks in planned]
     assert [[task.purpose for task in tasks] for tasks in shards] == [["", "twin"], [""]]
     assert shards[1][0].twin().folder == shards[0][1].folder
     without = run_specs(load_scenario(path), {"twins": [False]}, path)
-    assert [task.folder for task in with_twins(without)] == [tasks[0].folder for tasks in shards]
+    assert [task.folder for task in with_twins(without, study.folder)] == [tasks[0].folder for tasks in shards]
 
 
 @pytest.mark.parametrize("last", ["", "torch.nn.BatchNorm1d(3)"], ids=["stacked", "one by one"])

@@ -29,7 +29,7 @@ def test_a_partition_and_a_crash_in_containers(tmp_path: Path, monkeypatch: pyte
         return subprocess.run(["docker", *what], capture_output=True, text=True, check=True).stdout.split()
 
     networks = listed("network", "ls", "--quiet")
-    settings = ("rounds.total=6", "rounds.deadline_s=1.0", "method.mixer=halfway")
+    settings = ("rounds.total=6", "rounds.deadline_s=1.0", "method.mixer=halfway", "twins=false")
     arguments = ["--in", "compose", "--out", str(tmp_path / "runs"), *(f"--set={setting}" for setting in settings)]
     command.emulate([str(small(tmp_path, LATENCY + NAT + ALONE + CRASH)), *arguments], standalone_mode=False)
     (folder,) = (tmp_path / "runs").iterdir()

@@ -32,7 +32,9 @@ def both(folder, text, world, seeds):
     """Return the real run of the seed 1, and the simulations."""
     path = folder / "scenario.toml"
     path.write_text(text)
-    command.emulate([str(path), "--in", world, "--out", str(folder / "real")], standalone_mode=False)
+    command.emulate(
+        [str(path), "--in", world, "--set=twins=false", "--out", str(folder / "real")], standalone_mode=False
+    )
     for seed in seeds:
         run_scenario(read_scenario(path), seed, folder / str(seed))
     (real,) = (folder / "real").glob("hub-loss-*")

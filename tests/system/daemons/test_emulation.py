@@ -21,6 +21,7 @@ from netsim.emulation.run import Emulation
 from netsim.emulation.stage import LivePeer
 from netsim.experiments.report.page import write_report
 from netsim.results.run_folder import read_run
+from netsim.results.twins import with_twin
 from netsim.scenario.reading import read_scenario
 from netsim.virtual.run import run_scenario
 from peer.control.client import NoAnswerError, http_get
@@ -47,7 +48,7 @@ def test_one_file_live_and_simulated_on_one_page(
         monkeypatch.setattr(owner, name, spy)
     over = Emulation._over  # on a busy machine, the rounds may end before the crashed peer is back
     monkeypatch.setattr(Emulation, "_over", lambda run, *state: "" if len(run.queue) else over(run, *state))
-    command.emulate([str(path), "--out", str(tmp_path / "live")], standalone_mode=False)
+    command.emulate([str(path), "--set=twins=false", "--out", str(tmp_path / "live")], standalone_mode=False)
     order = calls.mock_calls  # peers that train during the first measurement would pass their events
     assert order.index(call.measure(ANY, 0.0)) < order.index(call.signal_trainer(ANY, signal.SIGCONT))
     printed = capsys.readouterr().out
@@ -101,7 +102,8 @@ def test_an_event_that_misses_its_round_is_reported(tmp_path, capsys, monkeypatc
     slow = "{ name = 'slow-down', who = { name = 'listed', peers = ['peer-0001'] }, factor = 1.0 }"
     path = small(tmp_path, happening(slow, "at_round = 2") + happening(slow, "at_round = 12"))
     command.emulate([str(path), "--set=peers.count=2", "--out", str(tmp_path / "live")], standalone_mode=False)
-    (folder,) = (tmp_path / "live").iterdir()
+    (folder,) = (tmp_path / "live").glob("small-*")
+    assert with_twin(read_run(folder)).comparison.curve.gap[0] == 0, "its twin has the same first weights"
     assert "the event for round 2 came in round 12" in capsys.readouterr().out
     assert read_run(folder).record.counters["events_late"] == 1
 
