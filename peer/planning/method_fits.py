@@ -100,9 +100,11 @@ def fit_of(swarm: SwarmFile) -> MethodFit | None:
     """Return the fit of a swarm's recipe, if it has one."""
     if swarm.recipe in METHOD_FITS:
         return METHOD_FITS[swarm.recipe]
+    if not _only_mixes(swarm.recipe) or swarm.task.name not in tasks.names():  # a later check names an unknown task
+        return None
     kind = tasks.piece(swarm.task.name)
     is_network = issubclass(kind, LocalTask) and kind.traits.trains_from_scratch and not kind.traits.has_columns
-    return PLAIN_FIT if is_network and _only_mixes(swarm.recipe) else None
+    return PLAIN_FIT if is_network else None
 
 
 def _only_mixes(name: str) -> bool:
