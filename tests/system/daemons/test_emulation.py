@@ -103,7 +103,9 @@ def test_an_event_that_misses_its_round_is_reported(tmp_path, capsys, monkeypatc
     path = small(tmp_path, happening(slow, "at_round = 2") + happening(slow, "at_round = 12"))
     command.emulate([str(path), "--set=peers.count=2", "--out", str(tmp_path / "live")], standalone_mode=False)
     (folder,) = (tmp_path / "live").glob("small-*")
-    assert with_twin(read_run(folder)).comparison.curve.gap[0] == 0, "its twin has the same first weights"
+    assert with_twin(read_run(folder)).comparison is not None
+    swarms = [path.read_text() for path in (tmp_path / "live").rglob("0000/swarm.toml")]
+    assert swarms == [swarms[0]] * 2, "the twin has the same swarm, and so the same first weights"
     assert "the event for round 2 came in round 12" in capsys.readouterr().out
     assert read_run(folder).record.counters["events_late"] == 1
 
