@@ -292,9 +292,7 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
     step_count: ComponentSpec | None = None
     gossip_steps: int = 1
 
-    def build(
-        self, total_rounds: int = 0, features: Features = PLAIN_GOSSIP, *, squares_packed: bool = False
-    ) -> Method:
+    def build(self, total_rounds: int = 0, features: Features = PLAIN_GOSSIP) -> Method:
         """Return the method. `total_rounds` is the default length of the learning rate's schedule.
 
         If messages contain squares, `SharedSquares` replaces the algorithm. Changes replace the mixing rule.
@@ -309,7 +307,7 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
             is_plain = Trait.LINEAR in declared_traits(type(rules["x"]))
             beta2 = step.config.beta2 if is_plain and isinstance(step, Adam) else None
             every, holds = features.squares_every, features.holds_squares
-            algorithm = SharedSquares(every, beta2, squares_packed, total_rounds, holds)
+            algorithm = SharedSquares(every, beta2, total_rounds, holds)
             if beta2 is None:
                 features = features.without("squares", because=f"step {self.step.name!r} is not Adam")
         return Method(

@@ -53,7 +53,7 @@ MBIT = 125e3 / SCALE  # bytes a second
 STEP_S, SERVER_MBIT = 0.05, 100
 RARE = 9
 VERSION: Settings = {"stop.version": True, "stop.time_s": 100 * UNTIL_S, "measure.every_rounds": 10}
-OF_0_5_0: Settings = {"max_growth": 0.0, "squares_packed": False}
+OF_0_5_0: Settings = {"max_growth": 0.0}
 LIMITS = {"good": 0.8, "tail": 0.25, "tail-48": 0.25, "line": 0.2, "device": 0.2, "sessions": 0.8, "freezes": 0.8}
 """The aim for each case: the most time, relative to that of 0.5.0."""
 

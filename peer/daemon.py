@@ -47,11 +47,12 @@ import structlog
 import trio
 from starlette.routing import Route
 
-from peer.admission.settings import check_unchanged, save_file_copy
+from peer.admission.settings import check_unchanged, log_changed_rules, save_file_copy
 from peer.attacker import HostileTraining
 from peer.config.components import SCRIPT_TASK, has_trainer
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
+from peer.config.retired import as_run_today
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.control.handlers import (
     admission_routes,
@@ -215,6 +216,7 @@ def claimed(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> Iterator[No
         check_unchanged(peer.store.folder, swarm, peer.swarm.file)
         claim(peer.store.folder, Owner(swarm=swarm_id(swarm).hex(), name=swarm.name, peer=identity.peer_id))
         save_file_copy(peer.store.folder, swarm)
+        log_changed_rules(peer.store.folder, as_run_today(swarm).changed_rules)
         yield
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 VERSION = "0.12.0"
+PREVIOUS = "0.11.0"  # a device rejects members with an older release
 AGENT = f"murmuration/{VERSION}"
 """How this software names itself to other peers (libp2p identify, `Hello`)."""
 

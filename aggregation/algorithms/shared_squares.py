@@ -50,19 +50,13 @@ class SharedSquares(Gossip):
 
     every: int
     beta2: float | None
-    as_bytes: bool = False
     total_rounds: int = 0
     holds: bool = False
 
     @property
     def channels(self) -> tuple[Channel, ...]:
         squares = Channel(
-            "s",
-            Delivery.LATEST,
-            lambda space: space.width,
-            dtype="exponent" if self.as_bytes else "f32",
-            codec=False,
-            every=self.every,
+            "s", Delivery.LATEST, lambda space: space.width, dtype="exponent", codec=False, every=self.every
         )
         return model_channel(), squares
 
@@ -83,7 +77,7 @@ class SharedSquares(Gossip):
         for span, bundle in space.bundles if self.beta2 is not None else ():
             sum_BC = self._sum_so_far(st, span, bundle)
             for piece in in_pieces(slice(0, bundle.width)):
-                sent_BC = rounded(sum_BC[:, piece], octaves=1) if self.as_bytes else sum_BC[:, piece]
+                sent_BC = rounded(sum_BC[:, piece], octaves=1)
                 yield slice(span.start + piece.start, span.start + piece.stop), sent_BC
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:

@@ -7,7 +7,7 @@ share. So a device that joins, restarts or catches up has the others' momentum o
 Running statistics are only averaged.
 
 Steady progress grows by the factor 1/(1 − μ). The mean of n sites has the progress of one, so μ = 1 − 1/n gives that of
-training in one place. More would overfit sooner than the same epochs do there. `method.limits_momentum` sets the limit.
+training in one place. More would overfit sooner than the same epochs do there. So that limits a script's μ.
 
 Source: [Hsu, Qi & Brown 2019, Measuring the Effects of Non-Identical Data Distribution for Federated Visual
 Classification]. The limit is that of [Chen & Huo 2016, Scalable Training of Deep Learning Machines by Incremental Block

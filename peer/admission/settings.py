@@ -11,13 +11,23 @@ from __future__ import annotations
 import contextlib
 import math
 import shlex
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import combinations
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from peer.admission.earlier_defaults import completions
+import structlog
+
 from peer.admission.statements import Changes, announce_revision, delete_revisions
-from peer.config.changes import can_change, change_of, changed, differing, effective_settings, needs_new_file
+from peer.config.changes import (
+    can_change,
+    change_of,
+    changed,
+    differing,
+    effective_settings,
+    flat_settings,
+    needs_new_file,
+)
 from peer.config.column_map import command_to_add
 from peer.config.components import has_flower_app
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
@@ -35,6 +45,9 @@ LEAD_S = 90.0  # twice the time for a change to reach all members after a partit
 KEPT_REVISIONS = 32  # per founder, including obsolete ones, for `--history`
 ROUND = ("member", "active_round")  # the document key for a member's round
 FILE = "swarm.json"  # a copy of the swarm file from this device's first run, to detect edits
+RULES_FILE = "changed-rules"
+
+log = structlog.get_logger()
 
 
 class RevisionSource(Protocol):
@@ -101,15 +114,14 @@ class LiveSettings:
                 f"ticket: `murmuration swarm new NEW_DIR --from DIR --run-config {option} --run`"
             )
         changes = self._completed(changes)
-        if self.genesis.method.edition:  # in other swarms, a command changes only what it names
-            changes = {**changes, **with_replaced(self.coming(), changes)}
+        changes = {**changes, **with_replaced(self.coming(), changes)}
         if self._checked(changes) == self.coming():
             raise ConfigError("the settings already have these values")
         return await self._publish(Revision(dict(changes), self._begins(pace, changes)))
 
     def _completed(self, changes: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the first valid one of `changes` and their completions, or else the last one."""
-        *earlier, last = changes, *completions(self.coming(), changes)
+        *earlier, last = changes, *_with_fewer_parameters(self.coming(), changes)
         for candidate in earlier:
             with contextlib.suppress(ConfigError):
                 self._checked(candidate)
@@ -226,6 +238,18 @@ class LiveSettings:
             raise ConfigError("only founders can change settings; `murmuration swarm founders` shows who they are")
 
 
+def _with_fewer_parameters(swarm: SwarmFile, changes: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """If the only change is a component's name, yield it with each subset of its parameters, the largest first."""
+    component, _, key = next(iter(changes), "").rpartition(".")
+    present = flat_settings(swarm).get(component)
+    if len(changes) != 1 or key != "name" or not (isinstance(present, dict) and can_change(component)):
+        return
+    params = [item for item in present.items() if item[0] != "name"]
+    for count in reversed(range(len(params))):
+        for kept in combinations(params, count):
+            yield {component: {"name": changes[f"{component}.name"], **dict(kept)}}
+
+
 def _is_unknown(swarm: SwarmFile, changes: Mapping[str, Any]) -> bool:
     try:
         changed(swarm, changes)
@@ -276,6 +300,13 @@ def save_file_copy(folder: Path, swarm: SwarmFile) -> None:
     noted = _noted(folder)
     if noted is None or swarm_id(noted) != swarm_id(swarm):
         atomic_write(folder / FILE, canonical(swarm))
+
+
+def log_changed_rules(folder: Path, rules: Sequence[str]) -> None:
+    """Log the rules that an update has changed, unless an earlier start has done so. Raises `StoreError`."""
+    if rules and not (folder / RULES_FILE).exists():
+        log.warning("rules_changed", rules=" ".join(rules))
+        atomic_write(folder / RULES_FILE, "\n".join([*rules, ""]).encode())
 
 
 def _noted(folder: Path) -> SwarmFile | None:

@@ -291,6 +291,11 @@ def has_flower_app(swarm: SwarmFile) -> bool:
     return swarm.task.name == SCRIPT_TASK and bool(swarm.task.params.get("flower"))
 
 
+def is_script(swarm: SwarmFile) -> bool:
+    """Return whether the members train with a script that is no app of Flower."""
+    return swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)
+
+
 def shares_app_metrics(swarm: SwarmFile) -> bool:
     """Return whether the ServerApp of each site gets the metrics of all ClientApps."""
     is_chosen = has_flower_app(swarm) and bool(swarm.task.params.get("shares_metrics"))

@@ -1,8 +1,8 @@
-"""`method.edition`: one key for the behaviours that a release gives to new swarms.
+"""`method.edition`: one key for the facts of a swarm's stored data, and for the usual values of its settings.
 
 An edition fills in the settings that a file leaves out, after the recipe has. So it only shortens files: structs,
-messages and the swarm's id have the resolved values. A released edition must never change. A new behaviour gets a field
-in `Edition`, and no setting.
+messages and the swarm's id have the resolved values. A released edition must never change. It decides no rule of
+training, because all swarms have the same ones (`peer.config.retired`).
 """
 
 from __future__ import annotations
@@ -14,45 +14,28 @@ from typing import Any, Final
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import MethodSettings
 from peer.config.toml_text import as_tables
-from peer.core.run.rules import RULES, RunRules
 
 Table = Mapping[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Edition:
-    """The behaviours of an edition, and its values for `[method]`. The defaults are those of a file without the key."""
+    """The stored facts of an edition, and its values for `[method]`. The defaults are those without the key."""
 
-    run: RunRules = RULES[0]
-    renews_squares: bool = False  # a large script that has missed rounds sends Adam's squares out of turn
-    loader_gives_epochs: bool = False  # a script's training `DataLoader` gives the length of an epoch
-    lean_checkpoints: bool = False  # for all large scripts that send changes, however they share their squares
-    separates_buffers: bool = False  # those of a loss stay local, and only parameters decide a common start
+    separates_buffers: bool = False  # those of a loss stay local
     splits_equal_rows: bool = False  # a table's equal rows of different records are held out in proportion
-    fits_ridges: bool = False  # `swarm new` gives ridge regressions to a table with strongly correlated columns
-    turns_follow_sizes: bool = False  # a script takes more steps while a larger piece is being sent
-    compresses_squares: bool = False  # in the change of a piece
-    loop_gives_epochs: bool = False  # `swarm.epochs` shows the length of an epoch, whatever the site's size
     mixes_frozen_statistics: bool = False  # of a script's frozen norm layers, which `model.train()` lets change
-    rejects_reused_names: bool = False  # of `pooled_mean_std`, if the new mean is over ten deviations away
     of_scripts: Table = field(default_factory=dict)
     of_features: Mapping[str, Table] = field(default_factory=dict)  # a setting -> the values that apply if it is on
     tasks_without_values: tuple[str, ...] = ()  # by name, because a swarm's id must not depend on installed plug-ins
 
 
 NEWEST: Final = 2
-OF_TABLES: Final = 1  # later editions change only scripts, and would keep earlier releases from joining
+OF_TABLES: Final = 1  # the later one changes only scripts
 
 _FIRST = Edition(
-    run=RULES[1],
-    renews_squares=True,
-    loader_gives_epochs=True,
-    lean_checkpoints=True,
     separates_buffers=True,
     splits_equal_rows=True,
-    fits_ridges=True,
-    turns_follow_sizes=True,
-    compresses_squares=True,
     of_scripts={
         "selector": {"name": "trained"},
         "layout": "canonical",
@@ -75,15 +58,7 @@ _FIRST = Edition(
     tasks_without_values=("table",),
 )
 
-_SECOND = replace(
-    _FIRST,
-    run=RULES[2],
-    loop_gives_epochs=True,
-    mixes_frozen_statistics=True,
-    rejects_reused_names=True,
-)
-
-EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: _SECOND}
+EDITIONS: Mapping[int, Edition] = {0: Edition(), 1: _FIRST, 2: replace(_FIRST, mixes_frozen_statistics=True)}
 
 
 def edition_of(method: MethodSettings) -> Edition:

@@ -1,8 +1,7 @@
 """Decides from a swarm's settings which features are in effect, and why the others are off.
 
 A feature that does not fit the method is no error, because a founder may edit the method in a file from `swarm new`.
-These rules interpret the files of released swarms, so they never change. A script's trainer may turn off further
-features, because only it knows the model and the optimizer.
+A script's trainer may turn off further features, because only it knows the model and the optimizer.
 """
 
 from __future__ import annotations
@@ -77,7 +76,7 @@ def features_of(settings: SharedSettings) -> Features:
         pieces=Feature("method.pieces", method.pieces, no_changes or _why_no_pieces(settings)),
         squares_every=0 if _why_no_channel(settings) else method.squares_every,
         keeps_best=not no_mean,
-        limits_momentum=method.limits_momentum and not method.round_momentum,
+        limits_momentum=not method.round_momentum,
     )
     if traits_of(settings.protocol.name).mixes_in_rounds:
         return features
@@ -145,9 +144,8 @@ def _why_no_pieces(settings: SharedSettings) -> str:
 def _why_no_channel(settings: SharedSettings) -> str:
     """Return why messages cannot contain the squares, or ""."""
     method = settings.method
-    allows_codec = method.squares_packed and Trait.PRECISE in traits_in(method, "codec")  # version 0.5.0 allows none
     reasons = {
-        "method.codec is set": method.codec and not allows_codec,
+        "method.codec is set": method.codec and Trait.PRECISE not in traits_in(method, "codec"),
         "protocol.group is set": settings.protocol.params.get("group"),
     }
     return _why_no_plain_exchanges(settings) or _first(reasons)

@@ -12,16 +12,13 @@ from peer.config.protocols import ignored_by
 from peer.config.swarm_file import MethodSettings, SwarmFile
 
 HELD_SQUARES = "method.held_squares_every"
+RETIRED = ("method.squares_packed", "method.script_squares", "method.limits_momentum", "method.half_start")
 OF_SCRIPTS = (
-    *("method.script_fit", "method.script_rounds", "method.script_momentum", "method.script_squares", HELD_SQUARES),
-    *("method.limits_momentum", "method.limits_growth", "method.half_start", "rounds.repeats", "rounds.last_wait_s"),
+    *("method.script_fit", "method.script_rounds", "method.script_momentum", HELD_SQUARES),
+    *("method.limits_growth", "rounds.repeats", "rounds.last_wait_s"),
 )
 DETAILS = {
-    "method.squares_packed": ("method.squares_every", HELD_SQUARES),
-    "method.script_squares": ("method.squares_every", HELD_SQUARES),
-    "method.limits_momentum": ("method.script_momentum",),
     "method.limits_growth": ("method.max_growth",),
-    "method.half_start": ("method.changes",),
     "method.contribution_every": ("method.contribution",),
 }
 """The settings that count only together with one of some others."""
@@ -31,6 +28,7 @@ def settings_in_effect(swarm: SwarmFile, reported: Mapping[str, float] | None = 
     """Return the settings by their paths. `reported` has the features that a trainer has used, by their names."""
     settings, asked = flat_settings(swarm), features_of(swarm).asked()
     unused = {*ignored_by(swarm, swarm.protocol), *_unused_by_task(swarm), *(one.name for one in asked if not one)}
+    unused.update(RETIRED)
     if reported is not None:
         unused |= {HELD_SQUARES, *(one.name for one in asked)} - reported.keys()
         settings |= {path: type(settings[path])(round(reported[path], 3)) for path in reported.keys() & settings.keys()}

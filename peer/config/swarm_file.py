@@ -21,6 +21,7 @@ MIB = 1024**2
 MIN_EPSILON = 0.1
 MAX_EPSILON = 50.0
 MAX_RECORD_DELTA = 1e-5
+RETIRED = "It has no effect, but it is part of the swarm's id."
 
 RecipeName = Annotated[
     str,
@@ -42,9 +43,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     edition: Annotated[
         Literal[0, 1, 2],
         setting(
-            "A fixed set of behaviours, and of values for the settings that this table leaves out. Written settings "
-            "override it. 2: that of release 0.10.0, which `swarm new` writes for a script. 1: that of release 0.9.0, "
-            "which it writes for a table. 0: none.",
+            "Fixes the layout of a script's tensors, the held-out rows of a table, and values for the settings that "
+            "this table leaves out. `swarm new` writes 2 for a script, and 1 for a table. 0: none.",
             since="0.9.0",
         ),
     ] = 0
@@ -278,8 +278,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         int,
         setting(
             "Rounds between two exchanges of Adam's mean squared gradients, in a coarse form. They "
-            "protect classes that few sites have. Only with the plain mean. A codec must be precise, such as half, "
-            "and needs squares_packed. 0: never.",
+            "protect classes that few sites have. Only with the plain mean. A codec must be precise, such as half. "
+            "0: never.",
             unit="rounds",
             ge=0,
             le=1_000_000,
@@ -289,14 +289,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.5.0",
         ),
     ] = 0
-    squares_packed: Annotated[
-        bool,
-        setting(
-            "Whether each of these squares takes one byte instead of four. They are coarse in both forms.",
-            used_if="mixes_in_rounds",
-            since="0.6.0",
-        ),
-    ] = False
+    squares_packed: Annotated[bool, setting(RETIRED, since="0.6.0")] = False
     changes: Annotated[
         bool,
         setting(
@@ -319,8 +312,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     exact_tensors: Annotated[
         bool,
         setting(
-            "Whether codec half and changes leave small tensors in float32: biases, normalisations and constants. In a "
-            "script, this also applies to each tensor with a first value above 2,048.",
+            "Whether a script's layout marks each tensor with a first value above 2,048. Codec half and changes leave "
+            "these in float32, like all small tensors.",
             since="0.8.0",
         ),
     ] = False
@@ -369,7 +362,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     script_momentum: Annotated[
         float,
         setting(
-            "The momentum of a script that shares Adam's squares, if round_momentum is 0.",
+            "The momentum of a script that shares Adam's squares, if round_momentum is 0. It is at most 1 - 1/n for n "
+            "equal sites, and 0 if any member's script has several optimizers.",
             ge=0.0,
             le=0.95,
             larger="fewer rounds on unlike sites, but the model may overshoot",
@@ -379,23 +373,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             change="between rounds",
         ),
     ] = 0.0
-    script_squares: Annotated[
-        Literal["small", "all"],
-        setting(
-            "The scripts with Adam that share squares. small: only those that send no changes. all: those of any size.",
-            used_if="mixes_in_rounds",
-            since="0.8.0",
-        ),
-    ] = "small"
-    limits_momentum: Annotated[
-        bool,
-        setting(
-            "Whether script_momentum is at most 1 - 1/n for n equal sites, and 0 if any member's script has several "
-            "optimizers.",
-            used_if="mixes_in_rounds",
-            since="0.8.0",
-        ),
-    ] = False
+    script_squares: Annotated[Literal["small", "all"], setting(RETIRED, since="0.8.0")] = "small"
+    limits_momentum: Annotated[bool, setting(RETIRED, since="0.8.0")] = False
     limits_growth: Annotated[
         bool,
         setting(
@@ -424,8 +403,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         int,
         setting(
             "Replaces squares_every for scripts that send changes. They share the squares first in the second round, "
-            "and Adam gets them again in every round. Without an edition, it also makes their checkpoints smaller. "
-            "0: off.",
+            "and Adam gets them again in every round. 0: off.",
             unit="rounds",
             ge=0,
             le=1_000_000,
@@ -435,14 +413,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.8.0",
         ),
     ] = 0
-    half_start: Annotated[
-        bool,
-        setting(
-            "Whether scripts that send changes also send their random first weights in half precision.",
-            used_if="mixes_in_rounds",
-            since="0.8.0",
-        ),
-    ] = False
+    half_start: Annotated[bool, setting(RETIRED, since="0.8.0")] = False
     evaluate_local_every: Annotated[
         int,
         setting(
@@ -623,7 +594,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
         float,
         setting(
             "The most epochs that scripts repeat for sites that are far behind, as a multiple of the run's length. "
-            "0: those sites skip the epochs. Only in edition 2.",
+            "0: those sites skip the epochs.",
             ge=0.0,
             le=1000.0,
             larger="further outages cost time, and no accuracy",
@@ -637,7 +608,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
         float,
         setting(
             "Longest wait of a script's last lines for unfinished sites with a fifth of the rows that are unreachable. "
-            "It is 20 times as long if they have two thirds. Only in edition 2.",
+            "It is 20 times as long if they have two thirds.",
             unit="s",
             ge=0.0,
             le=86_400 * 7,

@@ -187,7 +187,7 @@ class Arrival(Message, frozen=True):
 
 
 class LocalRate(Message, frozen=True):
-    """The learning rate after a script's newest round. Only swarms with an edition send it."""
+    """The learning rate after a script's newest round."""
 
     rate: Annotated[float, msgspec.Meta(ge=0, le=MAX_RATE)]
     momentum_from: Count = 0  # the sender has missed rounds, so no member uses momentum before this round
@@ -218,7 +218,7 @@ class Scores(Message, frozen=True):
 
 
 class LoopProgress(Message, frozen=True):
-    """The epochs before a script's newest round. Only asynchronous swarms with an edition send it."""
+    """The epochs before a script's newest round. Only asynchronous swarms send it."""
 
     epochs: Annotated[float, msgspec.Meta(ge=0)]
 

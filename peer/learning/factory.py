@@ -11,9 +11,8 @@ from typing import get_args
 import msgspec
 import trio
 
-from peer.config.components import SCRIPT_TASK, codec_name, has_flower_app
+from peer.config.components import SCRIPT_TASK, codec_name, has_flower_app, is_script
 from peer.config.disclosure import Disclosure
-from peer.config.editions import edition_of
 from peer.config.features import features_of, hops_of, pace_of
 from peer.config.peer_file import store_for
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
@@ -278,7 +277,6 @@ class LearningFactory:
         )
 
     def _event_terms(self, record: str, *, meets_evenly: bool) -> EventSettings:
-        may_share_sizes = Disclosure.for_swarm(self._swarm).allows(Source.SIZE)
         return EventSettings(
             self._peer.store.folder / record,
             rounds=self._swarm.rounds,
@@ -287,7 +285,7 @@ class LearningFactory:
             sites=self._sites,
             meets_evenly=meets_evenly,
             patience=patience_of(self._swarm),
-            has_lockstep=edition_of(self._swarm.method).run.shares_position and may_share_sizes,
+            has_lockstep=Disclosure.for_swarm(self._swarm).allows(Source.SIZE),
         )
 
     def _transfers(self, supervisor: TrainerSupervisor, opened: TrainerOpened) -> ModelTransfers:
@@ -551,6 +549,4 @@ class LearningFactory:
 
 def remembers_sites(swarm: SwarmFile) -> bool:
     """Return whether the sites run scripts that report their rates, and keep the last model that all have trained."""
-    is_script = swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)
-    may_share = Disclosure.for_swarm(swarm).allows(Source.HELD_OUT_SCORE)
-    return is_script and may_share and edition_of(swarm.method).run.remembers_sites
+    return is_script(swarm) and Disclosure.for_swarm(swarm).allows(Source.HELD_OUT_SCORE)

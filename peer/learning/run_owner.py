@@ -26,7 +26,7 @@ Guide = Callable[[Fact], tuple[Fact, str]]
 
 
 class RunOwner:
-    """Owns the run of `executor`. `release(has_judged)` lets a script's process end, if its edition allows that."""
+    """Owns the run of `executor`. `release(has_judged)` lets a script's process end."""
 
     def __init__(self, executor: Executor, release: Callable[[bool], Awaitable[None]]) -> None:
         self.guide: Guide = lambda _: (Fact.NONE, "")

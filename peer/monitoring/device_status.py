@@ -41,7 +41,7 @@ from peer.monitoring.metrics_history import LOOK_S, Figures
 from peer.monitoring.notice_texts import note_labels, notices_of_data, why_labels_are_unchecked
 from peer.monitoring.outlier_notices import note_outliers
 from peer.monitoring.transfer_notice import TransferNotice
-from peer.monitoring.weight_notices import how_sites_count, note_protection, note_sizes, note_weights
+from peer.monitoring.weight_notices import how_sites_count, note_protection, note_weights
 from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
 from peer.node.device_parts import DeviceParts
@@ -239,13 +239,10 @@ class StatusReporter:
         while True:
             await trio.sleep(LOOK_S)
             if self._learning is not None:
-                sites, state = self._learning.sites, self._node.state
                 outliers = self._note_outliers()
                 recent = {peer: one for peer, one in self._recent().items() if peer not in outliers}
                 recent = self._invalid_senders() | recent
                 note_weights(self._notices, self._swarm, recent, self._rounds_without_mix, self._name)
-                is_founder = state is not None and public_key_of(self._peer_id) in state.retention.founders
-                note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
             self._note_protection()
             note_gradients(self._notices, self._published_gradients() | {self._peer_id: self.gradients}, self._name)
 

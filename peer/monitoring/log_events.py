@@ -19,6 +19,7 @@ _DAEMON = {
     "no_consent_to_code": "This device does not train until you allow the swarm's Python file to run.",
     "key_is_free": "The other device with this device's key has stopped, so this one continues.",
     "settings_changed": "A founder has changed the swarm's settings, and this device now uses the new values.",
+    "rules_changed": "This swarm now trains by the rules of new swarms. Update all its devices together.",
     "setting_unused": "A setting of the swarm has no effect under its protocol.",
     "training_held_back": "Training is paused.",
     "training_goes_on": "The pause is over, and training continues.",

@@ -3,7 +3,6 @@
     left out     a member gets less than half of its expected weight (`peer.core.rounds.influence`)
     no mix       nothing was mixed for ten rounds
     protection   too few neighbours are online for a robust rule to withstand an attacker
-    site sizes   sites differ much in size, and the swarm ignores that; shown to founders
 
 The texts contain no changing figures, because each new text is logged.
 """
@@ -11,7 +10,7 @@ The texts contain no changing figures, because each new text is logged.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from peer.config.features import features_of
 from peer.config.protocols import traits_of
@@ -25,7 +24,6 @@ from peer.quoting import listed
 from peer.status.notices import Notices
 from topology.traits import Trait
 
-UNEQUAL = 4  # the ratio of the largest size to the smallest, from which sizes differ much
 MIN_WAIT_S = 600.0  # the `rounds.max_wait_s` that is advised
 
 TOPICS = {
@@ -38,7 +36,7 @@ TOPICS = {
     WeightLossCause.BEHIND: "too slow",
     WeightLossCause.ENDED: "script ended",
 }
-NO_MIX, SIZES, PROTECTION = "no mix", "site sizes", "protection"
+NO_MIX, PROTECTION = "no mix", "protection"
 
 
 def note_weights(
@@ -74,21 +72,6 @@ def note_protection(notices: Notices, swarm: SwarmFile, degree: int, needed: int
         f"The mixer {swarm.method.mixer.name!r} protects against no attacker at present, "
         f"because fewer than {needed} neighbours are online.",
         f"Start or invite more devices. The swarm needs {needed + 1} members online, and {needed} neighbours for each.",
-    )
-
-
-def note_sizes(notices: Notices, swarm: SwarmFile, rows: Collection[int], *, is_founder: bool) -> None:
-    """Show a founder a notice if the sites differ much in size, and could count by their rows but do not."""
-    sizes = [size for size in rows if size]
-    could_count = swarm.method.site_weights == "off" and not features_of(swarm).rows.why_off
-    if not (is_founder and could_count and sizes and max(sizes) >= UNEQUAL * min(sizes)):
-        notices.end(SIZES)
-        return
-    notices.say(
-        SIZES,
-        f"The largest site has at least {UNEQUAL} times the rows of the smallest, but both have the same weight.",
-        "Update all members to version 0.4.0. Then `murmuration swarm set method.site_weights rows` makes each site "
-        "count by its rows, and `murmuration swarm set method.site_weights equal` keeps equal weights.",
     )
 
 

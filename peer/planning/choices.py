@@ -8,9 +8,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from aggregation.mixers import registry as mixers
-from peer.config.changes import changed
+from peer.config.changes import changed, differing
 from peer.config.declarations import value_at
 from peer.config.recipes import steps_without_hops
+from peer.config.retired import as_run_today
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import with_recorded_traits
 from peer.errors import ConfigError
@@ -32,7 +33,10 @@ def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFil
         if had_hops and swarm.topology.name != "hops" and "method.gossip_steps" not in settings:
             steps = steps_without_hops(swarm.recipe, swarm.method)
             swarm = replace(swarm, method=replace(swarm.method, gossip_steps=steps))
-    return replace(swarm, method=with_recorded_traits(swarm.method))
+    today = as_run_today(swarm).settings  # so that the previous release can join
+    if retired := sorted(differing(swarm, today).keys() & settings.keys()):
+        raise ConfigError(f"--set {retired[0]}: leave it out, because all swarms now have the same rule for this")
+    return replace(today, method=with_recorded_traits(today.method))
 
 
 def with_replaced(swarm: SwarmFile, written: Mapping[str, Any]) -> dict[str, Any]:

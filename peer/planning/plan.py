@@ -19,7 +19,6 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.recipes import recipe_name
 from peer.config.components import SCRIPT_TASK, check_versions
 from peer.config.disclosure import Disclosure
-from peer.config.editions import edition_of
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import traits_of
 from peer.config.recipes import DEFAULT, PLAIN
@@ -40,7 +39,6 @@ from peer.planning.fitting import (
     with_method,
     with_size_limit,
 )
-from peer.planning.hop_fits import with_small_tensors_exact
 from peer.planning.method_fits import METHOD_FITS, compares_rates, with_tried_steps
 from peer.planning.private_fits import LINEAR_TABLE, check_recipe, with_guarantee, with_person
 from peer.planning.recipe_fits import NOT_CONVEX, WITH_NETWORK, check_head, needed_of_task, recipe_for
@@ -207,8 +205,6 @@ def draft_plan(
     swarm = replace(swarm, name=request.name or swarm.name)
     own = with_attackers(swarm, request.settings, request.attackers)
     swarm = with_personal_layers(with_own_settings(swarm, own))
-    if "method.exact_tensors" not in own:
-        swarm = with_small_tensors_exact(swarm)
     check_components(swarm, path)
     check_head(swarm)
     if old is None and _may_fit_ridges(swarm, task, request):
@@ -225,7 +221,7 @@ def draft_plan(
 
 def _may_fit_ridges(swarm: SwarmFile, task: ChosenTask, request: SwarmRequest) -> bool:
     """They need averaging and held-out losses. A founder who shares no quantiles shares no scales either."""
-    if not edition_of(swarm.method).fits_ridges or Disclosure.for_swarm(swarm).why_hidden:
+    if Disclosure.for_swarm(swarm).why_hidden:
         return False
     start = task.files.get("start")
     is_open = request.params.get("embeds", True) and "correlated" not in swarm.task.params

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from peer.config.components import SCRIPT_TASK, has_flower_app
+from peer.config.components import is_script
 from peer.config.editions import NEWEST
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import MethodSettings, SwarmFile
@@ -18,7 +18,7 @@ from topology.registry import ComponentSpec
 
 def for_script(swarm: SwarmFile, recipe: str) -> SwarmFile:
     """Return the settings of a script. Other tasks, and the apps of Flower, keep theirs."""
-    if swarm.task.name != SCRIPT_TASK or has_flower_app(swarm):
+    if not is_script(swarm):
         return swarm
     plain = MethodSettings()
     method = replace(
@@ -38,9 +38,8 @@ def without_interval(swarm: SwarmFile) -> SwarmFile:
     A founder that starts alone keeps the interval, or its loop would end before others join. It also stays if rounds
     do not wait for all neighbours, because the fast sites would leave the others behind.
     """
-    is_script = swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)
     waits_for_all = traits_of(swarm.protocol.name).mixes_in_rounds and swarm.rounds.quorum == 1
-    if is_script and waits_for_all and swarm.rounds.start_members > 1:
+    if is_script(swarm) and waits_for_all and swarm.rounds.start_members > 1:
         return replace(swarm, rounds=replace(swarm.rounds, interval_s=0.0))
     return swarm
 

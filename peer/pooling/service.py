@@ -7,7 +7,6 @@ from collections.abc import Callable
 import structlog
 import trio
 
-from peer.config.editions import edition_of
 from peer.core.pooling.agreement import PoolView, awaited, dissent, longer_list
 from peer.core.pooling.posts import PoolCall
 from peer.core.pooling.results import MAX_RESULTS, PoolResult, distance_of_means, input_stamp
@@ -113,8 +112,7 @@ class PoolService:
         return frozenset(self._inputs.keys() & self._files.results.keys()) if has_joined else None
 
     async def _check_reuse(self, request: PoolRequest, result: PoolResult) -> None:
-        edition = edition_of(self._board.settings.genesis.method)
-        if not edition.rejects_reused_names or request.call.function != "pooled_mean_std":
+        if request.call.function != "pooled_mean_std":
             return
         distance = await self._device.node.offload(distance_of_means, request.value, result.value)
         if distance > MAX_DEVIATIONS:

@@ -12,7 +12,6 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
 from peer.core.lockstep import longest_pause_s
 from peer.core.run.position import MAX_SCHEDULERS, MAX_STEPS, Directions, Position
@@ -21,7 +20,7 @@ from peer.script.position.schedules import IDLE, Mark
 from peer.script.process import ScriptProcess
 from peer.script.round_length import RoundLength
 from peer.script.trained import TrainedWatch
-from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM, SCHEDULE_BEHIND
+from peer.train.client.notices import BEHIND, SCHEDULE_BEHIND
 from peer.train.trainer.learner import Learner
 
 POST_WAIT_S = 10.0  # after a start or a gap, a post of another member has arrived by then
@@ -39,8 +38,7 @@ class Following:
         self._learner, self._process, self._length = learner, process, length
         self._cursor, self._trained = process.state.cursor, trained
         self._has_common_rounds = traits_of(learner.config.protocol).mixes_in_rounds
-        self._may_jump = edition_of(learner.config).run.shares_position
-        self._asks_loop = edition_of(learner.config).loop_gives_epochs
+        self._may_jump = not learner.config.task.params.get("flower")  # an app runs each of its rounds
         self._round: int | None = None  # of the current steps
         self._began_at = self._round_s = math.inf
         self._gap_at: float | None = None  # None: this site is not behind
@@ -82,9 +80,9 @@ class Following:
         elif self._goal is not None and not guidance.pass_steps:
             guess = math.ceil(self._learner.oracle.num_samples / (self._length.batch_size or self._goal.batch_size))
             guidance = guidance._replace(pass_steps=guess, is_guess=True)
-        elif self._goal is not None and self._asks_loop:
+        elif self._goal is not None:
             guidance = guidance._replace(is_guess=not shown)
-        guidance = guidance._replace(wants_encores=self._process.state.wants_encores, loop_gives_epochs=self._asks_loop)
+        guidance = guidance._replace(wants_encores=self._process.state.wants_encores)
         may_be_goal = not place.steps or bool(self.directions.keeps_waypoint)
         guidance = guidance._replace(keeps_phase_start=self.directions.may_repeat and may_be_goal)
         if guidance != cursor.guidance:
@@ -193,12 +191,12 @@ class Following:
     def _report_lag(self, lag: int) -> None:
         cursor = self._cursor
         ends_with_all = self._learner.config.total_rounds or self._process.state.counts_rounds
-        if lag > self._length.steps and (cursor.schedules.cadences or not ends_with_all):
+        if self._may_jump and lag > self._length.steps and (cursor.schedules.cadences or not ends_with_all):
             says = (
                 f"The script is {lag / cursor.epoch_steps:,.1f} epochs behind the other sites, so the final model may"
                 " forget their data."
             )
-            self._learner.on_notice(BEHIND if self._may_jump else BEHIND_IN_OLD_SWARM, says)
+            self._learner.on_notice(BEHIND, says)
 
     def _position(self, steps: int) -> Position:
         cursor, length = self._cursor, self._length

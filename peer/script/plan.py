@@ -81,8 +81,6 @@ def _obstacle_to_squares(config: TrainConfig, optimizers: OptimizerFacts) -> str
     """Return why even a script with Adam cannot share its squares, or ""."""
     if optimizers.is_split:
         return "the optimizer's state is split among processes"
-    if config.features.changes and config.script_squares == "small":
-        return "the script sends changes in four bits"
     return config.features.squares.why_off
 
 

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from aggregation.sites import MAX_STEPS
 from aggregation.step_counts.pacing import Pacing
-from peer.config.editions import edition_of
 from peer.config.protocols import traits_of
 from peer.script.observer.batches import SampleCounter
 from peer.script.observer.loaders import LoaderWatch, running_epochs
@@ -56,9 +55,7 @@ class RoundLength:
         self.batch_size = script.batch_size
         self._epoch_steps = script.epoch_steps
         is_stated = script.batch_size or script.epoch_steps
-        asks_loader = edition_of(learner.config).loader_gives_epochs and not is_stated
-        self._loaders = LoaderWatch(script.samples, counter.num_processes) if asks_loader else None
-        self._asks_loop = edition_of(learner.config).loop_gives_epochs
+        self._loaders = None if is_stated else LoaderWatch(script.samples, counter.num_processes)
         self._own: _OwnEpochs | None = None
         self._num_counted = 0  # steps of this process
         self._total = 0  # steps of the loop
@@ -96,7 +93,7 @@ class RoundLength:
     def note_epochs(self, place: Place, typical: int) -> None:
         """Read the length of an epoch from the loop's `place`. `typical` is as in `Directions`."""
         stated, self._own = self._script.epoch_steps, None
-        if not (self._asks_loop and self.follows_rows and (stated or self.shares_epochs)):
+        if not (self.follows_rows and (stated or self.shares_epochs)):
             return
         if typical or self._is_no_pass(place):
             shown = self.shown_epoch(place)
@@ -310,7 +307,5 @@ class RoundLength:
 def _turn_lengths(learner: Learner) -> list[int]:
     """Return the relative steps of each round of a cycle. They run while the piece of the round before is sent."""
     turns = learner.turns
-    if not edition_of(learner.config).turns_follow_sizes:
-        return [1] * turns.count
     sizes = [turns.piece(turn - 1).space.width for turn in range(turns.count)]
     return [min(size, LONGEST_TURN * min(sizes)) for size in sizes]

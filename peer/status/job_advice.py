@@ -23,7 +23,6 @@ REWORDINGS = {
     r"train again at all sites with `murmuration run DIR --new-run -- COMMAND`": "submit the job again",
     r"make a new swarm without --from: `murmuration swarm new NEW --task script`": "submit a job without --from",
     r"add the class: murmuration swarm new NEW_DIR --from DIR (--add-class .*) -y": r"submit the job again with \1",
-    r"A new swarm avoids that\. In this one, turn it off with": "Turn it off with",
     r"code or its packages, delete the folder state/snapshots, and start the device again\. To change the model at all "
     r"sites, make a new swarm\.": "packages or the data. Then submit the job again.",
     # Commands

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -12,7 +13,9 @@ import safetensors
 from numpy.typing import NDArray
 
 from aggregation.param_space import ParamSpace
+from peer.config.features import features_of
 from peer.config.peer_file import PeerFile
+from peer.config.retired import as_run_today
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
 from peer.errors import IntegrityError, TrainerError
@@ -88,7 +91,7 @@ class VectorLoader(ABC):
         """
         yield from (stored for stored in found if stored.header.kind == "checkpoint")
         snapshots = [stored for stored in found if stored.header.kind != "checkpoint"]
-        if snapshots and with_snapshots and not self._swarm.method.pieces and self._format().is_whole:
+        if snapshots and with_snapshots and not self._swarm.method.pieces and self._format(self._swarm).is_whole:
             yield from snapshots
 
     def _take(self, stored: StoredSnapshot) -> None:
@@ -121,35 +124,39 @@ class VectorLoader(ABC):
         return x
 
     def _decoded(self, path: Path) -> Vector:
-        form = self._format()
+        """An earlier release may have written the file, by the rules that the swarm was created with."""
+        form = self._format(as_run_today(self._swarm).settings)
         import torch
 
         if not form.is_whole:
             raise TrainerError("snapshots of this swarm hold no whole model; only checkpoints do")
-        reason, _ = form.look(path, self._space)
-        if reason:
-            raise _no_model(path, reason)
+        if reason := form.look(path, self._space)[0]:
+            form = self._format(self._swarm)
+            if form.look(path, self._space)[0]:
+                raise _no_model(path, reason)
         own = torch.empty(0)  # not used, because the snapshot is whole
         return form.read([path], own).models.slot(0, slice(0, self._space.width), own.device)[0].numpy()
 
-    def _format(self) -> SnapshotFormat:
+    def _format(self, swarm: SwarmFile) -> SnapshotFormat:
         need_only("a model that is neither a version nor a checkpoint", "torch")
         from aggregation.algorithms import registry as algorithms
         from aggregation.algorithms.shared_squares import SharedSquares
         from aggregation.codecs import registry as codecs
         from aggregation.codecs.models import ModelCodec
         from aggregation.store import MessageLayout
-        from peer.config.features import features_of
         from peer.train.script_settings import with_codec_for
         from peer.train.trainer.snapshots import snapshot_form
 
-        spec = with_codec_for(self._swarm.method, self._swarm.protocol.name, self._space.width).codec
-        codec = None if spec is None else ModelCodec(codecs.build(spec.name, spec.params), self._space)
-        algorithm = self._swarm.method.algorithm
-        channels = algorithms.build(algorithm.name, algorithm.params).channels
-        if every := features_of(self._swarm).squares_every:
-            channels = SharedSquares(every, None, self._swarm.method.squares_packed).channels
-        return snapshot_form(codec, MessageLayout(channels, self._space))
+        method, space = swarm.method, self._space
+        if not method.exact_tensors:
+            space = ParamSpace([replace(segment, is_exact=False) for segment in space.segments], space.base)
+        spec = with_codec_for(method, swarm.protocol.name, space.width).codec
+        codec = None if spec is None else ModelCodec(codecs.build(spec.name, spec.params), space)
+        channels = algorithms.build(method.algorithm.name, method.algorithm.params).channels
+        if (every := features_of(swarm).squares_every) and (method.squares_packed or method.codec is None):
+            model, squares = SharedSquares(every, None).channels
+            channels = model, squares if method.squares_packed else replace(squares, dtype="f32")
+        return snapshot_form(codec, MessageLayout(channels, space))
 
 
 def _no_model(path: Path, reason: str) -> TrainerError:

@@ -3,7 +3,7 @@
 One member posts its weights, and the others fetch and post them too. That member is the first founder with a trainer,
 or else the member with the lowest id. The trainer keeps weights that are not just random (`TakeStart`).
 
-With `method.half_start`, the file has half precision. The other members post which of its tensors they have taken, and
+If scripts send changes, the file has half precision. The other members post which of its tensors they have taken, and
 its author then rounds the same ones. So all have the same random tensors, and those that all have loaded stay exact.
 """
 

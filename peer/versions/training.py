@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from peer.config.components import SCRIPT_TASK, has_flower_app
+from peer.config.components import SCRIPT_TASK, has_flower_app, is_script
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.layouts import NEW_SWARM
@@ -215,7 +215,7 @@ class VersionedTraining:
 
     def _follow_runs(self, nursery: trio.Nursery) -> RunMember | None:
         """Return a script's part in the runs. The loop ends if the script has changed after a crash or a pause."""
-        if self._swarm.task.name != SCRIPT_TASK or has_flower_app(self._swarm):
+        if not is_script(self._swarm):
             return None
         supervisor = self._learning.supervisor
         run = RunMember(self._board, self._notices, self._learning, self._swarm)

@@ -37,7 +37,7 @@ from netsim.local_swarm import SwarmError
 from peer.config.toml_text import toml_value
 
 CASES = MAIN | VARIANTS
-SKIPPING = "method.edition=1"  # an absent site misses its epochs, as under FedAvg
+SKIPPING = ("rounds.repeats=0", "rounds.last_wait_s=0")  # an absent site misses its epochs, as under FedAvg
 NOTABLE = 0.05  # of a variant: points of accuracy, or a share of the loss
 HEAD = """\
 | case | disturbance | seeds | swarm: last, export | FedAvg | undisturbed swarm: last, export |
@@ -91,7 +91,7 @@ def measured(name: str, event: str, seed: int, given: argparse.Namespace) -> Res
     if disturbance.stops:
         sites[-1] = sites[-1]._replace(stops_at=disturbance.missed.start)
     run = Run(case, sites, data.test)
-    swarm = emulated(run, folder, disturbance, (SKIPPING, *variant.settings))
+    swarm = emulated(run, folder, disturbance, (*SKIPPING, *variant.settings))
     export = safetensors.torch.load_file(folder / "swarm" / swarm.folder / "model" / "model.safetensors")
     result = Result(run.figures(sites, export), None)
     if variant.has_fedavg:

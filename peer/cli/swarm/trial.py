@@ -108,7 +108,7 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
     usual_bytes = trial.mean_bytes[-1][1] if trial.mean_bytes else trial.model_bytes
     sent = f"{bytes_(usual_bytes)} to {receivers} neighbour in each round"
     if features_of(swarm).changes:
-        sent += f", or only its change of {bytes_(round(_change_share(swarm, trial) * usual_bytes))}"
+        sent += f", or only its change of {bytes_(round(_change_share(trial) * usual_bytes))}"
     elif usual_bytes < trial.model_bytes:
         sent += f" on average; {bytes_(trial.model_bytes)} at most"
     samples = "a stream" if trial.is_stream else f"{trial.samples} to train on"
@@ -142,15 +142,14 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
     ]
 
 
-def _of_float32(swarm: SwarmFile, trial: Trial, share: float) -> float:
+def _of_float32(trial: Trial, share: float) -> float:
     """Return the bytes of a message divided by those of float32, if its rounded entries take `share` of theirs."""
-    exact = trial.exact_share if swarm.method.exact_tensors else 0.0
-    return exact + (1 - exact) * share
+    return trial.exact_share + (1 - trial.exact_share) * share
 
 
-def _change_share(swarm: SwarmFile, trial: Trial) -> float:
+def _change_share(trial: Trial) -> float:
     """Return the bytes of a change divided by those of the whole model in half precision."""
-    return _of_float32(swarm, trial, CHANGE_SHARE) / _of_float32(swarm, trial, 0.5)
+    return _of_float32(trial, CHANGE_SHARE) / _of_float32(trial, 0.5)
 
 
 def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
@@ -163,10 +162,9 @@ def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
     round_s = max(rounds.interval_s, steps_in(swarm, trial) * trial.step_s)
 
     def in_rounds(count: float) -> str:
-        packed = 0.5 if swarm.method.codec == ComponentSpec("half") else 0.25
-        of_model = packed if swarm.method.squares_packed else 1.0
+        of_model = 0.5 if swarm.method.codec == ComponentSpec("half") else 0.25
         squares = of_model / swarm.method.squares_every if swarm.method.squares_every else 0.0
-        of_whole = _change_share(swarm, trial) if features_of(swarm).changes else 1.0
+        of_whole = _change_share(trial) if features_of(swarm).changes else 1.0
         return bytes_(round(2 * (of_whole + squares) * trial.bytes_in(swarm.method.gossip_steps * count)))
 
     each = "" if swarm.sampler == ONE_NEIGHBOUR else " for each neighbour"

@@ -3,7 +3,6 @@
 phases.py    the table of phases, which decides the position, the waits and the end
 run.py       gives that table the facts that follow from the members' posts, and the script its directions
 roll.py      the record of the rounds in which each site was online, was mixed and had steps
-rules.py     the rules of each edition
 steering.py  how the local script answers a call, and when it calls the others
 stages.py    whether a member's loop is over
 loops.py     one member's view of all loops: which call the swarm follows

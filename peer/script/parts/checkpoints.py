@@ -15,7 +15,6 @@ import math
 import shutil
 
 from peer.config.peer_file import TrainSettings
-from peer.script.parts.lean_checkpoints import are_lean
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.notices import SMALL_DISK
 from peer.train.client.requests import TrainerOpened
@@ -44,7 +43,7 @@ class CheckpointPlan(Part):
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         config = self._learner.config
-        checkpoint_models = LEAN_MODELS if are_lean(config) else WHOLE_MODELS
+        checkpoint_models = LEAN_MODELS if config.features.changes else WHOLE_MODELS
         needed_bytes = snapshot_size(opened.width) * (checkpoint_models * (config.keep + 1) + OTHER_MODELS)
         with contextlib.suppress(OSError):
             free_bytes = shutil.disk_usage(config.folder).free

@@ -9,7 +9,7 @@ So it repeats its last pull where the others pull against it, and leaves them fr
 only from a mix that the others have ended too. Nothing has balanced its pull of that round, so it takes that one back.
 
 s is the others' learning rate, as a share of their highest one since the end. A full pull would outweigh them under a
-falling rate. s is 1 if they report no rate (`RunRules.remembers_sites`).
+falling rate. s is 1 if they report no rate.
 
 In hops, a site meets only a few others. With `method.pairs_from`, a sum therefore reports the steps of all its members.
 So each site knows whether any script still trains, which also decides when its own last lines may run.

@@ -6,8 +6,7 @@
 
 So the first round after a restart has no momentum, as for a member that has missed rounds. One round later, the member
 has the others' model again. The last mean stays in the last two rounds, and with a running mean, which would remember
-the difference. Swarms with neither an edition nor `method.held_squares_every` keep whole checkpoints, because released
-versions read them.
+the difference.
 """
 
 from __future__ import annotations
@@ -25,11 +24,9 @@ from aggregation.stages.best_model import MEAN, MIXES
 from aggregation.stages.momentum import LAST_MEAN, NEXT_ROUND
 from aggregation.store import SPAN_MARK, Store
 from aggregation.vector_pool import in_pieces
-from peer.config.editions import edition_of
 from peer.config.peer_file import StoreSettings
 from peer.store.snapshots import STORE
 from peer.store.tensor_file import TensorData, TensorFile
-from peer.train.client.settings import TrainConfig
 from peer.train.tensors import tensor_data
 from peer.train.trainer.checkpoint import TrainerState, checkpoint_file, checkpoint_tensors
 from peer.train.trainer.part import Part
@@ -40,11 +37,6 @@ from peer.train.trainer.saving import is_large_script
 
 IN_BYTES = {SQUARES: "lean.squares", SHARED: "lean.shared"}  # the names of their exponents in a checkpoint's store
 KEPT = 2  # checkpoints, with the one that is being written
-
-
-def are_lean(config: TrainConfig) -> bool:
-    """Return whether a large script with these settings has such checkpoints."""
-    return bool((edition_of(config).lean_checkpoints or config.held_squares_every) and config.features.changes)
 
 
 class _Exponents:
@@ -71,7 +63,7 @@ class LeanCheckpoints(Part):
     def _prepare(self, state: TrainerState) -> TensorFile:
         """Make room for a checkpoint, and return its content."""
         learner, config = self._learner, self._learner.config
-        if not (are_lean(config) and is_large_script(learner)):
+        if not (config.features.changes and is_large_script(learner)):
             return checkpoint_file(state)
         if config.keep <= StoreSettings().keep:
             self._writer.make_room_within(KEPT)

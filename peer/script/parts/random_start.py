@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from aggregation.param_space import Segment
-from peer.config.editions import edition_of
 from peer.quoting import listed
 from peer.script.script import Script
 from peer.train.client.notices import SHARED_BUFFERS
@@ -57,7 +56,7 @@ class StartCheck(Part):
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
         config = self._learner.config
         is_fitted = config.script_fit != "off" and config.first_weights == "common"
-        is_half = config.half_start and isinstance(self._learner.format, ChangeFormat)
+        is_half = isinstance(self._learner.format, ChangeFormat)
         return msgspec.structs.replace(opened, needs_start=is_fitted and not opened.resumed, has_half_start=is_half)
 
     def _take_start(self, path: Path) -> TrainerAck:
@@ -106,8 +105,7 @@ class StartCheck(Part):
         """Choose the common start if the `differing` tensors only have another seed. Name the buffers among them."""
         learner = self._learner
         buffers = {one.name for one in learner.space.segments if one.kind == "buffer"}  # `in_half` has further ones
-        ignores_buffers = edition_of(learner.config).separates_buffers
-        deciding = [one for one in differing if not (ignores_buffers and one.name in buffers)]
+        deciding = [one for one in differing if one.name not in buffers]
         are_random = all(_are_two_draws(learner.x[one.span], start_D[one.span]) for one in deciding)
         self._has_common_start = not differing or (are_random and not self._has_own_checkpoint)
         if not self._has_common_start:

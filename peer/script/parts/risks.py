@@ -1,4 +1,4 @@
-"""Warns if a swarm lacks the limits and rules that `swarm new` writes, and that can harm this script."""
+"""Warns if a swarm lacks the layout or the limit of rounds that `swarm new` writes, and that can harm this script."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import cast
 from peer.quoting import listed
 from peer.script.parts.condition import Condition
 from peer.script.steps import ScriptSteps
-from peer.train.client.notices import RISKY_GROWTH, RISKY_MOMENTUM, SHARED_LOSS
+from peer.train.client.notices import RISKY_GROWTH, SHARED_LOSS
 from peer.train.client.requests import TrainerOpened
 from peer.train.models.losses import loss_buffers
 from peer.train.trainer.part import MixInput, Part
@@ -15,12 +15,11 @@ from peer.train.trainer.rounds import Trainer
 
 
 class RiskWatch(Part):
-    """Checks the loss at the start, and the features in effect after each mix with local steps."""
+    """Checks the loss at the start, and the length of rounds after each mix with local steps."""
 
     def __init__(self, trainer: Trainer) -> None:
         self._learner = trainer.learner
         self._steps = cast(ScriptSteps, trainer.steps)
-        self._momentum = Condition(RISKY_MOMENTUM, trainer.learner.on_notice)
         self._growth = Condition(RISKY_GROWTH, trainer.learner.on_notice)
 
     def opened(self, opened: TrainerOpened) -> TrainerOpened:
@@ -32,18 +31,7 @@ class RiskWatch(Part):
     def after_mix(self, mix: MixInput, *, has_mixed: bool) -> None:  # noqa: ARG002  the interface
         if not has_mixed or self._steps.has_loop_ended:
             return
-        self._momentum.show(self._risk_of_momentum())
         if not self._learner.config.features.growth:
             self._growth.show("")
         elif self._steps.length.has_outgrown_epochs:
             self._growth.show("Slow exchanges have made rounds longer than an epoch, which can cost accuracy.")
-
-    def _risk_of_momentum(self) -> str:
-        config = self._learner.config
-        if not self._learner.method.features.momentum or config.round_momentum:  # only a founder sets that one
-            return ""
-        if self._steps.optimizers.are_several:
-            return "The script has several optimizers. This swarm's momentum can make a GAN collapse."
-        if not config.limits_momentum:
-            return "With unlike sites, this swarm's momentum can make the shared model swing, which spoils checkpoints."
-        return ""

@@ -111,7 +111,7 @@ class Cursor:
         if guidance.goal is not None and not guidance.goal.has_whole_passes:
             pass_steps = guidance.goal.epoch_steps
         shown = self._shown_epoch
-        if self._asks_loop and guidance.goal is not None and self._shown_batches:
+        if guidance.goal is not None and self._shown_batches:
             shown = math.ceil(self._shown_batches / self._accumulated)  # that was unknown before the first step
         return self.place.epoch_steps or shown or pass_steps or self.place.pass_steps or 1
 
@@ -331,10 +331,6 @@ class Cursor:
         return None if self.guidance is None else self.guidance.goal
 
     @property
-    def _asks_loop(self) -> bool:
-        return self.guidance is not None and self.guidance.loop_gives_epochs
-
-    @property
     def _is_over(self) -> bool:
         return self.guidance is not None and self.guidance.is_over
 
@@ -525,7 +521,9 @@ class Cursor:
         place, self._shown_epoch = self.place, epoch_steps
         error = place.epoch * epoch_steps - place.epoch_start
         is_reliable = is_counted or self._goal is not None  # a member's post has the batches of a step
-        has_assumed = is_reliable and self._asks_loop and place.missed and not place.phase  # despite some steps
+        has_assumed = (
+            is_reliable and self.guidance is not None and place.missed and not place.phase
+        )  # despite some steps
         if error and (has_assumed or place.missed == place.epoch_start):
             place.steps += error
             place.epoch_start += error

@@ -58,5 +58,4 @@ class Guidance(NamedTuple):
     is_over: bool = False  # only the script's last lines are left
     has_loop_ended: bool = False  # by itself, in an earlier process
     wants_encores: bool = False  # also in finished phases and after the end
-    loop_gives_epochs: bool = False  # as in `Edition`
     keeps_phase_start: bool = False  # if a phase begins now, because the loop may go back to it

@@ -61,15 +61,8 @@ UNLIKE_STATISTICS = Topic("statistics", SCRIPT_FLAWS["unlike statistics"].remedy
 UNMIXED_STATISTICS = Topic("unmixed statistics", SCRIPT_FLAWS["unmixed statistics"].remedy)
 NOT_FROZEN = Topic("frozen statistics", "Remove that argument.")
 CANNOT_FREEZE = Topic(NOT_FROZEN.name, "Remove that argument, or replace BatchNorm by GroupNorm.")
-RISKY_MOMENTUM = Topic(
-    "momentum",
-    "A new swarm avoids that. In this one, turn it off with `murmuration swarm set method.script_momentum 0`.",
-)
 RISKY_GROWTH = Topic("long rounds", "To mix after each epoch, use `murmuration swarm set method.max_growth 0`.")
 BEHIND = Topic("behind", "Loop over `swarm.epochs(N)` or `swarm.range(N)`, which skip what the site has missed.")
-BEHIND_IN_OLD_SWARM = Topic(
-    "behind", "A new swarm lets it skip them: `murmuration swarm new NEW_DIR --from DIR --newest-edition`."
-)
 SCHEDULE_BEHIND = Topic("schedule", "List each scheduler in `keep`, and step it after each step or after each epoch.")
 REPEATED_SCORE = Topic("plateau", "Step it only when `swarm.round` has changed, or raise its patience.")
 NO_LONGER_TRAINED = Topic(

@@ -130,7 +130,7 @@ def load_extensions(config: TrainConfig, on_notice: NoticeHook) -> None:
 def build_method(settings: MethodSettings, features: Features, total_rounds: int) -> Method:
     """Build the learning method from the names of its components, for a trainer or for the simulator."""
     composition = msgspec.convert(settings, Composition, from_attributes=True)
-    method = composition.build(total_rounds, features, squares_packed=settings.squares_packed)
+    method = composition.build(total_rounds, features)
     return with_scoring(method, settings.contribution, settings.contribution_every)
 
 

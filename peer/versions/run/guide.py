@@ -10,7 +10,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from peer.config.editions import edition_of
+from peer.config.components import has_flower_app
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.marks import mark_of
@@ -131,7 +131,7 @@ class ScriptGuide:
         sites = [peer for peer in rows if peer not in survey.gone and are_in_one_run(survey, own_id, peer)]
         forgotten, failing = self._forgotten(set(sites)), failing_members(survey)
         online, attendance = survey.learners.difference(failing) | {own_id}, self._attendance
-        repeats_epochs = edition_of(self.swarm.method).run.repeats_epochs
+        repeats_epochs = not has_flower_app(self.swarm)
         return Loops(
             own_id=own_id,
             shares=self._shares({peer: rows[peer] or self.learning.sites.rows_of(peer) for peer in sites}, forgotten),

@@ -9,7 +9,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from peer.config.editions import edition_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.versions import runs
 from peer.core.versions.posts import ScriptRun
@@ -37,7 +36,6 @@ class RunMember:
         self._notices = notices
         self._learning = learning
         self._rounds = swarm.rounds
-        self._shares_runs = edition_of(swarm.method).run.shares_runs
         self._writing = trio.Lock()
 
     @property
@@ -57,9 +55,8 @@ class RunMember:
         if not self._needs_run or self._is_over:
             return
         board, before = self._board, self._own
-        if not self._shares_runs:
-            number = max(before.number + 1, runs.newest_number(board.survey()))
-        elif (number := await self._wait()) != before.number:
+        number = await self._wait()
+        if number != before.number:
             num_pieces = self._learning.progress.num_pieces
             await restart(runs.first_round(board.survey(), board.own_id, self._rounds.max_age_rounds, num_pieces))
         first_version = before.first_version if number == before.number else board.log.next_number
@@ -125,7 +122,7 @@ class RunMember:
     def _show_notices(self) -> None:
         survey, notices = self._board.survey(), self._notices
         has_begun = not any(runs.run_of(survey, peer).is_waiting for peer in survey.learners)
-        if self._shares_runs and has_begun and (behind := runs.left_behind(survey)):
+        if has_begun and (behind := runs.left_behind(survey)):
             notices.say(LEFT_BEHIND, f"The newest run has begun without {names_of(survey, behind)}.", AT_ALL_SITES)
         else:
             notices.end(LEFT_BEHIND)

@@ -40,7 +40,6 @@ from aggregation.param_space import ParamSpace, chunk_norm
 from aggregation.stages.pieces import Piece, cut
 from aggregation.store import MessageLayout, Store
 from aggregation.vector_pool import in_pieces, release_files
-from peer.config.editions import edition_of
 from peer.config.features import HALF
 from peer.config.traits import traits_in
 from peer.errors import TrainerError
@@ -275,7 +274,7 @@ class ChangeFormat(SnapshotFormat):
         if rounded.change is not None:
             base = torch.tensor(list(self.base), dtype=torch.uint8)
             change = {BASE.name: base, **rounded.change._asdict(), **others}
-            if mark and "s" in change and edition_of(learner.config).compresses_squares:
+            if mark and "s" in change:
                 change[compressed_squares.NAME] = compressed_squares.compressed(change.pop("s"))
             self.change = tensor_file(change)
         return tensor_file({"values": rounded.values, **others} if len(rounded.values) else others)
@@ -336,8 +335,7 @@ class ChangeFormat(SnapshotFormat):
 
     def _renews(self, st: Store, cycle: int) -> bool:
         """Return whether this message has squares out of turn. A sum passes on those of an earlier hop."""
-        is_on = edition_of(self._learner.config).renews_squares
-        return is_on and (cycle in self._renewing or (SUMMED_FOR in st and bool(has_sum(st))))
+        return cycle in self._renewing or (SUMMED_FOR in st and bool(has_sum(st)))
 
     def _squares(self, st: Store, space: ParamSpace, round: int) -> dict[str, Tensor]:
         algorithm = self._learner.method.algorithm
