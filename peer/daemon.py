@@ -85,6 +85,7 @@ from peer.monitoring.notice_texts import (
     note_key_in_use,
     note_move,
     note_newer_settings,
+    note_outdated,
     note_refusals,
     note_report,
 )
@@ -534,6 +535,7 @@ class Daemon:
             has_room_for=membership.has_room_for,
             on_other_device=self._on_duplicate_key,
             on_refusal=self._on_refusal,
+            oldest_release=as_run_today(self._swarm).oldest_release,
         )
 
     def _make_node(self, membership: MembershipCore, offload: Offload) -> Node:
@@ -643,7 +645,8 @@ class Daemon:
         self._learning_scope.cancel()
 
     def _on_refusal(self) -> None:
-        """Show the operator why members reject this device."""
+        """Show the operator why members reject this device, and which ones it rejects."""
+        note_outdated(self.notices, self._links.outdated, self.reporting.name_of)
         is_liar = self._identity.public_key in self.state.liars()
         faults, folder = tuple(self._links.refused_by.values()), self._peer.swarm.file.parent
         note_refusals(self.notices, faults, len(self._links.peers()), self._identity.peer_id, folder, is_liar=is_liar)

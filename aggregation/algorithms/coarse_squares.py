@@ -110,7 +110,7 @@ def bounded_mean(members: Sequence[Tensor], w_BM: Tensor, out: Tensor | None = N
     Its size is at most `MAX_RATIO` times the median, because larger squares are scaled down.
     A member beyond `FAULTY_RATIO`, in either direction, also loses weight.
     The local size decides between two medians, so the bound also holds for two members, or for two sums in a hop.
-    It also replaces a median that is far above it, because members of version 0.5.0 repeat a faulty site's squares.
+    It also replaces a median that is far above it, because most of the other members may be faulty.
     """
     size_BM = torch.stack([squares_BE.mean(dim=1) for squares_BE in members], dim=1).nan_to_num().to(w_BM)
     size_BM = size_BM.where((size_BM > 0) & (w_BM > 0), torch.nan)

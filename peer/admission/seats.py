@@ -11,18 +11,14 @@ seat. A member that finds its seat taken is rejected at each link (`Links.has_ro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 
 import trio
 
-from peer.admission.register import MemberDocument, names_of
 from peer.core.messages import PeerId
 from peer.errors import ConfigError
-from peer.quoting import listed, short_id
-from peer.state.member_report import KNOWS_LIMIT, capabilities_in
 
 RESERVED_S = 3600.0
-MAX_NAMED = 8  # members in an error
 
 
 class Seats:
@@ -47,16 +43,8 @@ class Seats:
         """End the reservations of devices that have written a document. They count as members now."""
         self._reserved = {peer: until for peer, until in self._reserved.items() if peer not in authors}
 
-    def check_limit(self, limit: int, first_limit: int, documents: Mapping[PeerId, MemberDocument]) -> None:
-        """Raise `ConfigError` unless all members fit into `limit`, and can follow the change from `first_limit`."""
+    def check_limit(self, limit: int) -> None:
+        """Raise `ConfigError` unless all members fit into `limit`."""
         num_taken = len(self.taken())
         if limit < num_taken:
             raise ConfigError(f"limits.max_members cannot be {limit}, because the swarm has {num_taken} members")
-        able = {peer for peer, document in documents.items() if KNOWS_LIMIT in capabilities_in(document.entries)}
-        names = names_of(documents)
-        too_old = sorted(names.get(peer) or short_id(peer) for peer in self._members() - able)
-        if too_old and limit != first_limit:
-            raise ConfigError(
-                "limits.max_members can change once all members have version 0.4.0 or newer. Update Murmuration on "
-                f"these devices, and start them again: {listed(too_old, MAX_NAMED)}"
-            )

@@ -56,7 +56,6 @@ from peer.core.admission.discovery_keys import (
 from peer.core.admission.founders import VoteTally
 from peer.core.admission.grants import issuers_of
 from peer.core.admission.messages import (
-    ClientTooOld,
     JoinAccepted,
     JoinAnswer,
     JoinRedirect,
@@ -73,7 +72,6 @@ from peer.core.routing.addresses import websocket_of
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_of, verify
 from peer.quoting import short_id
-from peer.state.member_report import KEEPS_MODEL, UNDOES_BANNED, capabilities_in
 from peer.state.room import MAX_POSTS_BYTES, applied
 from peer.state.schema import Entries
 from peer.status.members import Register
@@ -246,7 +244,7 @@ class AdmissionService:
     def check_limit(self, limit: int) -> None:
         """Raise `ConfigError` if `limits.max_members` cannot change to `limit`."""
         self.read()
-        self._seats.check_limit(limit, self._swarm.limits.max_members, self._sources().documents)
+        self._seats.check_limit(limit)
 
     async def say(self, changes: statements.Changes) -> None:
         """Write into this device's document, and read the result. Raises `StateError` or `StoreError`."""
@@ -270,7 +268,7 @@ class AdmissionService:
                 now_s=self.now_s(),
                 at=self._documents.timestamp(),
             )
-            if not decision.fault and (rejection := self._without_seat(peer, request)):
+            if not decision.fault and (rejection := self._without_seat(peer)):
                 return rejection
             if request.only_looks and not decision.fault:
                 return JoinAccepted(canonical(self._swarm))
@@ -300,7 +298,7 @@ class AdmissionService:
         is_allowed_again = peer in self._statements_of(self._identity.public_key).allowed
         return () if is_allowed_again else self._allow_list.grants.get(peer, ())
 
-    def _without_seat(self, peer: PeerId, request: JoinRequest) -> JoinRejected | ClientTooOld | None:
+    def _without_seat(self, peer: PeerId) -> JoinRejected | None:
         """Return the answer to a newcomer that the limit of members keeps out, or None."""
         if peer in self._members():
             return None
@@ -308,9 +306,6 @@ class AdmissionService:
         if peer not in taken and len(taken) >= limit:
             log.warning("swarm_full", peer=peer, max_members=limit)
             return JoinRejected("no_room", limit)
-        if limit != self._swarm.limits.max_members and not request.knows_limit:
-            log.info("newcomer_refused", peer=peer, reason="its version is older than 0.4.0")
-            return ClientTooOld()
         return None
 
     def _seated(self) -> set[PeerId]:
@@ -506,17 +501,6 @@ class AdmissionService:
         """Return whether `member` still takes `founder` for one. It does not if a higher founder has dismissed it."""
         return founder in self.policy.offices and founder not in self._statements_of(public_key_of(member)).deposed
 
-    def members_that_undo_all_bans(self) -> list[str]:
-        """Return the names of the members with version 0.6.0, which return to an earlier version after any ban."""
-        documents = self._sources().documents
-        names = names_of(documents)
-        found = []
-        for peer in sorted(documents.keys() - self.policy.banned):
-            capabilities = capabilities_in(documents[peer].entries)
-            if UNDOES_BANNED in capabilities and KEEPS_MODEL not in capabilities:
-                found.append(names.get(peer) or peer)
-        return found
-
     async def promote(self, peer: PeerId) -> bool:
         """Vote to make a member a founder, and return whether it is one now."""
         is_founder = self._identity.peer_id in self.policy.founders
@@ -534,7 +518,7 @@ class AdmissionService:
             raise MurmurationError(f"{peer} is not a known member; `murmuration peers` lists the members")
         async with self._lock:
             changes = statements.vote_to_promote(peer, self._documents.timestamp())
-            if is_founder and self.policy.rules.is_private:  # the first release knows only one founder
+            if is_founder and self.policy.rules.is_private:  # so its guests stay members after a demotion
                 grants = self._join_handler.grant(record.author, self._documents.timestamp(), may_invite=True)
                 changes |= statements.publish_grants({peer: grants})
             await self._write(changes)

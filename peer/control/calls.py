@@ -190,7 +190,6 @@ class Changed(msgspec.Struct, frozen=True, kw_only=True):
     from_round: int = 0  # 0: at once
     in_s: float = 0.0  # estimated time until that round
     num_devices: int = 1  # online devices that will apply the change, this one included
-    unaware: tuple[str, ...] = ()  # online members whose version cannot change settings
     warnings: tuple[str, ...] = ()
 
 
@@ -236,7 +235,6 @@ class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
     yet_to_ban: tuple[str, ...] = ()  # the members that must repeat this device's ban of a higher founder
     founders: tuple[str, ...] = ()  # that remain on this device; only after such a ban
     is_local: bool = False  # the ban was of that kind
-    undoing: tuple[str, ...] = ()  # the members whose release cannot keep the model after a ban
 
 
 class PauseRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -53,7 +53,6 @@ from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import peer_id_of
 from peer.planning.unused import warnings_of_swarm
 from peer.state.key_values import CurrentValue
-from peer.state.member_report import needed_capabilities
 from peer.state.shared_state import SharedState
 from peer.status.content import (
     CallProgress,
@@ -184,7 +183,6 @@ def admission_routes(admission: AdmissionService, hand_over: Callable[[], Awaita
             yet_to_ban=tuple(sorted({name for names in admission.members_yet_to_ban().values() for name in names})),
             founders=admission.policy.founders if is_local else (),
             num_tickets=len(admission.register().tickets),
-            undoing=tuple(admission.members_that_undo_all_bans()) if request.keeps_model else (),
         )
 
     @routes.handle(calls.UNBAN)
@@ -227,15 +225,12 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
 
     def outcome(written: DatedRevision, paths: dict[str, Any]) -> Changed:
         now, rows = pace(), [row for row in members().peers if row.state in ("here", "alive", "suspected")]
-        needed = needed_capabilities(paths, settings.coming())
-        unaware = [row.peer for row in rows if row.state != "here" and not needed.issubset(row.capabilities)]
         from_round = written.revision.from_round
         return Changed(
             set=paths,
             from_round=from_round,
             in_s=max(0, from_round - now.round) * now.round_s,
-            num_devices=len(rows) - len(unaware),
-            unaware=tuple(unaware),
+            num_devices=len(rows),
             warnings=tuple(warnings_of_swarm(settings.coming())),
         )
 

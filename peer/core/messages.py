@@ -143,20 +143,20 @@ class OfferAck(Message, frozen=True, tag="Seen"):
 
 
 class Working(Message, frozen=True):
-    """Reports that the sender works on this round, so that its neighbours wait for it. Unknown before version 0.4.0."""
+    """Reports that the sender works on this round, so that its neighbours wait for it."""
 
     round: Count
 
 
 class Side(Message, frozen=True):
-    """The `sites` that have trained together until `round` (`rounds.attendance`). Unknown before version 0.10.0."""
+    """The `sites` that have trained together until `round` (`rounds.attendance`)."""
 
     round: Count
     sites: Annotated[tuple[Annotated[PeerId, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=MAX_MISSING)]
 
 
 class SumRequest(Message, frozen=True):
-    """Requests the snapshot that the receiver has before this hop (`rounds.hops`). Unknown before version 0.5.0."""
+    """Requests the snapshot that the receiver has before this hop (`rounds.hops`)."""
 
     round: Count
     hop: Count
@@ -181,7 +181,7 @@ class NoSum(Message, frozen=True):
 
 
 class Arrival(Message, frozen=True):
-    """Reports how long the receiver's last snapshot took (`rounds.pace`). Unknown before version 0.6.0."""
+    """Reports how long the receiver's last snapshot took (`rounds.pace`)."""
 
     took_s: Annotated[float, msgspec.Meta(ge=0, le=MAX_TRANSFER_S)]
 
@@ -207,7 +207,7 @@ class Plateau(NamedTuple):
 
 
 class Scores(Message, frozen=True):
-    """The sites' scores of the model that `round` has begun with (`scores.py`). Unknown before version 0.10.0."""
+    """The sites' scores of the model that `round` has begun with (`scores.py`)."""
 
     round: Annotated[Count, Source.PUBLIC]
     scores: Annotated[
@@ -279,7 +279,7 @@ class Records(Message, frozen=True):
     records: Annotated[tuple[PeerRecord, ...], msgspec.Meta(max_length=MAX_RECORDS)]
     asks: Instance = b""  # another instance that uses the receiver's key, so the receiver must prove that it runs
     answer: Signature = b""  # that proof, in reply to `asks` (see `peer.core.membership.view`)
-    is_starting: bool | None = None  # in a ping: news of the sender's trainer, which versions before 0.10.0 ignore
+    is_starting: bool | None = None  # in a ping: news of the sender's trainer
 
 
 class Goodbye(Message, frozen=True):

@@ -70,7 +70,7 @@ class HeldOutMetric:
 
     @property
     def shares_histograms(self) -> bool:
-        """Whether all members can read histograms. Versions before 0.4.0 reject them, and cannot weigh sites."""
+        """Whether the members publish histograms. A swarm that ignores the sizes of its sites keeps them local."""
         return self._rule is not None
 
     def with_ranking(self) -> CommonStatus | None:

@@ -20,7 +20,7 @@ from peer.core.rounds.influence import Influence
 from peer.core.run.roll import Column, Roll, last_return
 from peer.identity import public_key_of
 from peer.node.node import Node
-from peer.state.member_report import NO_MOMENTUM, SAMPLES, capabilities_in, samples_in
+from peer.state.member_report import NO_MOMENTUM, SAMPLES, samples_in
 from peer.state.schema import MetricValue, as_text
 
 BeforeMix = Callable[[int], Awaitable[None]]
@@ -174,11 +174,6 @@ class Sites:
         state = self._node.state
         with trio.move_on_after(math.inf if state is None else look_s):
             await (state.changed if self._all_report and state is not None else self._node.view_changed).wait()
-
-    def knows(self, peer: PeerId, capability: str) -> bool:
-        """Return whether a member has a capability. An older version would disconnect the sender of a new message."""
-        state = self._node.state
-        return state is None or capability in capabilities_in(state.documents.entries(public_key_of(peer)))
 
     def others(self) -> Set[PeerId]:
         """Return the other online members that train."""

@@ -52,6 +52,16 @@ def note_refusals(
         notices.end("membership")
 
 
+def note_outdated(notices: Notices, releases: Mapping[PeerId, str], name: Callable[[PeerId], str]) -> None:
+    """Show a notice while this device rejects members because of their `releases`."""
+    if not releases:
+        notices.end("old release")
+        return
+    members = listed(sorted(f"{name(peer)} runs {release}" for peer, release in releases.items()))
+    says = f"{members}, which cannot train with this release in this swarm."
+    notices.say("old release", escape_unprintable(says), f"Update Murmuration there to {VERSION}, and start it again.")
+
+
 def note_deposed(notices: Notices, yet_to_ban: Mapping[str, Sequence[str]]) -> None:
     """Show a notice while members follow a founder that this device has banned. The keys are such founders' names."""
     if not yet_to_ban:
@@ -59,7 +69,7 @@ def note_deposed(notices: Notices, yet_to_ban: Mapping[str, Sequence[str]]) -> N
         return
     says = " ".join(f"{listed(members)} must still ban the founder {one}." for one, members in yet_to_ban.items())
     risk = "Until then, it can read all values and models there."
-    do = f"{risk} Type `swarm ban NAME` on each of them. A device with version 0.6.0 or older needs an update first."
+    do = f"{risk} Type `swarm ban NAME` on each of them."
     notices.say("banned founder", says, do)
 
 

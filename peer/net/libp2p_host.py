@@ -182,7 +182,7 @@ class Libp2pTransport:
             assert isinstance(net_stream, NetStream)
             stream = Libp2pStream(net_stream, traffic)
             if stream.path == "limited" and protocol.startswith(OURS):
-                await stream.reset()  # no fault, because version 0.2.0 does not know limited paths
+                await stream.reset()  # a limited path only serves to punch a hole
                 return
             if not self.protocol_filter(stream.peer, protocol):
                 self.faults[NOT_A_MEMBER] += 1  # not logged, because a new member's request can overtake its link

@@ -66,6 +66,7 @@ from peer.net.link import (
     refuse,
 )
 from peer.net.transport import FaultLog, PathListener, Stream, Transport, is_better
+from peer.release import PREVIOUS, numbers, version_in
 
 # Reasons in a Goodbye
 FULL = "full"
@@ -186,7 +187,7 @@ class Links:
     """The link table of one daemon. Call the other methods while `run` is running.
 
     `has_room_for(peer)` asks the table of members. `on_other_device()` is called when `other_device` is set, and
-    `on_refusal()` when `refused_by` changes.
+    `on_refusal()` when `refused_by` or `outdated` changes. Members with a release before `oldest_release` get no link.
     """
 
     def __init__(
@@ -201,6 +202,7 @@ class Links:
         has_room_for: Callable[[PeerId], bool] = lambda _peer: True,
         on_other_device: Callable[[], None] = lambda: None,
         on_refusal: Callable[[], None] = lambda: None,
+        oldest_release: str = PREVIOUS,
     ) -> None:
         self.settings = settings or LinkSettings()
         self._transport = transport
@@ -216,6 +218,8 @@ class Links:
         self._refusals = FaultLog("not_let_in")
         self.refused_by: dict[PeerId, str] = {}
         """Members that rejected our last greeting, with the reason: a key of `REJECTION_REASONS` or `OTHER_CAUSES`."""
+        self.outdated: dict[PeerId, str] = {}  # the members that we reject, with their releases
+        self._oldest_release = numbers(oldest_release)
         self.on_refusal = on_refusal
         self.has_room_for = has_room_for
         self._log = structlog.get_logger()
@@ -407,7 +411,8 @@ class Links:
         self._check_goodbye(error.goodbye, peer)
         if error.fault:
             await self._punish(peer, error.fault)
-        if not initiated:  # only the rejections of peers that we chose to dial count
+        is_ours = str(error) == WRONG_VERSION and not error.fault
+        if is_ours or not initiated:  # only the rejections of peers that we chose to dial count
             return
         reason = str(error).removeprefix("goodbye:")
         is_refusal = reason == WRONG_VERSION or (reason in {*REJECTION_REASONS, *OTHER_CAUSES} and not error.fault)
@@ -458,7 +463,10 @@ class Links:
             self.on_refusal()
 
     async def _check_hello(self, peer: PeerId, initiated: bool, hello: Hello) -> Goodbye | None:
-        """Return the Goodbye that rejects a member, or None. An outbound link is rejected only for a copied key."""
+        """Return the Goodbye that rejects a member, or None. An outbound link always finds room."""
+        if self._note_release(peer, version_in(hello.agent)):
+            self._dialer.avoid(peer, trio.current_time() + self.settings.ban_s)  # it may be updated at any time
+            return Goodbye(WRONG_VERSION)
         rival = self._links.get(peer)
         if rival is not None and is_other_instance(hello, rival.hello) and started_later(hello, than=rival.hello):
             answer = await rival.ask(hello)
@@ -467,6 +475,16 @@ class Links:
                 return Goodbye(KEY_IN_USE, rival.ip, rival.hello.since_ms, answer)
         reason = "" if initiated else self._refusal(peer, initiated, hello)
         return Goodbye(reason) if reason else None
+
+    def _note_release(self, peer: PeerId, release: str) -> bool:
+        """Update `outdated`, and return whether the member's release is too old."""
+        is_outdated = bool(release) and numbers(release) < self._oldest_release
+        before = self.outdated.pop(peer, None)
+        if is_outdated and len(self.outdated) < self.settings.max_links:
+            self.outdated[peer] = release
+        if self.outdated.get(peer) != before:
+            self.on_refusal()
+        return is_outdated
 
     def _check_goodbye(self, goodbye: Goodbye, peer: PeerId) -> None:
         other = self._key.other_in(goodbye, peer) if self._key is not None else None

@@ -23,7 +23,7 @@ from peer.core.modest.messages import ModestPing as SamplePing
 from peer.core.wire import MemberMessage
 from peer.errors import FramingError, NetError
 from peer.net.link import MessageReader, Outbox, encode_frame, send_message
-from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream, Transport
+from peer.net.transport import Stream, Transport
 
 PROBE_PROTOCOL: Final = "/murmuration/probe/1"
 LINGER_S = 15.0
@@ -181,7 +181,7 @@ Respond = Callable[[MergeRequest, PeerId], Awaitable[MergeReply | None]]
 class MemberRpc:
     """Sends questions to members, and passes questions from live members (`may_ask`) to `respond`.
 
-    `respond` returns None to leave a question unanswered. `outdated` lists members whose version lacks the protocol.
+    `respond` returns None to leave a question unanswered.
     """
 
     def __init__(
@@ -193,7 +193,6 @@ class MemberRpc:
         on_misbehaviour: Callable[[PeerId, str], None],
     ) -> None:
         self.respond: Respond | None = None  # None while this device still trains
-        self.outdated: set[PeerId] = set()
         self._transport = transport
         self._reach = reach
         self._may_ask = may_ask
@@ -208,7 +207,6 @@ class MemberRpc:
                 if not await self._reach(peer, addresses):
                     return None
                 stream = await self._transport.open_stream(peer, QUESTION_PROTOCOL)
-                self.outdated.discard(peer)
                 try:
                     await send_message(stream, question, MAX_FRAME_BYTES)
                     return await MessageReader[MergeReply](stream, MergeReply, MAX_FRAME_BYTES).receive()
@@ -217,9 +215,8 @@ class MemberRpc:
                         await stream.reset()
         except FramingError as error:
             self._on_misbehaviour(peer, error.kind)
-        except NetError as error:
-            if str(error).startswith(UNSUPPORTED_PROTOCOL):
-                self.outdated.add(peer)
+        except NetError:
+            pass
         return None
 
     async def _serve(self, stream: Stream) -> None:

@@ -50,9 +50,6 @@ class PoolMember:
         online = {peer: roster[peer].record.incarnation for peer in survey.online - survey.gone if peer in roster}
         online[self._board.own_id] = self._node.membership.own_record.incarnation
         posts = {peer: one.pool for peer, one in survey.posts.items() if one.pool and peer not in ignored}
-        for peer, one in survey.posts.items():
-            if peer in online and one.site and not (one.run or one.pool):  # a script under version 0.8.0 or older
-                posts[peer] = PoolPost(incarnation=online[peer], joined_with=_hash_of(()))
         return PoolView(
             own_id=self._board.own_id,
             head=self._head,

@@ -19,15 +19,12 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated
 
 import msgspec
 import trio
 
-from peer.config.changes import setting_at
-from peer.config.declarations import Setting, settings_by_path
-from peer.config.swarm_file import SwarmFile
 from peer.core.messages import MAX_TRANSFER_S, Digest, PeerId, PublicKey
 from peer.core.rounds.pace import MIN_STEP_S, Speeds
 from peer.core.routing.kademlia_records import SwarmPointer, ranked_pointers
@@ -62,34 +59,13 @@ MIN_PAUSE_S = 60.0
 ENTRIES_PER_S = 2.0  # of all members together
 LOOK_S = 2.0
 SETTLE_S = 0.5  # after the first document with a model, because the others arrive with it
-KNOWS_SETTINGS = "can:settings"  # a capability: the member follows changed settings, unlike the first release
-KNOWS_LIMIT = "can:limit"  # a capability since 0.4.0: the member follows a changed `limits.max_members`
-KNOWS_SITES = "can:sites"  # a capability since 0.4.0: the member weighs sites, and waits for slow ones
-KNOWS_HOPS = "can:0.5.0"  # a capability: the member has the graph `hops`
-UNDOES_BANNED = "can:0.6.0"  # a capability: after a ban, the member returns to an earlier version
-KNOWS_SIDES = "can:0.10.0"  # a capability: the member reads the message `Side`
-KNOWS_SCORES = KNOWS_SIDES  # the member reads the message `Scores`
-KEEPS_MODEL = "can:keep"  # a capability since 0.7.0: the member knows bans that keep the model
-KEPT = "kept"  # the prefix of the keys in `admitted` that mark such bans
-_OF_RELEASE = {"0.1.0": KNOWS_SETTINGS, "0.2.0": KNOWS_SETTINGS, "0.4.0": KNOWS_SITES}
-
-
-def capability_for(setting: Setting) -> str:
-    """Return the capability of the members that follow a change of `setting`."""
-    return _OF_RELEASE.get(setting.since, f"can:{setting.since}")
-
-
-def needed_capabilities(paths: Iterable[str], after: SwarmFile) -> set[str]:
-    """Return the capabilities of the members that follow a change of these paths to the settings `after`."""
-    settings = [setting for path in paths if (setting := setting_at(path))]
-    needed = set(map(capability_for, settings))
-    if setting_at("topology") in settings and after.topology.name == "hops":
-        needed.add(KNOWS_HOPS)
-    return needed
-
-
-_FOR_CHANGES = [capability_for(one) for one in settings_by_path(SwarmFile).values() if one.change != "never"]
-CAPABILITIES = tuple(dict.fromkeys([KNOWS_SETTINGS, KNOWS_LIMIT, UNDOES_BANNED, KEEPS_MODEL, *_FOR_CHANGES]))
+UNDOES_BANNED = "can:0.6.0"  # in a stored document without this word, all bans keep the model
+CAPABILITIES = (
+    *("can:settings", "can:limit", UNDOES_BANNED, "can:keep", "can:sites"),
+    *("can:0.7.0", "can:0.5.0", "can:0.8.0", "can:0.10.0"),
+)
+"""Release 0.11.0 sends `Side`, `Working` and `Scores` only to members that publish these words."""
+KEPT = "kept"  # the prefix of the keys in `admitted` that mark bans that keep the model
 SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it is hidden
 APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
 GRADIENT_SCALE = ("bench", "gradient-scale")  # the root of the member's mean squared gradient, a power of 2

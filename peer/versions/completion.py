@@ -140,16 +140,12 @@ def _handing_over(survey: Survey, end: RunEnd, own_id: PeerId) -> Outlook:
 
 
 def lacks_version(survey: Survey, peer: PeerId) -> bool:
-    """Return whether a member still needs others. Up to version 0.8.0, only its vote and its evaluation show that."""
+    """Return whether a member still needs others."""
     posts, version = survey.posts.get(peer, MemberPosts()), survey.current
     assert version is not None
-    if posts.run is not None:
-        return (posts.run.generation, posts.run.model) != (survey.log.generation, version.model)
-    if posts.site is None:
-        return posts.vote is not None and posts.vote.length < len(survey.log)
-    must_sign = any(one.peer == peer for one in version.contributors)
-    has_signed = peer in survey.evaluations(version.model) or peer in survey.log.evaluations(version)
-    return posts.site.generation != survey.log.generation or (must_sign and not has_signed)
+    if posts.run is None:
+        return posts.site is not None
+    return (posts.run.generation, posts.run.model) != (survey.log.generation, version.model)
 
 
 def _needed_members(survey: Survey, local: LocalRun) -> set[PeerId]:

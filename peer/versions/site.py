@@ -198,7 +198,7 @@ class SiteReporter:
             mark, is_broken = mark_of(peer), self._looks_broken(peer)
             if is_broken is not None or mark in earlier:
                 verdicts[mark] = earlier[mark] if is_broken is None else is_broken
-        verdicts[mark_of(self._board.own_id)] = False  # so that version 0.7.0 counts this verdict too
+        verdicts[mark_of(self._board.own_id)] = False  # the choice of the leader counts this verdict too
         broken_first = sorted(verdicts, key=lambda mark: (not verdicts[mark], mark))
         return {mark: verdicts[mark] for mark in broken_first[:MAX_VERDICTS]}
 

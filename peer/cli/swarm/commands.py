@@ -160,8 +160,6 @@ def promote(peer: str, folder: Path) -> None:
 
 def _ballot(peer: str, result: MembershipResult) -> str:
     missing = result.votes_needed - result.votes
-    if missing <= 0:  # a daemon of version 0.2.0 does not count votes
-        return f"{peer} will be a founder when more members vote for it"
     runs = "member runs" if missing == 1 else "members run"
     return (
         f"{peer} has {result.votes} of {result.votes_needed} votes. It will be a founder when {missing} more "
@@ -220,7 +218,7 @@ def set_(key: str, value: str, folder: Path) -> None:
     peer = peer_file_in(folder)
     parsed = value_in(value, key)
     changes = {key: parsed, **_new_traits(peer, key, parsed)}
-    _report_change(peer, calls.CHANGE_SETTINGS.send(peer, ChangeRequest(set=changes)))
+    _report_change(calls.CHANGE_SETTINGS.send(peer, ChangeRequest(set=changes)))
 
 
 @swarm.command()
@@ -232,7 +230,7 @@ def settings(folder: Path, history: bool, undo: bool, as_json: bool) -> None:
     """Show the current settings of the swarm: swarm.toml with the changes that founders have made."""
     peer = peer_file_in(folder)
     if undo:
-        _report_change(peer, calls.UNDO_SETTINGS.send(peer))
+        _report_change(calls.UNDO_SETTINGS.send(peer))
         return
     found = calls.SETTINGS.send(peer)
     if as_json:
@@ -256,11 +254,10 @@ def _new_traits(peer: PeerFile, key: str, value: Any) -> dict[str, Any]:
     if recorded:  # the newest change may still wait for its round
         method = replace(method, traits=tuple(recorded[-1]))
     traits = with_recorded_traits(method, [named[1]]).traits
-    has_gate = "gate" in method.mixer.params  # it would break older members, but they skip a change that has traits
-    return {"method.traits": list(traits)} if has_gate or traits != method.traits else {}
+    return {"method.traits": list(traits)} if traits != method.traits else {}
 
 
-def _report_change(peer: PeerFile, changed: Changed) -> None:
+def _report_change(changed: Changed) -> None:
     chosen = {path: value for path, value in changed.set.items() if path != "method.traits" or value} or changed.set
     settings = ", ".join(_shown(path, value) for path, value in chosen.items())
     devices = "This device switches" if changed.num_devices == 1 else f"{changed.num_devices} devices switch"
@@ -269,10 +266,6 @@ def _report_change(peer: PeerFile, changed: Changed) -> None:
     click.echo(f"{devices} to {settings} {when}{soon}.")
     for warning in changed.warnings:
         click.echo(f"warning {warning}", err=True)
-    if changed.unaware:
-        names = names_of(peer)
-        old = ", ".join(display_name(one, names) for one in changed.unaware)
-        click.echo(f"These keep the old value until Murmuration is updated there: {old}.")
 
 
 def _shown(path: str, value: Any) -> str:
@@ -408,12 +401,6 @@ def ban(peer: str, folder: Path, reason: str, with_invited: bool, keep_model: bo
         )
         if result.yet_to_ban:
             click.echo(f"Type the same ban on {listed(result.yet_to_ban)}.")
-    if result.undoing:
-        click.echo(
-            f"warning Version 0.6.0 on {listed(result.undoing)} may still return the swarm to an earlier version."
-            " `murmuration swarm rollback` undoes that.",
-            err=True,
-        )
     if result.is_banned and result.num_tickets:
         tickets = "1 ticket is open" if result.num_tickets == 1 else f"{result.num_tickets} tickets are open"
         click.echo(

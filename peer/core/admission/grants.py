@@ -12,7 +12,6 @@ A newcomer gets its chain with a `Ticket`, in one request on `/murmuration/join/
                ◀───────────── JoinAccepted   the swarm file, the grants, and addresses of members
                ◀───────────── JoinRedirect   the invitation is valid, but other members must admit the newcomer
                ◀───────────── JoinRejected   a key of `FAULTS`
-               ◀───────────── ClientTooOld   the newcomer's version cannot follow the swarm's settings
 
 Without an invitation the answer is `not_invited`, even if the peer knows the swarm id.
 """

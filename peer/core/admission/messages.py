@@ -23,7 +23,7 @@ from peer.core.messages import (
 MAX_PLACES = 16
 MAX_NAMES = 32  # the offline members come first
 MAX_NAME = 64  # characters, as in a `Word`
-MAX_SWARM_FILE_BYTES = 768 * 1024  # a table's file names all columns and categories; versions before 0.4.0 take 32 KiB
+MAX_SWARM_FILE_BYTES = 768 * 1024  # a table's file names all columns and categories
 MAX_ANSWER_BYTES = MAX_SWARM_FILE_BYTES + 64 * 1024
 MAX_TASK_FILES = 68  # four kinds of files, and the modules of the code
 
@@ -48,15 +48,15 @@ class JoinRequest(Message, frozen=True, tag="Knock"):
     invitation: Invitation | None = None
     proof: Signature = b""
     wants_files: bool = True  # of the swarm's task
-    only_looks: bool = False  # only read the settings (an older version admits the device anyway)
-    knows_limit: bool = False  # the sender follows a changed `limits.max_members`
+    only_looks: bool = False  # only read the settings
+    knows_limit: bool = False  # without it, release 0.11.0 rejects a newcomer after a change of the limit
 
 
 class JoinAccepted(Message, frozen=True, tag="Welcome"):
     """Admits the newcomer. `swarm_file` is in canonical form, so its hash is the swarm id.
 
     The task's files follow this frame, in the order of `peer.train.team.task_files`. `file_bytes` has their lengths,
-    with 0 for a file that is not sent. Older versions stop reading before the files.
+    with 0 for a file that is not sent.
     """
 
     swarm_file: Annotated[bytes, msgspec.Meta(max_length=MAX_SWARM_FILE_BYTES)]
@@ -84,8 +84,4 @@ class JoinRejected(Message, frozen=True, tag="Refused"):
     max_members: Count = 0  # 0: the swarm is not full
 
 
-class ClientTooOld(Message, frozen=True, tag="TooOld"):
-    """Rejects a newcomer without `JoinRequest.knows_limit`. It cannot decode this, so it asks its user to update."""
-
-
-JoinAnswer = JoinAccepted | JoinRedirect | JoinRejected | ClientTooOld
+JoinAnswer = JoinAccepted | JoinRedirect | JoinRejected

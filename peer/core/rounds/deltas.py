@@ -19,7 +19,7 @@ MAX_OFFERS = 4096  # that are remembered, of all peers together
 
 
 class ChangeOffer(Message, frozen=True):
-    """Names the file `sha256`, which leads from the model `base` to `snapshot`. Unknown before version 0.7.0."""
+    """Names the file `sha256`, which leads from the model `base` to `snapshot`."""
 
     snapshot: Digest
     gossip_step: Count

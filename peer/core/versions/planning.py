@@ -83,7 +83,7 @@ class VersionPlanner:
 
     def _is_complete(self, survey: Survey, step: str, members: Collection[PeerId]) -> bool:
         """Return whether a quorum has done a step, and the other members have done it too or are late."""
-        expected = [peer for peer in survey.learners if peer in survey.poll.votes]  # older releases have no vote
+        expected = [peer for peer in survey.learners if peer in survey.poll.votes]  # a newcomer may have none yet
         is_over = all(peer in members for peer in expected) or self._waited_s(step) >= self.patience_s
         return survey.is_quorum(members) and is_over and survey.late_judges.issubset(members)
 

@@ -49,11 +49,6 @@ class SiteState(msgspec.Struct, frozen=True, array_like=True):
     sound: Annotated[Marks, Source.MODEL] = frozenset()  # itself, and the other members whose models it has judged
     left_out: Annotated[tuple[tuple[int, str], ...], Source.MODEL] = ()  # marks, each with a `WeightLossCause`
 
-    @property
-    def is_updated(self) -> bool:
-        """Whether the member knows provisional versions and approvals."""
-        return self.settled is not None
-
 
 class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
     """A member's models for the version that follows `generation`."""

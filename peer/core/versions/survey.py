@@ -78,8 +78,7 @@ class Survey:
         if self.has_majority:
             return self.training
         own = self.log.provisional_id
-        updated = {peer: site for peer, site in self.training.items() if site.is_updated}
-        return {peer: site for peer, site in updated.items() if self.provisional_of(peer) == own}
+        return {peer: site for peer, site in self.training.items() if self.provisional_of(peer) == own}
 
     def name_of(self, peer: PeerId) -> str:
         """Return a member's name, also if its document is gone. It may be empty."""

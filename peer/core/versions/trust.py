@@ -31,9 +31,8 @@ def _approvers(survey: Survey, model: bytes) -> set[PeerId]:
 
 
 def is_approved(survey: Survey, model: bytes) -> bool:
-    """Return whether a model may become the version. Members with version 0.4.0 approve all."""
-    older = {peer for peer, site in survey.training.items() if not site.is_updated}
-    return not survey.is_robust or survey.is_quorum(_approvers(survey, model) | older)
+    """Return whether a model may become the version."""
+    return not survey.is_robust or survey.is_quorum(_approvers(survey, model))
 
 
 def is_acceptable(survey: Survey, entry: LogEntry) -> bool:
@@ -44,10 +43,8 @@ def is_acceptable(survey: Survey, entry: LogEntry) -> bool:
         return is_ban_entry_due(survey, entry)
     if entry.rollback is not None and not any(order >= entry.rollback for order in survey.rollbacks):
         return False
-    if (version := entry.version) is not None:
-        has_older = not all(site.is_updated for site in survey.sites.values())
-        if not is_approved(survey, version.model) or not (version.is_robust or has_older):
-            return False
+    if (version := entry.version) is not None and not (version.is_robust and is_approved(survey, version.model)):
+        return False
     active = survey.voters & survey.training.keys()
     return 3 * len(active.difference(entry.voters)) <= len(active)  # a leader must not remove its critics
 

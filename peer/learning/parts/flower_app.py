@@ -33,7 +33,7 @@ from peer.learning.protocols.round_parts import Gate, Observer, RoundResult
 from peer.learning.shell import wait_before_merge
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.link import MessageReader, send_message
-from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream
+from peer.net.transport import Stream
 from peer.node.device_parts import DeviceParts
 from peer.quoting import listed, short_id
 from peer.status.waiting import Wait
@@ -173,11 +173,8 @@ class AppServer(Observer):
         answers = {}
 
         async def ask(peer: PeerId) -> None:
-            try:
+            with contextlib.suppress(NetError):
                 answers[peer] = await self._ask(peer, question)
-            except NetError as error:
-                if str(error).startswith(UNSUPPORTED_PROTOCOL):  # version 0.5.0
-                    answers[peer] = AppAnswer(round=self._round, reports={peer: ""})
 
         with trio.move_on_after(ANSWER_S):
             async with trio.open_nursery() as nursery:

@@ -14,7 +14,6 @@ from peer.core.scores import ScoreBoard, SwarmScore, level_change, mean_of
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.protocols.round_parts import Observer, RoundResult
 from peer.learning.trainer_supervisor import LearningProgress
-from peer.state.member_report import KNOWS_SCORES
 from peer.train.client.requests import TrainerOpened
 from peer.train.client.script_executor import ScriptExecutor
 
@@ -90,7 +89,7 @@ class ScoreSharing(Observer):
         if not self._is_needed:
             return SwarmScore(round)
         sites = self._sites_in(ready, round)
-        self._is_complete |= board.has_all(round, self._able(sites))
+        self._is_complete |= board.has_all(round, sorted(sites))
         if not self._is_complete:  # some offers have left before the first question, so the script must ask
             return SwarmScore(round)
         # A score may arrive without its model. But a device that catches up may get only some of the models.
@@ -143,10 +142,7 @@ class ScoreSharing(Observer):
 
     def _awaited(self) -> list[PeerId]:
         sites, attendance = self._exchange.sites, self._exchange.core.attendance
-        return self._able(attendance.mates & sites.others() if attendance.has_mixed else sites.others())
-
-    def _able(self, peers: Iterable[PeerId]) -> list[PeerId]:
-        return sorted(peer for peer in peers if self._exchange.sites.knows(peer, KNOWS_SCORES))
+        return sorted(attendance.mates & sites.others() if attendance.has_mixed else sites.others())
 
     def _spread_question(self, known: Scores) -> bool:
         """Send it to all linked members, unless they have got these scores. Return whether it is new."""
@@ -158,7 +154,7 @@ class ScoreSharing(Observer):
         return True
 
     def _send(self, peers: Iterable[PeerId], message: Scores) -> None:
-        for peer in self._able(peers):
+        for peer in sorted(peers):
             self._exchange.node.links.send(peer, message)
 
 

@@ -32,7 +32,6 @@ from peer.core.messages import (
     OfferAck,
     PeerId,
     Scores,
-    Side,
     SumOffer,
     Working,
 )
@@ -44,7 +43,6 @@ from peer.learning.protocols.snapshot_files import SnapshotFiles
 from peer.learning.shell import CoreShell
 from peer.learning.sites import Sites
 from peer.node.node import Node
-from peer.state.member_report import KNOWS_SIDES, KNOWS_SITES
 from peer.status.failures import DOWNLOADS
 from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.train.client.requests import Mixed
@@ -155,7 +153,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self.core.mixed()
         self.files.note_mixed()
         for peer, side in self.core.attendance.sides_to_pass_on(self.core.linked(), self.core.gossip_step):
-            self._announce(peer, side)
+            self.node.links.send(peer, side)
         self.node.flush()
 
     def publish_final(self, manifest: Manifest) -> None:
@@ -200,12 +198,8 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def link_up(self, peer: PeerId, now: float) -> None:
         if side := self.core.attendance.side_for(peer, self.node.membership.own_id, self.core.gossip_step):
-            self._announce(peer, side)
-        super().link_up(peer, now)
-
-    def _announce(self, peer: PeerId, side: Side) -> None:
-        if self.sites.knows(peer, KNOWS_SIDES):
             self.node.links.send(peer, side)
+        super().link_up(peer, now)
 
     def link_down(self, peer: PeerId, now: float) -> None:
         self._started.pop(peer, None)
@@ -277,11 +271,8 @@ class RoundExchange(CoreShell[ExchangeCore]):
                 size_bytes = self.core.wanted_size(peer, message)
                 if size_bytes is not None:
                     self.node.nursery.start_soon(self._fetch, peer, message, size_bytes)
-            case Offer() | OfferAck():
+            case Offer() | OfferAck() | Working():
                 self.node.links.send(peer, message)
-            case Working():
-                if self.sites.knows(peer, KNOWS_SITES):
-                    self.node.links.send(peer, message)
             case _:  # `may_serve` consumes every `FileHeader` and `FileRefused`
                 log.warning("answer_without_request", peer=peer)
 

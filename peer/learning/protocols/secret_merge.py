@@ -180,13 +180,9 @@ class SecretMergeShell(MergeShell[SecretMergeCore]):
         """Show why there is no result yet."""
         if core.journal().result is not None or self._has_given_up:
             return
-        outdated = self._node.questions.outdated & core.online
         progress = self._supervisor.progress
         if len(core.online) < MIN_MEMBERS:
             progress.wait_for(Wait.MEMBERS, f"{len(core.online)} of {MIN_MEMBERS}")
-        elif outdated:
-            need = "1 member needs" if len(outdated) == 1 else f"{len(outdated)} members need"
-            progress.wait_for(Wait.MERGE, f"; {need} an update for it")
         else:
             progress.wait_for(Wait.MERGE)
 
@@ -197,7 +193,7 @@ class SecretMergeShell(MergeShell[SecretMergeCore]):
         super().handle_timer(now)
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
-        """Ignore messages. Only version 0.2.0 sends them here, and its protocol is not safe."""
+        """Ignore messages, because this protocol has only questions and answers."""
 
     async def parts(self) -> AgreedModels:
         """Return a single model, the unmasked mean."""

@@ -19,7 +19,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from peer.core.admission.grants import proof_text
 from peer.core.admission.messages import (
     MAX_ANSWER_BYTES,
-    ClientTooOld,
     JoinAccepted,
     JoinAnswer,
     JoinRedirect,
@@ -75,8 +74,8 @@ class PrivateGreeting:
     So the swarm file is not enough to greet a member, and dialing a wrong address reveals no secret. A discovery key
     does not prove membership, because a banned member still has older keys. Only the grants prove it.
 
-    A member first greets with the current key. A remote may lack that key, because it was offline or has an older
-    version. The member then falls back to the first key, which all members have. An answer uses the key of the
+    A member first greets with the current key. A remote may lack that key, because it was offline.
+    The member then falls back to the first key, which all members have. An answer uses the key of the
     greeting. The shared state may omit a member that was offline for an hour, so the grants in a Hello count too.
 
     `discovery_keys()` returns the current key first. `own_grants()` returns the grants that we present.
@@ -208,8 +207,7 @@ async def ask_to_join(
     """Contact members one after another, and return the answer of the first that admits us. The transport must run.
 
     `on_progress` receives a line for each attempt. `only_looks` fetches the swarm's settings without using the ticket.
-    Members of version 0.2.0 and older use the ticket anyway, but the same `identity` can still join with it. Members
-    that are unreachable are retried for `patience_s`, unless `obstacle_to` their addresses is a proxy's refusal.
+    Unreachable members are retried for `patience_s`, unless `obstacle_to` their addresses is a proxy's refusal.
 
     Raises `JoinRejectedError` with the reason in plain words, or `NetError` if no member is reachable.
     """
@@ -237,7 +235,7 @@ async def ask_to_join(
                     raise JoinRejectedError(SWARM_FULL, _full_message(limit))
                 case JoinRejected(reason=reason) if reason in REJECTION_REASONS:
                     refusal = reason
-                case ClientTooOld() | "of another version":
+                case "of another version":
                     is_other_version = True
                 case "unreachable":
                     unreachable.append(place)
@@ -281,13 +279,7 @@ async def ask_again(transport: Transport, member: PeerId, swarm: bytes) -> JoinA
 
 async def _try_member(
     transport: Transport, place: MemberAddress, request: JoinRequest
-) -> (
-    Admitted
-    | JoinRedirect
-    | JoinRejected
-    | ClientTooOld
-    | Literal["unreachable", "no direct path", "of another version"]
-):
+) -> Admitted | JoinRedirect | JoinRejected | Literal["unreachable", "no direct path", "of another version"]:
     """Contact one member. It counts as busy if it accepts the connection and then fails slowly."""
     member, asked_at = peer_id_of(place.member), trio.current_time()
     has_answered = False
@@ -338,9 +330,7 @@ async def _is_connected(transport: Transport, member: PeerId, place: MemberAddre
     return await race.run(place.addresses)
 
 
-async def _answer(
-    transport: Transport, member: PeerId, request: JoinRequest
-) -> Admitted | JoinRedirect | JoinRejected | ClientTooOld:
+async def _answer(transport: Transport, member: PeerId, request: JoinRequest) -> Admitted | JoinRedirect | JoinRejected:
     """Send the request to a connected member and read its answer. Raises `NetError` or `trio.TooSlowError`."""
     with trio.fail_after(ANSWER_S) as scope:
         try:

@@ -521,9 +521,8 @@ class Cursor:
         place, self._shown_epoch = self.place, epoch_steps
         error = place.epoch * epoch_steps - place.epoch_start
         is_reliable = is_counted or self._goal is not None  # a member's post has the batches of a step
-        has_assumed = (
-            is_reliable and self.guidance is not None and place.missed and not place.phase
-        )  # despite some steps
+        is_guided = self.guidance is not None and not self._is_over
+        has_assumed = is_reliable and is_guided and place.missed and not place.phase  # despite some steps
         if error and (has_assumed or place.missed == place.epoch_start):
             place.steps += error
             place.epoch_start += error

@@ -401,8 +401,8 @@ class CheckpointWriter:
         return self._snapshots.draft(content.pieces(), content.size_bytes, origin, chunk_bytes=chunk_bytes)
 
     def _chunk_bytes(self, state: TrainerState) -> int:
-        """Chunks can be hashed side by side. Each release that can open a swarm with changes can verify them."""
-        return CHUNK_BYTES if self._config.changes and is_large(state) else 0
+        """Chunks can be hashed side by side."""
+        return CHUNK_BYTES if is_large(state) else 0
 
     def _start(self, commit: Callable[[], StoredSnapshot], place: CheckpointId) -> None:
         self._begun_s = self.clock()
