@@ -69,7 +69,7 @@ async def measure_first_weights(daemon: Daemon) -> tuple[RunEnd, SiteMetrics | N
     metrics = SiteMetrics(0, NO_MODEL, found.validation, found.test, found.failure)
     if found.failure == "crash":
         return RunEnd("failure", progress.last_error), None
-    await supervisor.release_script(has_judged=True)
+    await supervisor.run.note_judged()
     failure = supervisor.script_outcome.failure
     return RunEnd("failure" if failure else "success", failure), metrics
 

@@ -2,6 +2,7 @@
 
 protocol, versions ── note(fact) ──▶ RunOwner ── row of `peer.core.run.phases` ──▶ the gate of the next round
 `peer.versions.run` ── situation ──▶    └────── in the phase "released" ─────────▶ the script's last lines
+versions, measuring ── note_judged() ──▶ the end of the script's process
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import trio
 
 from peer.core.run.phases import Fact, Phase, Row, row_of
 from peer.status.waiting import Wait, Waiting
+from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import Executor
 
 WAITS = {
@@ -26,23 +28,24 @@ Guide = Callable[[Fact], tuple[Fact, str]]
 
 
 class RunOwner:
-    """Owns the run of `executor`. `release(has_judged)` lets a script's process end."""
+    """Owns the run of `executor`. Only the task `run` calls `end_script(has_judged)`."""
 
-    def __init__(self, executor: Executor, release: Callable[[bool], Awaitable[None]]) -> None:
+    def __init__(self, executor: Executor, end_script: Callable[[bool], Awaitable[None]]) -> None:
         self.guide: Guide = lambda _: (Fact.NONE, "")
         self.phase = Phase.TRAINING  # at the last `look` or `note`
         self.released = trio.Event()  # the phase has been "released"
         self._executor = executor
-        self._release = release
+        self._end_script = end_script
         self._local = Fact.MODELS_DIFFER
         self._of_members = Fact.NONE
-        self._is_due = trio.Event()  # the phase has become "released"
-        self._last_lines = trio.CancelScope()  # until it changes again
+        self._is_due = trio.Event()  # the phase has become "released", or the site has judged
+        self._ending = trio.CancelScope()  # until that changes
+        self._ended: trio.Event | None = None  # while `note_judged` waits
 
     @property
     def has_loop_ended(self) -> bool:
         """Whether the trainer is a script whose loop has ended, so that rounds have no local steps."""
-        return bool(getattr(self._executor, "has_loop_ended", False))  # only `ScriptExecutor` runs scripts
+        return getattr(self._executor, "end", ScriptEndRecord()).has_loop_ended  # only `ScriptExecutor` runs scripts
 
     def holds(self, fact: Fact) -> bool:
         return fact in self._local | self._of_members
@@ -61,22 +64,38 @@ class RunOwner:
         row = self._decide()
         return row, Waiting(WAITS[row.phase], awaited) if row.phase in WAITS else Waiting()
 
+    async def note_judged(self) -> None:
+        """Record that no version needs this site's figures, in any phase. Return when the script has ended."""
+        self._ended = trio.Event()
+        self._begin_ending()
+        try:
+            await self._ended.wait()
+        finally:
+            self._ended = None
+            self._ending.cancel()
+
     async def run(self) -> NoReturn:
-        """Let the script run its last lines whenever it is released, and log its output."""
+        """Let the script run its last lines whenever it is released or has judged, and log its output."""
         while True:
             await self._is_due.wait()
-            self._is_due = trio.Event()
-            self.released.set()
-            with self._last_lines:
-                await self._release(False)
-                await self._executor.over()
+            self._is_due, ended = trio.Event(), self._ended
+            with self._ending:
+                await self._end_script(ended is not None)
+                if ended is not None:
+                    ended.set()
+
+    def _begin_ending(self) -> None:
+        self._ending.cancel()
+        self._ending = trio.CancelScope()
+        self._is_due.set()
 
     def _decide(self) -> Row:
         row = row_of(self._local | self._of_members)
-        if row.phase is not Phase.RELEASED:
-            self._last_lines.cancel()
-        elif self.phase is not Phase.RELEASED:
-            self._last_lines = trio.CancelScope()
-            self._is_due.set()
+        if row.phase is Phase.RELEASED:
+            self.released.set()
+        if self._ended is None and row.phase is not Phase.RELEASED:
+            self._ending.cancel()
+        elif self._ended is None and self.phase is not Phase.RELEASED:
+            self._begin_ending()
         self.phase = row.phase
         return row

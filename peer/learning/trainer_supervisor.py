@@ -28,7 +28,7 @@ from peer.status.device import State
 from peer.status.waiting import Wait, Waiting
 from peer.system.file_changes import stamps_of
 from peer.train.client import requests
-from peer.train.client.outcome import ScriptOutcome
+from peer.train.client.outcome import ScriptOutcome, ScriptStage
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.out_of_memory import reports_shortage
@@ -171,7 +171,7 @@ class TrainerSupervisor:
         self._break = trio.CancelScope()
         self._is_closed = False
         self._heartbeat: object = None  # the trainer's last one at the previous `has_worked`
-        self.run = RunOwner(executor, self.release_script)
+        self.run = RunOwner(executor, self._end_script)
         self.on_open: Callable[[], None] = lambda: None  # before a new trainer gets its first request
         self.on_loss: Callable[[], None] = lambda: None  # after a crash or for a pause, so a new trainer must load
         self.hands_over = False  # the next learning loop takes over the running trainer
@@ -260,7 +260,7 @@ class TrainerSupervisor:
     @property
     def is_script_in_loop(self) -> bool:
         """Whether the trainer is a script that has steps left."""
-        return bool(getattr(self.executor, "is_in_loop", False))
+        return getattr(self.executor, "stage", ScriptStage.ENDED) <= ScriptStage.IN_LOOP and not self.run.has_loop_ended
 
     @property
     def script_attempt(self) -> bytes:
@@ -272,20 +272,21 @@ class TrainerSupervisor:
         """How the last lines of a script have ended."""
         return getattr(self.executor, "outcome", ScriptOutcome())
 
-    async def release_script(self, has_judged: bool) -> None:
-        """Let a script's process end if that is due, and log its output until then. Repeat it for an encore."""
+    async def _end_script(self, has_judged: bool) -> None:
+        """Give a script the final model, let its process end if that is due, and log its output until then."""
         executor = self.executor
         if not isinstance(executor, ScriptExecutor):
+            if not has_judged:
+                await executor.over()
             return
-        if executor.is_release_due(has_judged=has_judged):
+        is_due = executor.is_release_due(has_judged=has_judged)
+        if is_due:
             await self.retry_until_done(partial(self._release, executor))
             self.reset_backoff()
-        elif not has_judged:
-            return
         await executor.over()
-        if executor.needs_encore:
+        if executor.needs_encore and (is_due or has_judged):
             await self.open_again()
-            await self.release_script(has_judged)
+            await self._end_script(has_judged)
 
     async def _release(self, executor: ScriptExecutor) -> None:
         self._is_open = False  # as in a pause; the next call opens the stand-in
@@ -410,7 +411,8 @@ class TrainerSupervisor:
         return opened
 
     def _note_crash(self, error: TrainerError) -> None:
-        if isinstance(self.executor, ScriptExecutor) and (self.executor.is_restarting or self.executor.has_left):
+        script = self.executor
+        if isinstance(script, ScriptExecutor) and (script.is_restarting or script.stage is ScriptStage.JUST_LEFT):
             self.progress.num_breaks += 1
             return
         self.progress.num_failures += 1

@@ -21,6 +21,7 @@ from peer.pooling.server import serve_calls
 from peer.quoting import escape_unprintable
 from peer.status.failures import POOLING
 from peer.status.waiting import Wait
+from peer.train.client.outcome import ScriptStage
 from peer.train.client.pool_socket import REUSED, PoolRequest
 from peer.train.client.requests import Executor
 from peer.train.client.script_executor import ScriptExecutor
@@ -108,7 +109,7 @@ class PoolService:
 
     def _joined_with(self) -> frozenset[str] | None:
         self._forget_earlier_start()
-        has_joined = self._script is not None and self._script.has_joined
+        has_joined = self._script is not None and self._script.stage > ScriptStage.STARTING
         return frozenset(self._inputs.keys() & self._files.results.keys()) if has_joined else None
 
     async def _check_reuse(self, request: PoolRequest, result: PoolResult) -> None:

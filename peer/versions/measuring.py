@@ -80,7 +80,7 @@ class MeasuringSite:
             progress.wait_for(Wait.VERSION_MODEL, f"{'the ' * (not version.number)}{version.title}")
             await self._load(version)
             await self._metrics.measure(self._supervisor, version)
-            await self._supervisor.release_script(has_judged=True)
+            await self._supervisor.run.note_judged()
         if self._supervisor.is_free:
             progress.wait_for(Wait.VERSION_TO_MEASURE)
 

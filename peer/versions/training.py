@@ -170,7 +170,7 @@ class VersionedTraining:
         nursery.start_soon(self._repeat, self._take_part, self._board.watcher())
         nursery.start_soon(self._repeat, self._measure, self._board.watcher())
         if self._swarm.task.name == SCRIPT_TASK:
-            nursery.start_soon(self._release_script)
+            nursery.start_soon(self._judge_last_version)
         await self._catch_up()
         if run is not None:
             await self._check_newcomer()
@@ -249,8 +249,8 @@ class VersionedTraining:
         await self._load(written.path, round)
         await trio.Path(written.path).unlink(missing_ok=True)
 
-    async def _release_script(self) -> None:
-        """Let the process of a script end when the swarm needs no further version, and it has judged the newest."""
+    async def _judge_last_version(self) -> None:
+        """Tell the run's owner when the swarm needs no further version, and this site has judged the newest."""
         await self._learning.supervisor.run.released.wait()
         while (survey := self._board.survey()).has_news and not survey.is_resting:
             await self._board.changed()
@@ -259,7 +259,7 @@ class VersionedTraining:
                 await self._board.changed()
         with contextlib.suppress(NetError, StateError, StoreError):  # `_measure` shows and repeats a failure
             await self._measure()
-        await self._learning.supervisor.release_script(has_judged=True)
+        await self._learning.supervisor.run.note_judged()
 
     async def _measure(self) -> None:
         await self._metrics.measure_due(self._learning.supervisor)

@@ -14,6 +14,7 @@ from peer.daemon import Daemon
 from peer.errors import TrainerError
 from peer.learning.trainer_setup import train_config
 from peer.planning.plan import SwarmRequest, plan_swarm
+from peer.train.client.outcome import ScriptStage
 from peer.train.client.pool_socket import PoolRequest
 from peer.train.client.script_executor import ScriptExecutor
 from tests.node.version_worlds import identity_of
@@ -24,7 +25,7 @@ NAMES = ("north", "south", "west")
 
 
 class StartingScript(ScriptExecutor):
-    has_joined = False
+    stage = ScriptStage.STARTING
 
     async def open(self):
         await trio.sleep_forever()
@@ -145,7 +146,7 @@ async def test_different_calls_fail_at_both_sites_until_one_is_corrected(sites, 
     assert mentions(await south.gather(1), "west calls all_gather('y')")
     assert mentions(await west.gather(2, form="a list"), "a list … south … a number")
     assert mentions(await west.gather(3, rank="1"), "ranks … init_process_group")
-    west.script.has_joined = True
+    west.script.stage = ScriptStage.IN_LOOP
     assert mentions(await west.gather(2), "before murmuration.join")
     assert mentions(await south.gather(1), "west has joined without")
     await west.stop()
@@ -153,7 +154,7 @@ async def test_different_calls_fail_at_both_sites_until_one_is_corrected(sites, 
     await west.start()
     assert await west.gather(2) == [1, 2]
     west.script.num_starts += 1
-    south.script.has_joined = west.script.has_joined = True
+    south.script.stage = west.script.stage = ScriptStage.IN_LOOP
     await trio.sleep(5)
     assert mentions(west.notices, "south uses other pooled values")
 

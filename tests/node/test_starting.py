@@ -11,6 +11,7 @@ import trio
 from peer.core.messages import Records
 from peer.core.rounds.influence import WeightLossCause
 from peer.errors import TrainerError
+from peer.train.client.outcome import ScriptStage
 from tests.node.harness import ScriptedExecutor, memory_swarm
 from topology.families import registry as families
 
@@ -96,7 +97,7 @@ async def test_a_trainer_that_has_crashed_stops_nobody_while_it_loads(kind, tmp_
 class LateScript(ScriptedExecutor):
     """It has joined, and sits out one round. Then it loads its data before its first step."""
 
-    is_in_loop = True
+    stage = ScriptStage.IN_LOOP
     num_rounds = 0
 
     async def train(self, round, site):

@@ -56,7 +56,7 @@ def after_trial(plan: SwarmPlan, device: str = "auto", *, is_job: bool = False) 
     trial = plan.try_on(device)
     fitted = plan.fitted(trial)
     if fitted.swarm.method.codec != plan.swarm.method.codec:
-        in_half = _of_float32(fitted.swarm, trial, 0.5)  # it was tried in float32
+        in_half = _of_float32(trial, 0.5)  # it was tried in float32
         trial = msgspec.structs.replace(trial, model_bytes=int(in_half * trial.model_bytes))
     _show(fitted.swarm, for_job(trial) if is_job else trial)
     return fitted

@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+from enum import IntEnum, auto
 from typing import NamedTuple
 
 import msgspec
+
+
+class ScriptStage(IntEnum):
+    """How far a script's process has come. `ScriptEndRecord` shows whether its loop has ended by itself."""
+
+    STARTING = auto()  # it has not joined, or has crashed
+    IN_LOOP = auto()
+    AFTER_LOOP = auto()  # it follows the other sites
+    OVER = auto()  # it has got the final model, or has begun its last lines
+    ENDED = auto()  # its last lines have run, or run now without the daemon
+    JUST_LEFT = auto()  # the same behind a wrapper, until a stand-in takes its last request
 
 
 class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):

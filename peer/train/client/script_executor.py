@@ -26,7 +26,7 @@ from peer.errors import ConfigError, StoreError, TrainerError
 from peer.store.record import write_record
 from peer.train.client import protocol
 from peer.train.client.liveness import SilenceTimeout
-from peer.train.client.outcome import ScriptOutcome
+from peer.train.client.outcome import ScriptEndRecord, ScriptOutcome, ScriptStage
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import AnyRequest, TrainerAck, TrainerOpened
 from peer.train.client.script_budget import budget_variables
@@ -78,7 +78,7 @@ class ScriptExecutor(ProcessExecutor):
         self._attempt = b""  # of `steps` and `position`
         self._release: protocol.Release | None = None  # until its answer
         self._has_stand_in = False
-        self._is_over = False  # the script was told that the model is final
+        self._has_final_model = False
         self._stopped_at: int | None = None  # `total_rounds`, when we ended a loop that had more steps
         self._last_position: Position | None = None  # it counts only if the script has finished
         self._lacks_guard = False
@@ -89,27 +89,20 @@ class ScriptExecutor(ProcessExecutor):
         return self._script.pid if self._script else super().pid
 
     @property
-    def has_joined(self) -> bool:
-        return self._has_ended or self._serving is not None
+    def stage(self) -> ScriptStage:
+        report = self._report
+        is_released = self._script not in (None, self._worker)
+        if is_released or report.end.has_exited or report.end.has_failed:
+            return ScriptStage.JUST_LEFT if report.lacks_exit_code and not self._has_stand_in else ScriptStage.ENDED
+        if (self._has_final_model or report.has_begun_last_lines) and self.state != "starting":
+            return ScriptStage.OVER
+        if self._serving is None:
+            return ScriptStage.STARTING
+        return ScriptStage.AFTER_LOOP if report.end.has_loop_ended else ScriptStage.IN_LOOP
 
     @property
-    def has_loop_ended(self) -> bool:
-        """Whether the script has left its training loop by itself."""
-        return self._report.end.has_loop_ended
-
-    @property
-    def is_in_loop(self) -> bool:
-        return not (self.has_loop_ended or self._is_over or self._report.has_begun_last_lines)
-
-    @property
-    def has_finished_loop(self) -> bool:
-        """Whether the loop has ended by itself, and the script has got its final model or begun its last lines."""
-        return self.has_loop_ended and (self._is_over or self._report.has_begun_last_lines)
-
-    @property
-    def has_left(self) -> bool:
-        """Whether the script has just ended behind a wrapper, so that a stand-in must take its last request."""
-        return self._report.lacks_exit_code and self._has_ended and not self._has_stand_in
+    def end(self) -> ScriptEndRecord:
+        return self._report.end
 
     @property
     def pass_steps(self) -> int:
@@ -146,7 +139,7 @@ class ScriptExecutor(ProcessExecutor):
 
     def is_release_due(self, *, has_judged: bool) -> bool:
         """Return whether `release` must come before `over`. `has_judged`: no version needs this site's figures."""
-        is_released = self._has_ended and self._serving is None
+        is_released = self.stage >= ScriptStage.ENDED and self._serving is None
         return not is_released and (has_judged or not self._config.has_versions)
 
     def answer_score(self, value: float) -> None:
@@ -168,17 +161,17 @@ class ScriptExecutor(ProcessExecutor):
         if self._stopped_at not in (None, self._config.total_rounds):  # rounds were added, so the loop continues
             await self.aclose()
             self._report = protocol.ScriptReport()
-        if (script := self._serving) is not None and (self._is_over or self.has_loop_ended):
+        if (script := self._serving) is not None and self.stage > ScriptStage.IN_LOOP:
             try:
                 return await self._open(script, self._patience)  # it builds a new trainer itself, if need be
             except TrainerError:
-                if not self._has_ended:
+                if self.stage < ScriptStage.ENDED:
                     raise
         return await super().open()
 
     async def forget_end(self) -> bool:
         """Let the next `open` start a script that has ended, instead of its stand-in. Return whether it has ended."""
-        if not self._has_ended:
+        if self.stage < ScriptStage.ENDED:
             return False
         await self.aclose()
         self._report = protocol.ScriptReport()
@@ -215,20 +208,14 @@ class ScriptExecutor(ProcessExecutor):
     def _serving(self) -> WorkerProcess | None:
         return self._script if self._script is self._worker and self.state != "starting" else None
 
-    @property
-    def _has_ended(self) -> bool:
-        """Whether the script's last lines have run, or run now without us."""
-        is_released = self._script not in (None, self._worker)
-        return is_released or self._report.end.has_exited or self._report.end.has_failed
-
     async def _start(self) -> WorkerProcess:
-        self._has_stand_in = self._has_ended
+        self._has_stand_in = self.stage >= ScriptStage.ENDED
         if self._has_stand_in:
             return await WorkerProcess.start(self.output, STAND_IN)
         self.num_starts += 1
         self.is_restarting = self._lacks_guard = False
         self.output.kept.clear()
-        self._report, self._is_over, self._stopped_at = protocol.ScriptReport(), False, None
+        self._report, self._has_final_model, self._stopped_at = protocol.ScriptReport(), False, None
         command = with_runner(self._command, self._folder)
         environment = self.environment | budget_variables(self._config)
         self._script = await WorkerProcess.start_script(
@@ -245,7 +232,7 @@ class ScriptExecutor(ProcessExecutor):
         try:
             return await super()._call(worker, command, kind, patience)
         except TrainerError as error:
-            if self._lacks_guard and not self._has_ended:
+            if self._lacks_guard and self.stage < ScriptStage.ENDED:
                 raise self._unfit_error(NO_GUARD) from error
             raise
 
@@ -256,7 +243,7 @@ class ScriptExecutor(ProcessExecutor):
             self._script.kill()
 
     async def _end_training(self, script: WorkerProcess) -> None:
-        total_rounds, self._is_over = self._config.total_rounds, True
+        total_rounds, self._has_final_model = self._config.total_rounds, True
         if script is self._worker:
             script.send(protocol.EndTraining(0, awaits_version=True))
             await trio.sleep(VERSION_WAIT_S)
@@ -266,7 +253,9 @@ class ScriptExecutor(ProcessExecutor):
 
     async def _ask_to_close(self, worker: WorkerProcess, command: protocol.Close, patience: SilenceTimeout) -> Answer:
         answer = await super()._ask_to_close(worker, command, patience)
-        if worker.is_lost and worker is self._script and self.is_in_loop:  # it may wait between two steps
+        if (
+            worker.is_lost and worker is self._script and self.stage <= ScriptStage.IN_LOOP
+        ):  # it may wait between two steps
             worker.is_lost = False
             answer = await worker.call(replace(command, is_urgent=True), self._patience.to_end(self._close_timeout_s))
         return answer
@@ -275,7 +264,7 @@ class ScriptExecutor(ProcessExecutor):
         return replace(super()._command_for(worker, request), directions=self.directions(), score=self.score())
 
     def _note_last_round(self) -> None:
-        self._stopped_at = None if self.has_loop_ended else self._config.total_rounds
+        self._stopped_at = None if self.end.has_loop_ended else self._config.total_rounds
 
     async def _complete_release(self) -> None:
         """Wait for the answer to `Release`, also if its caller was cancelled."""
@@ -287,7 +276,7 @@ class ScriptExecutor(ProcessExecutor):
             self._release = None
             raise
         except TrainerError:
-            if not self._has_ended:
+            if self.stage < ScriptStage.ENDED:
                 raise
         self._release, self._worker, self.state = None, None, "stopped"
 

@@ -28,6 +28,7 @@ from peer.core.versions.survey import Survey
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.node.node import Node
+from peer.train.client.outcome import ScriptStage
 from peer.train.client.script_executor import ScriptExecutor
 from peer.versions.completion import failing_members, names_of
 from peer.versions.posts import PostBoard
@@ -97,7 +98,7 @@ class ScriptGuide:
 
     def _loop(self) -> LocalLoop:
         script, attendance = self._script, self._attendance
-        is_done = script.has_loop_ended and self.learning.progress.state == "done"
+        is_over = script.stage >= ScriptStage.OVER or self.learning.progress.state == "done"
         return LocalLoop(
             round=self._round,
             steps=script.steps,
@@ -106,7 +107,7 @@ class ScriptGuide:
             num_returns=script.num_returns,
             waypoint=script.waypoint,
             is_starting=self._node.is_starting or script.is_restarting,
-            is_finished=is_done or script.has_finished_loop,
+            is_finished=script.end.has_loop_ended and is_over,
             catch_up=attendance.last_catch_up if attendance else None,
         )
 

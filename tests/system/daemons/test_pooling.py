@@ -17,6 +17,7 @@ from peer.core.pooling.results import combined
 from peer.errors import TrainerError
 from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.pooling.server import serve_calls
+from peer.train.client.outcome import ScriptStage
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.client.script_socket import ScriptSocket
 from tests.processes.whole_run import until
@@ -93,7 +94,7 @@ async def test_a_logout_removes_no_socket(tmp_path):
             await nursery.start(serve_calls, script, echo)
             await script.open()
             nursery.cancel_scope.cancel()
-        assert script.has_joined
+        assert script.stage > ScriptStage.STARTING
     assert not any(orphan.parent.iterdir())
 
 

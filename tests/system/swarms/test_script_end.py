@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from peer.core.rounds.influence import WeightLossCause
+from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.requests import Mixed, Slot, SnapshotWritten
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, memory_swarm
 from topology.families.hops import Hops
@@ -27,6 +28,10 @@ class FiniteScript(ScriptedExecutor):
     num_skipped: int = 0  # rounds that it has lost by catching up
     has_personal_model: bool = False
     has_more_hops: bool = False
+
+    @property
+    def end(self) -> ScriptEndRecord:
+        return ScriptEndRecord(self.has_loop_ended)
 
     async def train(self, round: int, site=None) -> SnapshotWritten:
         if not (self.has_loop_ended or self.has_more_hops):

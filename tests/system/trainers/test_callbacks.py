@@ -69,7 +69,7 @@ async def test_two_sites_end_with_one_model(tmp_path: Path, monkeypatch: pytest.
             if number == 0:
                 first_loss = trained[0].loss
         assert [one.steps for one in trained] == [12, 12]
-        assert all(site.has_loop_ended for site in sites)
+        assert all(site.end.has_loop_ended for site in sites)
         ends = [(await site.last_line()).split() for site in sites]
         for site in sites:
             await site.aclose()

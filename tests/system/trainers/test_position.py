@@ -65,7 +65,7 @@ async def test_a_running_loop_skips_missed_epochs_without_a_failure(tmp_path, mo
         await supervisor.retry_until_done(Train(4))
         await device.rounds(4, 7)
     assert sorted(line[:3] for line in printed(device)) == sorted(places(0, 1, 4, 5) * ranks)
-    assert (device.num_starts, supervisor.progress.num_crashes, device.has_loop_ended) == (starts, 0, True)
+    assert (device.num_starts, supervisor.progress.num_crashes, device.end.has_loop_ended) == (starts, 0, True)
 
 
 @pytest.mark.parametrize("loop", ["range", "epochs"])

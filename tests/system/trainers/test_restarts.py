@@ -67,7 +67,7 @@ class Run:
 
     async def train(self, device, until_step=math.inf):
         round = (await device.open()).round
-        while not device.has_loop_ended and round * self._round_steps < until_step:
+        while not device.end.has_loop_ended and round * self._round_steps < until_step:
             await device.do(Train(round))
             await device.do(Mix(round, round + 1, 0))
             round += 1
@@ -85,7 +85,7 @@ class Run:
         monkeypatch.setenv("FAULT", f"wait step {step}")
         async with self.device() as device, trio.open_nursery() as nursery:
             nursery.start_soon(self.train, device)
-            await until(lambda: "fault" in device.lines or device.has_loop_ended, within_s=OTHERS_GUARD_S)
+            await until(lambda: "fault" in device.lines or device.end.has_loop_ended, within_s=OTHERS_GUARD_S)
             nursery.cancel_scope.cancel()
 
     async def kill_in_step(self, step, monkeypatch, place="step"):
@@ -93,7 +93,7 @@ class Run:
         async with self.device() as device:
             with contextlib.suppress(TrainerError):
                 await self.train(device)
-            assert "fault" in device.lines or device.has_loop_ended
+            assert "fault" in device.lines or device.end.has_loop_ended
 
     async def kill_after_epoch(self, step, monkeypatch):
         await self.kill_in_step(step, monkeypatch, "end")
@@ -198,7 +198,7 @@ async def gone_back(folder, case, lost, turn, goal, monkeypatch, notices=None):
         supervisor = TrainerSupervisor(device, restart=Backoff(0.01, 0.01), rng=random.Random(0))
         with trio.fail_after(OTHERS_GUARD_S):
             await supervisor.open()
-            while not device.has_loop_ended:
+            while not device.end.has_loop_ended:
                 await supervisor.retry_until_done(Train(way.round))
                 await supervisor.retry_until_done(Mix(way.round, way.round + 1, 0))
                 way.round += 1
@@ -255,13 +255,13 @@ async def snapshots_of_pair(folder, lost, turn, goal):
     async with aclosing(devices[0]) as first, aclosing(devices[1]):
         opened, _ = [await one.open() for one in supervisors]
         site = rule.weighting(opened.samples, rule.sizes([opened.samples] * 2), is_complete=True)
-        while not first.has_loop_ended:
+        while not first.end.has_loop_ended:
             round = first.directions.round
             written = [await one.retry_until_done(Train(round, site)) for one in supervisors]
             for device, supervisor, other in zip(devices, supervisors, reversed(written), strict=True):
                 await supervisor.retry_until_done(Mix(round, round + 1, 1, (slot_of(opened, other, round),), site))
                 device.directions.round += 1
-            assert first.has_loop_ended or (written[0].features.momentum and written[0].features.squares)
+            assert first.end.has_loop_ended or (written[0].features.momentum and written[0].features.squares)
             hashes.append(written[0].sha256)
     return hashes, first.num_starts
 
@@ -315,7 +315,7 @@ async def test_undone_steps_that_take_too_long_end_with_a_restart(tmp_path, monk
 
 
 async def train_on(device, way):
-    while not device.has_loop_ended:
+    while not device.end.has_loop_ended:
         await device.do(Train(way.round))
         await device.do(Mix(way.round, way.round + 1, 0))
         way.round += 1
@@ -415,7 +415,7 @@ async def steps_of_this_start(device):
     """Train to the end with a supervisor, and return the steps that have reached the model."""
     supervisor = TrainerSupervisor(device, restart=Backoff(0.01, 0.01), rng=random.Random(0))
     round = (await supervisor.open()).round
-    while not device.has_loop_ended:
+    while not device.end.has_loop_ended:
         await supervisor.retry_until_done(Train(round))
         await supervisor.retry_until_done(Mix(round, round + 1, 0))
         round += 1
@@ -452,7 +452,7 @@ async def test_only_an_exhausted_range_has_finished_after_a_signal(tmp_path, mon
         await device.open()
         with contextlib.nullcontext() if loop == "range" else pytest.raises(TrainerError, match="SIGUSR1"):
             await device.rounds(0, 3)
-        assert device.has_loop_ended == (loop == "range")
+        assert device.end.has_loop_ended == (loop == "range")
 
 
 async def test_a_stop_in_an_exchange_lets_the_script_validate_the_last_mix(tmp_path, monkeypatch):

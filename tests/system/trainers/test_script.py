@@ -218,7 +218,7 @@ async def test_a_loop_that_ends_waits_for_the_final_model(tmp_path: Path, monkey
         await long.rounds(0, 4)
         theirs, own = await long.do(Train(4)), await short.do(Train(4))
         mixed = await short.do(Mix(4, 5, 1, (slot_of(opened, theirs, 4),)))
-        assert (short.has_loop_ended, long.has_loop_ended, short.lines) == (True, False, [])
+        assert (short.end.has_loop_ended, long.end.has_loop_ended, short.lines) == (True, False, [])
         assert mixed.accuracy != own.accuracy
         assert await short.last_line() == f"final {mixed.accuracy:.6f} after 12 steps"
         for device in (short, long):
@@ -241,7 +241,7 @@ async def test_the_last_lines_run_once(tmp_path: Path, monkeypatch: pytest.Monke
         assert (len(device.lines), device.notices) == (1, [])
         device = Device(tmp_path, "finite.py")
         await device.open()
-        assert device.has_loop_ended
+        assert device.end.has_loop_ended
         (again,) = await device.rounds(4, 5)
         await device.aclose()
     assert (again.sha256, again.steps, again.accuracy) == (last.sha256, steps, last.accuracy)
@@ -342,7 +342,7 @@ async def test_a_loop_may_end_between_two_slices(tmp_path: Path) -> None:
             while not (await device.do(ContinueSteps(0.0))).is_done:
                 pass
             done = await device.do(FinishSteps(0.0))
-        assert device.has_loop_ended
+        assert device.end.has_loop_ended
         assert await device.last_line() == f"final {done.accuracy:.6f} after 12 steps"
         await device.aclose()
     assert done.steps == 12

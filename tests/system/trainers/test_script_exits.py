@@ -17,7 +17,7 @@ from peer.core.timers import Backoff
 from peer.errors import TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.train.client.liveness import SilenceTimeout
-from peer.train.client.outcome import ScriptOutcome
+from peer.train.client.outcome import ScriptOutcome, ScriptStage
 from peer.train.client.requests import Mix, Train
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.client.script_socket import SOCKET_VARIABLE, ScriptSocket, connect_to_daemon
@@ -57,7 +57,7 @@ async def train(device, until=3):
         try:
             trained = await device.do(Train(round))
         except TrainerError:
-            if not device.has_left:
+            if device.stage is not ScriptStage.JUST_LEFT:
                 raise
             await device.open()
             trained = await device.do(Train(round))
@@ -132,10 +132,10 @@ async def test_a_wrapper_ends_after_the_last_lines_if_no_version_comes():
         with pytest.raises(TrainerError):
             await device.do(WriteModel())
         assert device.outcome.has_finished
-        assert device.has_left
+        assert device.stage is ScriptStage.JUST_LEFT
         await device.open()
         figures = (await device.do(EvaluateModel((await device.do(WriteModel())).path))).figures
-        assert (figures.script_flaw, device.num_starts, device.has_left) == ("unjudged", 1, False)
+        assert (figures.script_flaw, device.num_starts, device.stage) == ("unjudged", 1, ScriptStage.ENDED)
 
 
 @pytest.mark.slow
@@ -217,7 +217,11 @@ async def test_an_ended_loop_runs_again_only_if_its_last_lines_need_that(last_li
         settings = config(Path("state").absolute(), edition=2)
         async with aclosing(ScriptExecutor(settings, ["python", "train.py"])) as device:
             await train(device, until=3 + start)
-            await TrainerSupervisor(device, restart=Backoff(1.0, 1.0), rng=random.Random(1)).release_script(True)
+            owner = TrainerSupervisor(device, restart=Backoff(1.0, 1.0), rng=random.Random(1)).run
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(owner.run)
+                await owner.note_judged()
+                nursery.cancel_scope.cancel()
             assert failure in device.outcome.failure
             assert device.outcome.has_finished == (not failure)
     assert len(Path("loops").read_text()) == loops
@@ -282,7 +286,7 @@ async def test_an_exit_handler_waits_for_the_version_only_for_a_while():
         await device.over()
         with pytest.raises(TrainerError):
             await device.do(WriteModel())
-        assert (device.outcome.has_finished, device.has_left) == (True, True)
+        assert (device.outcome.has_finished, device.stage) == (True, ScriptStage.JUST_LEFT)
         assert (await train(device, until=4)).steps == 7
 
 
