@@ -5,10 +5,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 import msgspec
 
 from peer.admission.service import AdmissionService
+from peer.admission.settings import LiveSettings, RoundPace
 from peer.admission.statements import Changes
 from peer.admission.tickets import TicketBook, TicketNote, rules_of
 from peer.config.swarm_file import LimitSettings, MembershipSettings, SwarmFile, swarm_id
@@ -136,3 +138,14 @@ class House:
 
     def _renew(self, peer: PeerId, grants: Grants) -> None:
         self.records[peer] = msgspec.structs.replace(self.records[peer], grants=grants)
+
+
+async def swarm_set(swarm, path, value):
+    """Return the revision that the founder's daemon publishes. Raises `ConfigError`."""
+
+    async def say(_changes):
+        pass
+
+    documents = SimpleNamespace(revisions=list, timestamp=lambda: 1, say=say)
+    settings = LiveSettings(swarm, FOUNDER.peer_id, documents, is_founder=lambda: True)
+    return await settings.set({path: value}, RoundPace(0, 1.0, counts_rounds=False))

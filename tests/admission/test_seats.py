@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 import trio
 
 from peer.admission.register import JOINED, NAME
 from peer.admission.seats import RESERVED_S
 from peer.admission.settings import RoundPace
-from peer.core.admission.messages import ClientTooOld, JoinAccepted, JoinRedirect, JoinRejected
-from peer.core.admission.rejections import REJECTION_REASONS
-from peer.core.messages import Message
 from peer.errors import ConfigError, JoinRejectedError
 from peer.identity import Identity
-from peer.state.member_report import CAPABILITIES, KNOWS_SETTINGS
+from peer.state.member_report import CAPABILITIES
 from peer.state.schema import as_text
 
 from .house import FOUNDER
-from .test_service import ANN, BOB, CAT, Street, knock
+from .test_service import ANN, BOB, CAT, Street
 
 LIMIT = "limits.max_members"
 TRAINING = RoundPace(100, 1.0, counts_rounds=True)
@@ -86,16 +82,6 @@ async def test_a_newcomer_that_has_not_started_keeps_its_seat_for_a_while(
     await street.joins(BOB, ticket)
 
 
-async def test_the_founder_learns_which_members_are_too_old(nursery: trio.Nursery) -> None:
-    street = await full_street(nursery)
-    publishes(street, ANN, "ann", ("cpu", KNOWS_SETTINGS))
-    del street.records[ANN.peer_id]  # it would ignore the new members when it reconnects
-    settings = street.table.desks[FOUNDER.public_key].settings
-    with pytest.raises(ConfigError, match=r"version 0.4.0.*: ann$"):
-        await settings.set({LIMIT: 3}, TRAINING)
-    assert not settings.history()
-
-
 async def test_the_limit_never_drops_below_the_members(nursery: trio.Nursery) -> None:
     street = await full_street(nursery)
     settings = street.table.desks[FOUNDER.public_key].settings
@@ -105,17 +91,3 @@ async def test_the_limit_never_drops_below_the_members(nursery: trio.Nursery) ->
         await settings.set({LIMIT: 2}, TRAINING)
     with pytest.raises(ConfigError, match="has 3 members"):
         await settings.undo(TRAINING)
-
-
-async def test_an_older_newcomer_gets_answers_that_it_can_act_on(nursery: trio.Nursery) -> None:
-    class OldRefused(Message, frozen=True, tag="Refused"):
-        reason: str
-
-    old_decoder = msgspec.msgpack.Decoder(JoinAccepted | JoinRedirect | OldRefused)
-    street = await full_street(nursery)
-    desk, old_knock = street.table.desks[FOUNDER.public_key], knock(street.ticket(), BOB)
-    answer = await desk.answer(old_knock, BOB.peer_id)
-    assert answer == JoinRejected("no_room", 2)
-    assert old_decoder.decode(msgspec.msgpack.encode(answer)).reason in REJECTION_REASONS
-    await desk.settings.set({LIMIT: 3}, TRAINING)
-    assert await desk.answer(old_knock, BOB.peer_id) == ClientTooOld()

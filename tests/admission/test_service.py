@@ -16,11 +16,11 @@ from peer.admission.tickets import DAY_S, InvitationTerms
 from peer.cli.swarm.member import warn_of_namesakes
 from peer.config.swarm_file import canonical
 from peer.core.admission.grants import proof_text
-from peer.core.admission.messages import JoinAccepted, JoinAnswer, JoinRejected, JoinRequest, MemberAddress
+from peer.core.admission.messages import JoinAccepted, JoinRejected, JoinRequest, MemberAddress
 from peer.core.admission.policy import AdmissionPolicy
 from peer.core.admission.ticket import Ticket, read_ticket, ticket_text
 from peer.core.hybrid_clock import LOGICAL_BITS
-from peer.core.messages import Grants, Message, PeerId
+from peer.core.messages import Grants, PeerId
 from peer.core.routing.rate_limits import DialRates
 from peer.errors import ConfigError, JoinRejectedError, NetError
 from peer.identity import Identity
@@ -128,28 +128,6 @@ async def test_a_newcomer_gets_the_swarm_file_of_a_wide_table(nursery: trio.Nurs
     assert (await street.joins(ANN, street.ticket())).swarm_file == canonical(street.swarm)
 
 
-async def test_a_newcomer_of_an_older_version_reads_past_the_files(nursery: trio.Nursery) -> None:
-    """Its `JoinAccepted` ends with the places, its frames have at most 64 kB, and it drops the stream after one."""
-
-    class Welcome(Message, frozen=True):
-        swarm_file: bytes
-        grants: Grants = ()
-        door_key: bytes = b""
-        places: tuple[MemberAddress, ...] = ()
-
-    street = Street(nursery)
-    await street.opens(FOUNDER, files=FILES)
-    visitor = await street.start(ANN)
-    await visitor.dial(f"/memory/{FOUNDER.peer_id[-6:]}")
-    stream = await visitor.open_stream(FOUNDER.peer_id, JOIN_PROTOCOL)
-    await send_message(stream, knock(street.ticket(), ANN))
-    answer = await MessageReader[JoinAccepted](stream, JoinAccepted, max_bytes=64 * 1024).receive()
-    await stream.reset()
-    assert answer is not None
-    assert (answer.door_key, len(answer.places)) == (DOOR_KEY, 1)
-    assert (await street.visits(BOB, street.ticket())).files == FILES, "the member goes on"
-
-
 async def test_a_member_of_an_older_version_sends_no_files(street: Street) -> None:
     assert (await street.visits(ANN, street.ticket())).files == ()
 
@@ -179,17 +157,6 @@ async def test_a_newcomer_looks_at_the_settings_without_using_the_ticket(street:
     assert (await street.joins(BOB, ticket)).grants
     with pytest.raises(JoinRejectedError):
         await street.visits(ANN, ticket, only_looks=True)
-
-
-async def test_an_older_member_admits_who_only_looks_and_the_ticket_works_again(street: Street) -> None:
-    desk, ticket = street.table.desks[FOUNDER.public_key], street.ticket()
-
-    async def answer(knock: JoinRequest, peer: PeerId) -> JoinAnswer:
-        return await desk.answer(msgspec.structs.replace(knock, only_looks=False), peer)
-
-    street.transports[FOUNDER.peer_id].set_handler(JOIN_PROTOCOL, JoinServer(answer, FaultLog("fault")).handle)
-    assert (await street.visits(ANN, ticket, only_looks=True)).welcome.grants
-    assert (await street.joins(ANN, ticket)).grants
 
 
 async def test_a_member_names_those_who_may_admit(street: Street) -> None:

@@ -33,21 +33,20 @@ def members(count):
     return [Member(Composition(step=ADAM).build(features=features(squares_every=1))) for _ in range(count)]
 
 
-@pytest.mark.parametrize("as_bytes", [False, True])
 @pytest.mark.parametrize("kind", RECORDS)
-def test_a_decoded_snapshot_shows_no_record_that_alone_has_activated_a_unit(kind, as_bytes, tmp_path):
+def test_a_decoded_snapshot_shows_no_record_that_alone_has_activated_a_unit(kind, tmp_path):
     torch.manual_seed(1)
     records = RECORDS[kind]()
     activity = torch.cat([torch.eye(20), torch.rand(44, 20)])
     squares = activity @ records.square()
-    space, algorithm = ParamSpace.from_module(nn.Linear(48, 64, bias=False)), SharedSquares(1, 0.999, as_bytes)
+    space, algorithm = ParamSpace.from_module(nn.Linear(48, 64, bias=False)), SharedSquares(1, 0.999)
     store = Store({"x": torch.zeros(1, space.width), SQUARES: squares.view(1, -1), STEPS: torch.tensor([9])})
     ctx = Ctx.single(t=0, lr=0.1, neighbours=1, space=space, rng=None)
     layout = MessageLayout(algorithm.channels, space)
     form, sent, path = MultiChannelFormat(layout), algorithm.outbox(store, ctx, None), tmp_path / "snapshot"
     atomic_write(path, form.written(store, layout.pack(sent), ctx).write, durable=False)
     decoded = form.read([path], store["x"][0]).models.slot(0, layout.spans["s"], torch.device("cpu"))
-    assert path.stat().st_size // space.width == (5 if as_bytes else 8)
+    assert path.stat().st_size // space.width == 5
     assert decoded.equal(sent["s"])
     assert set((decoded[decoded > 0].log2() % 4).tolist()) == {0.0}
     assert len(recognised(squares.sqrt(), records.abs())) == 20
@@ -57,7 +56,7 @@ def test_a_decoded_snapshot_shows_no_record_that_alone_has_activated_a_unit(kind
 @pytest.mark.parametrize("has_squares", [False, True])
 def test_half_precision_rounds_the_weights_but_neither_statistics_nor_squares(has_squares, tmp_path):
     space = ParamSpace.from_module(nn.Sequential(nn.Linear(200, 50), nn.BatchNorm1d(50)))
-    layout = MessageLayout(SharedSquares(4, 0.999, as_bytes=True).channels, space)
+    layout = MessageLayout(SharedSquares(4, 0.999).channels, space)
     x, squares = torch.rand(1, space.width), torch.full((1, space.width), 2.0**-40 if has_squares else torch.nan)
     expected = x.half().float()
     for span in space.spans("buffer"):
@@ -126,7 +125,7 @@ def test_c_gives_the_squares_of_torch(is_held, odd, monkeypatch):
     counters = {STEPS: 90, MIXED_AT: 50, SUMMED_FOR: 0 if is_held else 91}
     start = Store({"x": squares, SQUARES: squares, SHARED: shared, ADDED: added - 1})
     start |= {name: torch.tensor([count]) for name, count in counters.items()}
-    algorithm = SharedSquares(1, 0.99, as_bytes=True, holds=True)
+    algorithm = SharedSquares(1, 0.99, holds=True)
     ctx = Ctx.single(t=1, lr=0.1, neighbours=1, space=space, rng=None, site=Weighting(max_momentum=0.75))
 
     def results(library):

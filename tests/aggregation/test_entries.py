@@ -66,7 +66,7 @@ def state_after_rounds(method, size, stride):
 )
 def test_rounds_have_the_same_bits_without_a_compiler(monkeypatch, size, adam, stride, stages, unused):
     in_effect = features(squares_every=2, changes=True, **stages)
-    method = Composition(step=ComponentSpec("adam", adam)).build(features=in_effect, squares_packed=True)
+    method = Composition(step=ComponentSpec("adam", adam)).build(features=in_effect)
     monkeypatch.setattr(kernels, "_library", None)
     in_torch = state_after_rounds(method, size, stride)
     for module in (vector_pool, coarse_squares):

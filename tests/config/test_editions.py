@@ -15,7 +15,7 @@ from peer.errors import ConfigError, UnknownSettingError
 from peer.identity import Identity
 from peer.planning.choices import with_own_settings
 from peer.planning.plan import SwarmRequest, plan_swarm
-from tests.released.swarm_set import swarm_set
+from tests.admission.house import swarm_set
 
 FEATURES = {"max_growth": 2.0, "squares_every": 4, "changes": True, "script_momentum": 0.8}
 FIRST_EDITION = {
@@ -55,19 +55,10 @@ def test_a_released_edition_never_changes():
     assert not edition_values(file_with(edition=1, **FEATURES) | {"task": {"name": "table"}})
 
 
-def test_each_edition_keeps_its_flags():
-    first = {
-        *("shares_runs", "shares_position", "remembers_sites", "renews_squares", "loader_gives_epochs"),
-        *("lean_checkpoints", "separates_buffers", "splits_equal_rows", "fits_ridges", "turns_follow_sizes"),
-        "compresses_squares",
-    }
-    second = first | {"repeats_epochs", "loop_gives_epochs", "mixes_frozen_statistics", "rejects_reused_names"}
-    found = {}
-    for number, edition in EDITIONS.items():
-        flags = {name: on for name, on in (vars(edition) | edition.run._asdict()).items() if isinstance(on, bool)}
-        assert flags.keys() == second
-        found[number] = {name for name, on in flags.items() if on}
-    assert found == {0: set(), 1: first, 2: second}
+def test_each_edition_keeps_the_facts_of_its_stored_data():
+    found = {number: {name for name, on in vars(one).items() if on is True} for number, one in EDITIONS.items()}
+    first = {"separates_buffers", "splits_equal_rows"}
+    assert found == {0: set(), 1: first, 2: first | {"mixes_frozen_statistics"}}
 
 
 def test_a_file_without_the_key_gets_nothing():
@@ -119,11 +110,6 @@ async def test_swarm_set_resolves_as_swarm_new_does(name, value):
     swarm, path = new_swarm(), f"method.{name}"
     revised = effective_settings(swarm, [await swarm_set(swarm, path, value)], 0)
     assert revised.method == with_own_settings(swarm, {path: value}).method != swarm.method
-
-
-async def test_without_an_edition_swarm_set_changes_only_what_it_names():
-    published = await swarm_set(new_swarm(settings={"method.edition": 0}), "method.max_growth", 4)
-    assert published.revision.set == {"method.max_growth": 4}
 
 
 def test_a_move_to_an_edition_keeps_chosen_values():

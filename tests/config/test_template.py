@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import re
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -59,15 +57,6 @@ def paths(table: dict[str, Any]) -> set[str]:
     """Return the settings of a file, `table.setting`, and the name of each table. A part of a method is one setting."""
     tables = {name: value for name, value in table.items() if isinstance(value, dict) and "name" not in value}
     return {f"{name}.{key}" for name, inside in tables.items() for key in inside} | table.keys()
-
-
-@pytest.mark.parametrize(
-    ("name", "text"), [("peer.toml", peer_toml(PeerFile())), ("swarm.toml", swarm_toml(example_swarm()))]
-)
-def test_version_0_1_0_knows_all_settings_of_a_new_file(name: str, text: str) -> None:
-    """It refuses a file with others. So a device could not go back to it."""
-    known = json.loads((Path(__file__).parents[1] / "released" / "surface-0.1.0.json").read_text())[name]
-    assert paths(tomllib.loads(text)) - paths(known) == set()
 
 
 def test_newer_settings_are_written_when_they_differ_from_their_defaults(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from peer.cli.swarm.values import value_in
 from peer.config.changes import changed
 from peer.config.swarm_file import MethodSettings, example_swarm
 from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCause
-from peer.monitoring.weight_notices import how_sites_count, note_protection, note_sizes, note_weights
+from peer.monitoring.weight_notices import how_sites_count, note_protection, note_weights
 from peer.status.notices import Notices
 from tests.wording import mentions
 from topology.registry import ComponentSpec
@@ -51,21 +51,6 @@ def test_ten_rounds_without_a_mix_are_a_warning():
     (notice,) = notices.all()
     assert mentions(notice.says, "No model was mixed")
     assert mentions(notice.do, "swarm set")
-
-
-@pytest.mark.parametrize(
-    ("swarm", "rows", "is_founder", "is_told"),
-    [
-        (OLD, (190, 17_834), True, True),
-        (OLD, (190, 17_834), False, False),
-        (OLD, (190, 300, 0), True, False),
-        (replace(OLD, method=MethodSettings(site_weights="equal")), (190, 17_834), True, False),
-    ],
-)
-def test_the_founder_of_an_old_swarm_learns_that_sizes_are_ignored(swarm, rows, is_founder, is_told):
-    notices = Notices()
-    note_sizes(notices, swarm, rows, is_founder=is_founder)
-    assert any("swarm set method.site_weights rows" in notice.do for notice in notices.all()) == is_told
 
 
 def test_status_says_why_a_robust_rule_ignores_rows():

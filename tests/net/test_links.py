@@ -15,6 +15,7 @@ from peer.errors import NetError
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LINK_PROTOCOL, LinkSettings, MessageReader, OpenGreeting, encode_frame, send_message
 from peer.net.links import Links, LinkUp, MessageReceived
+from peer.release import PREVIOUS
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
 
@@ -512,6 +513,21 @@ async def test_strangers_who_come_by_themselves_refuse_nobody(autojump_clock, sa
         await send_message(await b.transport.open_stream(a.peer_id, LINK_PROTOCOL), said)
         await trio.sleep(5)
         assert a.links.refused_by == {}
+
+
+@pytest.mark.parametrize("old_dials", [True, False])
+async def test_a_member_with_an_old_release_gets_no_link_until_its_update(autojump_clock, old_dials):
+    new, old = members(MemoryNetwork(), 2)
+    old.links._greeting._hello = Hello(SWARM, agent="murmuration/0.10.0")
+    async with new.running(), old.running():
+        dialer, other = (old, new) if old_dials else (new, old)
+        dialer.links.set_wanted({other.peer_id: [other.address]})
+        await trio.sleep(100)
+        assert (new.story, new.links.outdated, new.links.refused_by) == ([], {old.peer_id: "0.10.0"}, {})
+        assert old.links.refused_by == ({new.peer_id: "wrong_version"} if old_dials else {})
+        old.links._greeting._hello = Hello(SWARM, agent=f"murmuration/{PREVIOUS}")
+        await trio.sleep(100)
+        assert (new.story, new.links.outdated, old.links.refused_by) == (["up b"], {}, {})
 
 
 async def test_another_version_is_named(autojump_clock):

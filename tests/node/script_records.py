@@ -52,7 +52,7 @@ def drawn(seed):
         Event(kinds[0], (rng.randrange(1, len(rows)),), rng.randint(2, 3), rng.randint(5, 9)),
         Event(kinds[1], (rng.randrange(1, len(rows)),), rng.randint(11, 13), last),
     ]
-    settings = rng.choice([{}, {}, {"rounds__repeats": 0.0}, {"method__edition": 1}, {"method__edition": 0}])
+    settings = rng.choice([{}, {}, {"rounds__repeats": 0.0}, script_worlds.SKIPPING, {}])
     recipe = rng.choice(["hops"] * 8 + ["a2cid2"] * 2)  # rounds of MoDeST can take no virtual time
     if recipe != "hops":  # they go on exchanging while they wait, so an outage would take minutes
         events = []

@@ -8,7 +8,7 @@ The model counts the steps of each site in each epoch. So an entry is above 0 if
 Invariants:
 - each run ends, and all sites have one version;
 - sites that have kept training lose no epoch to a side without more rows;
-- in edition 2, a fifth of the rows misses no more than a tenth of the run, and smaller sites make no others go back;
+- with repeats, a fifth of the rows misses no more than a tenth of the run, and smaller sites make no others go back;
 - no script repeats more than the setting allows, or trains after its last lines;
 - a version that a fifth of the rows has missed at the end says so.
 """
@@ -42,6 +42,7 @@ from tests.node.version_worlds import VersionedDevice, identity_of
 from tests.train.script.sites import new_swarm
 
 EPOCHS, BATCH = 20, 10
+SKIPPING = {"rounds__repeats": 0.0, "rounds__last_wait_s": 0.0}
 LOADING_S, FAST_S, SLOW_S = 4.0, 0.2, 3.0  # a start of a script, and an epoch
 PATIENCE_S = 300.0
 LOST = 10**6  # an epoch that no site reaches
@@ -89,7 +90,7 @@ def drawn(seed):
     kind = ("cut", "stop", "slow cut", "late", "cut", "kill")[seed % 6]
     sites = tuple(rng.sample(range(1, len(rows)), rng.randint(1, len(rows) // 2)))
     first = 0 if kind == "late" else rng.randint(2, 6)
-    settings = {"method__edition": rng.choice((1, 2, 2, 2))}
+    settings = rng.choice((SKIPPING, {}, {}, {})).copy()
     settings |= rng.choice([{}, {}, {"rounds__quorum": 0.5}, {"rounds__total": 60, "method__batch_size": BATCH}])
     if len(rows) > 3 and rng.random() < 0.5:
         settings["topology"] = {"name": "hops", "complete_up_to": 3, "group": 2}
@@ -274,7 +275,7 @@ def check(plan, result):
     behind = [site for site in sites if (site.index in event.sites) != (event.kind == "cut")]
     share = sum(plan.rows[site.index] for site in behind) / sum(plan.rows)
     has_kept = event.kind in ("cut", "slow cut") and share >= 0.5
-    repeats = plan.swarm.method.edition >= 2
+    repeats = rounds.repeats > 0
     if has_kept:
         # A hop that the cut breaks can leave a site behind its own side. It drops that round, and skips the next one.
         late = int(plan.swarm.topology.name == "hops")

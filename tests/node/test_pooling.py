@@ -113,10 +113,8 @@ async def test_a_result_outlasts_its_founder_its_store_and_new_inputs(sites, aut
     assert mentions(north.notices, "different sites")
 
 
-@pytest.mark.parametrize("edition", [1, 2])
-async def test_a_reused_name_gets_the_first_result_unless_a_mean_is_far_in_edition_2(sites, autojump_clock, edition):
+async def test_a_reused_name_gets_the_first_result_unless_a_mean_is_far(sites, autojump_clock):
     north, *_ = sites(1)
-    north.swarm = replace(north.swarm, method=replace(north.swarm.method, edition=edition))
     await north.start()
 
     async def scale(*columns, is_reused=True):
@@ -130,11 +128,8 @@ async def test_a_reused_name_gets_the_first_result_unless_a_mean_is_far_in_editi
     assert await scale((1, -20.0, 0.0), (0, 0.0, 0.0)) == first, "a column without values has no mean"
     assert "other inputs" not in north.notices
     far = (1, 0.0, 0.0), (1, 89.0, 0.0)
-    if edition == 1:
-        assert await scale(*far) == first
-    else:
-        with pytest.raises(TrainerError, match=r"11\.0 deviations .* another name"):
-            await scale(*far)
+    with pytest.raises(TrainerError, match=r"11\.0 deviations .* another name"):
+        await scale(*far)
 
 
 async def test_different_calls_fail_at_both_sites_until_one_is_corrected(sites, autojump_clock):

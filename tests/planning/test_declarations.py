@@ -15,7 +15,6 @@ from peer.config.swarm_file import PrivacySettings, RoundSettings, SwarmFile
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
 from peer.planning.fitting import draft_settings, fit_settings
-from peer.state.member_report import CAPABILITIES, capability_for, needed_capabilities
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.task import tasks
 from peer.train.trainer.kinds import trainer_kind
@@ -38,29 +37,6 @@ def test_released_settings_that_cannot_change_stay_the_same():
     assert names_in("membership", fixed) == "admission founder inviters"
     assert names_in("privacy", fixed) == "clip delta epsilon noise steps unit"
     assert [path for path in RELEASED if "." not in path and can_change(path)] == ["topology"]
-
-
-def test_a_change_needs_members_of_the_release_that_added_the_setting():
-    newer = [path for path, one in RELEASED.items() if can_change(path) and capability_for(one) == "can:sites"]
-    assert names_in("method", newer) == "evaluate_local_every max_share max_stretch site_weights"
-    assert names_in("rounds", newer) == "max_wait_s version_patience versions"
-    assert {"can:settings", "can:limit", "can:sites"} <= set(CAPABILITIES)
-    assert capability_for(replace(RELEASED["rounds.total"], since="9.0.0")) not in CAPABILITIES
-
-
-@pytest.mark.parametrize(
-    ("path", "graph", "is_new"),
-    [
-        ("topology", "hops", True),
-        ("topology.name", "hops", True),
-        ("topology", "ring", False),
-        ("rounds.total", "hops", False),
-    ],
-)
-def test_a_change_to_hops_needs_members_that_have_this_graph(path, graph, is_new):
-    needed = needed_capabilities([path], SwarmFile(name="a", task=TABLE, topology=ComponentSpec(graph)))
-    assert needed <= set(CAPABILITIES)
-    assert bool(needed - {"can:settings", "can:limit", "can:sites"}) == is_new
 
 
 @pytest.mark.parametrize("protocol", BY_PROTOCOL)

@@ -32,7 +32,6 @@ def test_only_published_recipes_keep_the_plain_mean(recipe, task, expected):
     [
         ({"method.mixer": {"name": "median"}}, (False, 0, 4)),  # it can change in a running swarm, unlike the messages
         ({"method.codec": {"name": "half"}}, (True, 0.8, 4)),
-        ({"method.codec": {"name": "half"}, "method.squares_packed": False}, (True, 0.8, 0)),  # as in version 0.5.0
         ({"method.codec": {"name": "top-k"}}, (False, 0, 0)),
         ({"method.outer": {"name": "diloco"}}, (True, 0, 4)),
         ({"privacy.noise": 1.0}, (False, 0, 0)),

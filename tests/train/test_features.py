@@ -131,12 +131,9 @@ def test_a_script_in_a_swarm_of_0_7(tmp_path, monkeypatch, has_changes):
     swarm = swarm_of_0_7()
     sites = [ScriptSite(tmp_path / name, swarm, 2_000, "adam") for name in ("a", "bb")]
     observed = assert_as_told(swarm, sites)
-    assert (observed["momentum"], observed["squares"]) == ((0, 0) if has_changes else (0.8, 4))
+    assert (bool(observed["momentum"]), observed["squares"]) == (True, 4)
     assert observed["running_mean"]
-    lost = ["the script sends changes in four bits, which turns off method.script_momentum, method.squares_every"]
-    warnings = warnings_of_swarm(swarm, sites[0].trainer.learner.method.features)
-    logged = [detail for event, detail in sites[0].notices if event == "script_turns_off"]
-    assert warnings == logged == (lost if has_changes else [])
+    assert not warnings_of_swarm(swarm, sites[0].trainer.learner.method.features)
 
 
 @pytest.mark.parametrize("step", STEPS)

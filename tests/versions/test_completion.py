@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from peer.core.versions.failures import FailureCount
-from peer.core.versions.log import SignedEvaluation
 from peer.core.versions.posts import RunState
 from peer.status.versions import VersionRow
 from peer.versions.completion import (
@@ -54,11 +53,9 @@ def test_only_members_without_the_version_are_awaited(online, run, wait_s):
     assert ending(dataclasses.replace(survey, gone=frozenset("B")), READY) == (MEETING_S, "success")
 
 
-def test_an_older_member_shows_the_version_by_its_evaluation():
+def test_a_site_lacks_the_version_until_it_has_posted_its_run():
     survey = with_site(finished("AB", None), "B", generation=1)
     assert ending(survey, READY) == (ONLINE_WAIT_S, "success")
-    signed = posting(survey, "B", evaluations=(SignedEvaluation("B", NEWEST, 0.5, 10),))
-    assert ending(signed, READY) == (MEETING_S, "success")
 
 
 @pytest.mark.parametrize(

@@ -61,7 +61,7 @@ def test_a_script_has_only_the_features_that_it_has_used():
     assert with_sgd["method.max_growth"] == 2.0
     with_adam = settings_in_effect(swarm, {"method.squares_every": 4.0, "method.script_momentum": 0.5})
     assert repr([with_adam[f"method.{name}"] for name in ("squares_every", "script_momentum")]) == "[4, 0.5]"
-    assert with_adam["method.squares_packed"]
+    assert "method.squares_packed" not in with_adam
 
 
 def test_another_task_has_its_step_and_no_settings_of_scripts_or_other_protocols():

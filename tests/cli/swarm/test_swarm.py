@@ -342,7 +342,6 @@ def test_a_large_file_is_refused(tmp_path: Path) -> None:
             MembershipResult(votes=2, votes_needed=3),
             "ann has 2 of 3 votes … 1 more member runs … two hours",
         ),
-        (MembershipResult(), "ann … when more members vote"),  # from a daemon of version 0.2.0
     ],
 )
 def test_a_vote_says_how_many_are_missing(

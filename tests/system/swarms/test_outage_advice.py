@@ -10,7 +10,7 @@ from peer.status.outages import NEW_RUN
 from peer.train.client.notices import FAR_WORSE
 from tests.node import quality_worlds, script_worlds, worlds
 from tests.node.quality_worlds import Setting, Site
-from tests.node.script_worlds import EPOCHS, Event, plan_of
+from tests.node.script_worlds import EPOCHS, SKIPPING, Event, plan_of
 from tests.wording import mentions
 
 
@@ -33,7 +33,7 @@ def test_notices_name_the_outage_of_a_site_that_has_finished_alone():
             assert remedy.endswith(NEW_RUN)
         assert "same number of epochs" in ended
 
-    plan = plan_of(1, (40, 20), [Event("cut", (1,), 3, EPOCHS)], method__edition=1)
+    plan = plan_of(1, (40, 20), [Event("cut", (1,), 3, EPOCHS)], **SKIPPING)
     worlds.played(plan, worlds.Family("", None, lambda plan, folder: script_worlds.run(plan, folder, look)))
 
 

@@ -20,7 +20,7 @@ def played(plan, during=None):
 
 
 def waited_s(site):
-    """Return the wait for other sites. In edition 2, the last lines then wait for the version."""
+    """Return the wait for other sites. The last lines then wait for the version."""
     assert site.released_at <= site.last_lines_at < site.released_at + VERSION_WAIT_S
     return site.released_at - site.loop_ended_at
 
@@ -114,12 +114,12 @@ def test_a_swarm_repeats_no_more_than_its_bound_and_then_names_the_outage(repeat
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
-    ("rows", "edition", "wait_s"),
-    [(TWO, 2, 10.0), ((20, 40), 2, 200.0), ((100, 20), 2, 0.0), (TWO, 1, 0.0)],
-    ids=["half", "two thirds", "a sixth", "edition 1"],
+    ("rows", "setting_s", "wait_s"),
+    [(TWO, 10.0, 10.0), ((20, 40), 10.0, 200.0), ((100, 20), 10.0, 0.0), (TWO, 0.0, 0.0)],
+    ids=["half", "two thirds", "a sixth", "no wait"],
 )
-def test_a_survivor_waits_before_its_last_lines_and_then_gets_a_version(rows, edition, wait_s):
-    plan = plan_of(1, rows, [Event("kill", (1,), 3, LOST)], rounds__last_wait_s=10.0, method__edition=edition)
+def test_a_survivor_waits_before_its_last_lines_and_then_gets_a_version(rows, setting_s, wait_s):
+    plan = plan_of(1, rows, [Event("kill", (1,), 3, LOST)], rounds__last_wait_s=setting_s)
     result = played(plan)
     assert wait_s <= waited_s(result.sites[0]) < wait_s + 8
     assert result.epochs_in_model(0) == EPOCHS

@@ -31,7 +31,6 @@ from peer.learning.protocols.secret_merge import (
 )
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.net.probes import QUESTION_PROTOCOL
 from peer.node.content import StartingSnapshot
 from peer.node.node import Node
 from peer.store.record import write_record
@@ -273,33 +272,6 @@ async def test_a_newcomer_that_begins_with_the_mean_is_done(tmp_path: Path, auto
         late.change_loop(newest=newest)
         assert await finish(swarm, [late]) == [3.0]
         assert late.learning.exchange.side is None
-
-
-async def test_a_member_of_an_older_version_is_left_out_until_its_update(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
-    async with secret_swarm(tmp_path, [1.0, 2.0, 6.0, 100.0]) as (swarm, peers):
-        old = peers.pop()
-        handler = old.transport.handlers[QUESTION_PROTOCOL]
-        old.transport.remove_handler(QUESTION_PROTOCOL)
-        old.change_loop(make_merge=None)
-        shown = set()
-
-        def look() -> bool:
-            shown.update(peer.learning.progress.waiting_for for peer in peers)
-            return all(map(is_done, peers))
-
-        for peer in (*peers, old):
-            await swarm.start(peer)
-        await swarm.until(look)
-        assert [peer.executor.value for peer in peers] == [3.0] * 3
-        assert "all others, for the last exchange; 1 member needs an update for it" in shown
-        assert not any(peer.node.faults.counts for peer in (*peers, old))
-        old.scope.cancel()
-        updated = swarm.make("d", executor=old.executor, start_members=4, incarnation=2)
-        assert updated.transport.handlers[QUESTION_PROTOCOL] != handler
-        updated.executor.first_round = 2
-        assert await finish(swarm, [updated]) == [3.0]
 
 
 async def test_no_merge_is_reported_and_the_mean_is_taken_later(

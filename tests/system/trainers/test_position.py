@@ -19,7 +19,7 @@ LARGER_SITE = Position(3, 24.0, 8.0, pass_steps=8, epoch_steps=8, parts=1, batch
 
 
 def new_device(folder, script="position.py", swarm=None):
-    device = Device(folder, script, local_steps=0, edition=1, script_fit="automatic", script_rounds="counted")
+    device = Device(folder, script, local_steps=0, script_fit="automatic", script_rounds="counted")
     device.directions = lambda: Directions(swarm)
     return device
 

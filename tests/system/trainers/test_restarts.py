@@ -57,7 +57,7 @@ class Run:
 
     @contextlib.asynccontextmanager
     async def device(self):
-        device = Device(self._folder, "restarts.py", local_steps=self._round_steps, edition=1)
+        device = Device(self._folder, "restarts.py", local_steps=self._round_steps)
         try:
             async with aclosing(device):
                 yield device
@@ -188,7 +188,7 @@ async def gone_back(folder, case, lost, turn, goal, monkeypatch, notices=None):
     """Return the script's steps and its last line, and the number of its starts."""
     monkeypatch.setenv("CASE", case)
     has_ranks = case.startswith(("ddp", "fsdp"))
-    async with aclosing(Device(folder, "restarts.py", local_steps=EPOCH // 2, edition=2)) as device:
+    async with aclosing(Device(folder, "restarts.py", local_steps=EPOCH // 2)) as device:
         if has_ranks:
             monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
             monkeypatch.setenv("MEETING", f"{folder}-meeting")
@@ -328,7 +328,7 @@ async def train_on(device, way):
 async def test_a_stop_on_the_way_back_changes_no_later_step(tmp_path, monkeypatch, lost, goal, loop, place, fault):
     case, turn = f"unfreezing {loop} before", 27
     expected, _ = await gone_back(tmp_path / "whole", case, lost, turn, goal, monkeypatch)
-    new_device = partial(Device, tmp_path / "stopped", "restarts.py", local_steps=EPOCH // 2, edition=2)
+    new_device = partial(Device, tmp_path / "stopped", "restarts.py", local_steps=EPOCH // 2)
     with trio.fail_after(OTHERS_GUARD_S):
         monkeypatch.setenv("FAULT", f"{fault} {place} {turn}")
         async with aclosing(new_device()) as device:
@@ -405,8 +405,8 @@ async def test_a_kept_loader_gives_the_steps_of_a_restart_after_going_back(tmp_p
     await check_return(tmp_path, f"stateful {loop} 24", *WAYS[way], monkeypatch, num_words=2)
 
 
-def last_lines_device(folder, swarm=None, edition=1):
-    device = Device(folder, "last_lines.py", edition=edition)
+def last_lines_device(folder, swarm=None):
+    device = Device(folder, "last_lines.py")
     device.directions = lambda: Directions(swarm)
     return aclosing(device)
 
@@ -426,21 +426,21 @@ async def steps_of_this_start(device):
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("loop", ["range", "steps"])
 @pytest.mark.parametrize(
-    ("edition", "rounds", "swarm", "steps"),
+    ("rounds", "swarm", "steps"),
     [
-        (1, 1, Position(steps=12.0, follows_rows=False, has_ended=True), 0),
-        (1, 1, Position(steps=90.0, follows_rows=False), 0),
-        (1, 2, None, 2),
+        (1, Position(steps=12.0, follows_rows=False, has_ended=True), 0),
+        (1, Position(steps=90.0, follows_rows=False), 0),
+        (2, None, 2),
     ],
     ids=["the others have ended", "they have longer loops", "in the second phase"],
 )
-async def test_no_loop_of_a_returning_script_is_empty(tmp_path, monkeypatch, loop, edition, rounds, swarm, steps):
+async def test_no_loop_of_a_returning_script_is_empty(tmp_path, monkeypatch, loop, rounds, swarm, steps):
     monkeypatch.setenv("LOOP", loop)
     with trio.fail_after(OTHERS_GUARD_S):
-        async with last_lines_device(tmp_path, edition=edition) as device:
+        async with last_lines_device(tmp_path) as device:
             await device.open()
             await device.rounds(0, rounds)
-        async with last_lines_device(tmp_path, swarm, edition) as device:
+        async with last_lines_device(tmp_path, swarm) as device:
             assert await steps_of_this_start(device) == steps
 
 

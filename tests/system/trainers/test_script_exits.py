@@ -45,10 +45,10 @@ def _in_own_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
 
 
-def device_for(launcher, style, ending, edition=2):
+def device_for(launcher, style, ending):
     script = "tests.train.scripts.endings" if launcher == "module" else str(SCRIPTS / "endings.py")
     command = [*LAUNCHERS[launcher], script, style, ending]
-    return aclosing(ScriptExecutor(config(Path("state").absolute(), edition=edition), command))
+    return aclosing(ScriptExecutor(config(Path("state").absolute()), command))
 
 
 async def train(device, until=3):
@@ -126,7 +126,7 @@ async def test_a_loop_in_another_thread_outlasts_the_last_line():
 
 @pytest.mark.slow
 async def test_a_wrapper_ends_after_the_last_lines_if_no_version_comes():
-    async with device_for("wrapper", "with", "return", edition=1) as device:
+    async with device_for("wrapper", "with", "return") as device:
         await train(device)
         await device.over()
         with pytest.raises(TrainerError):
@@ -136,23 +136,6 @@ async def test_a_wrapper_ends_after_the_last_lines_if_no_version_comes():
         await device.open()
         figures = (await device.do(EvaluateModel((await device.do(WriteModel())).path))).figures
         assert (figures.script_flaw, device.num_starts, device.stage) == ("unjudged", 1, ScriptStage.ENDED)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("ending", ["SIGTERM", "return"], ids=["signal", "stop"])
-async def test_an_older_swarm_resumes_an_interrupted_loop_and_ends_the_process(ending):
-    async with device_for("python", "bare", ending, edition=0) as device:
-        await train(device, until=1)
-        if ending == "SIGTERM":
-            with pytest.raises(TrainerError, match="SIGTERM has interrupted"):
-                await device.do(Train(1))
-        await device.aclose()
-        before, _ = written()
-        await train(device)
-        assert (await device.do(Train(3))).accuracy > 6
-        await finish(device)
-        assert device.outcome.has_finished
-        assert written() == ([*before, *range(5, 12)], 2)
 
 
 def test_the_socket_is_private_and_knows_the_processes_of_a_batch_queue(tmp_path):
@@ -172,7 +155,7 @@ async def test_a_warning_signal_does_not_fail_the_last_lines():
     warning = "signal.signal(signal.SIGUSR1, lambda *_: None)\nsignal.raise_signal(signal.SIGUSR1)"
     Path("train.py").write_text((SCRIPTS / "endings.py").read_text() + warning)
     command = ["python", "train.py", "with", "return"]
-    async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=2), command)) as device:
+    async with aclosing(ScriptExecutor(config(Path("state").absolute()), command)) as device:
         await train(device)
         await device.release()
         await device.over()
@@ -191,7 +174,7 @@ for step in swarm.range(7):
 @pytest.mark.slow
 async def test_a_warning_signal_after_an_exhausted_loop_needs_no_with():
     Path("train.py").write_text(SHORT_LOOP + "signal.raise_signal(signal.SIGUSR1)")
-    async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=1), ["python", "train.py"])) as device:
+    async with aclosing(ScriptExecutor(config(Path("state").absolute()), ["python", "train.py"])) as device:
         await train(device)
         await finish(device)
         assert device.outcome == ScriptOutcome(has_finished=True)
@@ -214,7 +197,7 @@ async def test_an_ended_loop_runs_again_only_if_its_last_lines_need_that(last_li
     for start, failure in enumerate(failures):
         if start == 2:
             Path("results").mkdir()
-        settings = config(Path("state").absolute(), edition=2)
+        settings = config(Path("state").absolute())
         async with aclosing(ScriptExecutor(settings, ["python", "train.py"])) as device:
             await train(device, until=3 + start)
             owner = TrainerSupervisor(device, restart=Backoff(1.0, 1.0), rng=random.Random(1)).run
@@ -231,7 +214,7 @@ async def test_an_ended_loop_runs_again_only_if_its_last_lines_need_that(last_li
 async def test_an_ended_loop_without_with_does_not_run_again_for_a_missing_folder():
     loop = SHORT_LOOP.replace("range(7)", "range(10)") + "    print(step, file=open('steps', 'a'))\n"
     Path("train.py").write_text(loop + "open('results/loss', 'w')")
-    async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=2), ["python", "train.py"])) as device:
+    async with aclosing(ScriptExecutor(config(Path("state").absolute()), ["python", "train.py"])) as device:
         for _ in range(3):
             with pytest.raises(TrainerError, match="FileNotFoundError"):
                 await train(device)
@@ -268,7 +251,7 @@ if __name__ == "__main__":
 async def test_a_script_judges_behind_a_wrapper_whose_code_decides(loop, call, after, has_finished):
     Path("train.py").write_text(JUDGED.format(loop=loop, call=call))
     command = ["sh", "-c", f"python train.py\n{after}"]
-    async with aclosing(ScriptExecutor(config(Path("state").absolute(), edition=1), command)) as device:
+    async with aclosing(ScriptExecutor(config(Path("state").absolute()), command)) as device:
         assert (await train(device)).accuracy == 0.5
         assert device.position.has_ended
         assert device.outcome == ScriptOutcome()
@@ -315,7 +298,7 @@ finally:
 @pytest.mark.parametrize("wait", ["time.sleep(600)", "os.system('sleep 600')"])
 async def test_a_stop_unwinds_a_script_that_waits_after_its_step(place, step, rate, wait):
     Path("train.py").write_text(WAITING.format(step=step, wait=wait))
-    lines, settings = [], config(Path("state").absolute(), edition=2)
+    lines, settings = [], config(Path("state").absolute())
     device = ScriptExecutor(settings, ["python", "train.py"], close_timeout_s=2.0, on_line=lines.append)
     device._patience.to_end = lambda silence_s: SilenceTimeout(silence_s)  # the slow start must not lengthen the wait
     async with aclosing(device), trio.open_nursery() as nursery:

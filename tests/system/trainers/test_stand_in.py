@@ -34,7 +34,7 @@ def local_tensors(folder):
 
 
 async def test_a_stand_in_mixes_as_the_script_would_and_keeps_its_local_tensors(tmp_path):
-    ended, serving, late = (Device(tmp_path / name, edition=int(name == "ended")) for name in ("ended", "old", "late"))
+    ended, serving, late = (Device(tmp_path / name) for name in ("ended", "old", "late"))
     async with aclosing(ended), aclosing(serving), aclosing(late):
         for device in (ended, serving, late):
             opened = await device.open()
@@ -62,7 +62,7 @@ async def test_a_stand_in_mixes_as_the_script_would_and_keeps_its_local_tensors(
 
 async def test_the_last_lines_wait_for_the_version_but_get_the_last_model(tmp_path, monkeypatch):
     monkeypatch.setattr(script_executor, "VERSION_WAIT_S", math.inf)
-    async with aclosing(Device(tmp_path, "finite.py", edition=1, has_versions=True)) as device:
+    async with aclosing(Device(tmp_path, "finite.py", has_versions=True)) as device:
         await device.open()
         version = tmp_path / "version"
         version.write_bytes((await device.do(WriteModel())).path.read_bytes())
@@ -77,7 +77,7 @@ async def test_the_last_lines_wait_for_the_version_but_get_the_last_model(tmp_pa
 
 
 async def test_the_last_lines_do_not_wait_for_a_late_version(tmp_path):
-    async with aclosing(Device(tmp_path, "finite.py", edition=1, has_versions=True)) as device:
+    async with aclosing(Device(tmp_path, "finite.py", has_versions=True)) as device:
         await device.open()
         last = (await device.rounds(0, 4))[-1]
         await device.last_line()
@@ -90,11 +90,10 @@ async def test_the_last_lines_do_not_wait_for_a_late_version(tmp_path):
 @pytest.mark.parametrize(
     ("last", "cause"), [("1 / 0", "ZeroDivisionError"), ("os._exit(4)", "code 4"), (QUIET_SIGTERM, "SIGTERM")]
 )
-@pytest.mark.parametrize("edition", [0, 1])
-async def test_only_the_next_daemon_repeats_last_lines_that_have_failed(tmp_path, monkeypatch, edition, last, cause):
+async def test_only_the_next_daemon_repeats_last_lines_that_have_failed(tmp_path, monkeypatch, last, cause):
     for line, failure in ((last, cause), ("", "")):
         monkeypatch.setenv("LAST", line)
-        async with aclosing(Device(tmp_path, "finite.py", edition=edition)) as device:
+        async with aclosing(Device(tmp_path, "finite.py")) as device:
             await device.rounds((await device.open()).round, 4)
             await end(device)
             await device.open()
@@ -109,12 +108,6 @@ async def test_a_finished_script_gets_a_new_trainer_without_a_restart(tmp_path):
         await device.last_line()
         assert (await device.open()).accuracy == before.accuracy
         assert device.num_starts == 1
-
-
-@pytest.mark.parametrize("edition", [0, 1, 2])
-def test_a_plain_run_ends_its_script_in_each_edition(tmp_path, edition):
-    device = script_executor.ScriptExecutor(config(tmp_path, edition=edition), ["python", __file__])
-    assert device.is_release_due(has_judged=True)
 
 
 async def test_an_error_of_evaluate_after_the_last_line_is_logged(tmp_path):
@@ -134,7 +127,7 @@ async def test_an_error_of_evaluate_after_the_last_line_is_logged(tmp_path):
 
 async def test_a_stand_in_has_the_first_model_of_public_copies(tmp_path):
     choco = {"algorithm": ComponentSpec("choco"), "codec": ComponentSpec("top-k")}
-    async with aclosing(Device(tmp_path, edition=2, **choco)) as device:
+    async with aclosing(Device(tmp_path, **choco)) as device:
         first = (await device.open()).initial
         await device.rounds(0, 2)
         await end(device)

@@ -1,6 +1,6 @@
 """Scripts at several sites that mix on a complete graph, in one process and without daemons."""
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from peer.config.features import features_of
 from peer.config.peer_file import TrainSettings
@@ -24,11 +24,17 @@ def new_swarm(recipe="hops", **settings):
     return with_own_settings(swarm, {f"method.{name}": value for name, value in settings.items()})
 
 
-def swarm_of_0_7(**settings):
+def stored_swarm(**settings):
+    """Return a new swarm's settings with values that only an earlier release has written."""
+    swarm = new_swarm()
+    return replace(swarm, method=replace(swarm.method, **settings))
+
+
+def swarm_of_0_7():
     """Return the settings that release 0.7.0 has written for a script."""
     released = {"mean_rounds": 8, "script_squares": "small", "limits_momentum": False, "limits_growth": False}
     released |= {"edition": 0, "pairs_from": 0, "held_squares_every": 0, "half_start": False}
-    return new_swarm(**released | settings)
+    return stored_swarm(**released, mean_of_two=False)
 
 
 def lower_thresholds(monkeypatch, **thresholds):

@@ -2,14 +2,13 @@
 
 import pytest
 import torch
-from msgspec.structs import replace
 from torch import nn
 
 from aggregation.sites import SiteRule, Weighting
 from aggregation.step_counts.pacing import Pacing
 from aggregation.store import ITERATE
 from peer.script.script import Script
-from peer.train.client.notices import RISKY_GROWTH, RISKY_MOMENTUM
+from peer.train.client.notices import RISKY_GROWTH
 from peer.train.client.requests import Mix, Slot, Train
 from tests.train.samples import manifest_of
 from tests.train.script.sites import Site, new_swarm, play, swarm_of_0_7
@@ -77,13 +76,13 @@ def site_with_optimizers(folder, swarm, rows, parts):
 @pytest.mark.parametrize(
     ("parts", "vetoes"), [([slice(2), slice(2, 3)], True), ([slice(3), slice(2, 3)], False), ([slice(3)], False)]
 )
-def test_a_script_with_several_optimizers_vetoes_the_momentum_before_its_first_step(tmp_path, parts, vetoes):
-    sites = [site_with_optimizers(tmp_path, new_swarm(), rows, parts) for rows in (100, 101)]
+@pytest.mark.parametrize("swarm", [new_swarm(), swarm_of_0_7()], ids=["new", "of 0.7.0"])
+def test_a_script_with_several_optimizers_vetoes_the_momentum_before_its_first_step(tmp_path, swarm, parts, vetoes):
+    sites = [site_with_optimizers(tmp_path, swarm, rows, parts) for rows in (100, 101)]
     assert sites[0].opened.vetoes_momentum == vetoes
-    play(sites, new_swarm(), 4)
+    play(sites, swarm, 4)
     features = sites[0].trainer.learner.method.features
     assert (bool(features.momentum), bool(features.squares)) == (not vetoes, True)
-    assert RISKY_MOMENTUM not in events(sites[0])
 
 
 def test_the_veto_of_another_member_turns_off_the_momentum(tmp_path):
@@ -93,22 +92,6 @@ def test_the_veto_of_another_member_turns_off_the_momentum(tmp_path):
         torch.testing.assert_close(start, mean)
     assert "several optimizers" in sites[0].trainer.learner.method.features.momentum.why_off
     assert not sites[0].train(Train(3)).vetoes_momentum
-
-
-@pytest.mark.parametrize(("parts", "risk"), [([slice(2), slice(2, 3)], "GAN"), ([slice(3)], "swing")])
-def test_a_swarm_of_0_7_keeps_its_momentum_and_has_a_notice_until_that_is_off(tmp_path, parts, risk):
-    swarm = swarm_of_0_7()
-    sites = [site_with_optimizers(tmp_path, swarm, rows, parts) for rows in (100, 101)]
-    play(sites, swarm, 3)
-    assert sites[0].trainer.learner.method.features.momentum
-    for one in sites:
-        config = one.trainer.learner.config
-        features = replace(config.features, momentum=replace(config.features.momentum, asked=0))
-        one.trainer.reconfigure(replace(config, script_momentum=0.0, swarm_features=features))
-    play(sites, swarm, 1)
-    shown, ended = (detail for event, detail in sites[0].notices if event == RISKY_MOMENTUM)
-    assert risk in shown
-    assert not ended
 
 
 @pytest.mark.parametrize(

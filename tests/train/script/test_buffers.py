@@ -55,13 +55,13 @@ def test_sites_start_together_and_keep_their_class_weights(tmp_path, monkeypatch
     assert SHARED_LOSS not in dict(member.notices)
 
 
-def test_an_older_swarm_keeps_its_rules_and_names_the_risks(tmp_path):
+def test_an_older_swarm_keeps_its_layout_and_names_the_shared_buffers(tmp_path):
     swarm = new_swarm(edition=0)
     founder, member = (site(tmp_path / str(number), swarm, number) for number in (1, 2))
     member.trainer.do(TakeStart(founder.trainer.do(WriteModel()).path))
     notices = dict(member.notices)
-    assert "start_kept" in notices
-    assert notices[SHARED_BUFFERS].endswith("average them: mean, objective.weight.")
+    assert "start_kept" not in notices
+    assert notices[SHARED_BUFFERS].endswith("replaced them: mean, objective.weight.")
     assert "objective.weight" in notices[SHARED_LOSS]
 
 

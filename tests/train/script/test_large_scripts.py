@@ -59,7 +59,7 @@ def site(folder, swarm, model=None, *, scale=1.0, on_step=lambda: None, **option
 
 
 def test_the_steps_run_while_a_checkpoint_is_written_and_do_not_change_it(tmp_path, monkeypatch):
-    swarm = new_swarm(local_steps=2, edition=0, held_squares_every=0)  # so that checkpoints are whole
+    swarm = new_swarm(local_steps=2, changes=False)  # so that checkpoints are whole
     has_stepped, commit, order = threading.Event(), SnapshotStore.commit, []
 
     def slow_commit(store, kind, *arguments, **named):
@@ -126,8 +126,8 @@ def checkpoints_in(folder):
         ({}, 3, 2.5, 2),
         ({}, 2, 2.5, 2),
         ({"squares_every": 4}, 3, 2.5, 2),
-        ({"edition": 0}, 3, 2.5, 2),
-        ({"edition": 0, "held_squares_every": 0}, 3, 8.0, 3),
+        ({"edition": 0, "held_squares_every": 0}, 3, 2.5, 2),
+        ({"changes": False}, 3, 6.0, 3),
     ],
 )
 def test_checkpoints_of_a_new_swarm_are_lean(tmp_path, monkeypatch, settings, keep, models, count):
@@ -202,12 +202,12 @@ def test_steps_that_diverge_leave_no_squares(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("held", "free_models", "warns"), [(16, 30, True), (16, 40, False), (0, 50, True), (0, 60, False)]
+    ("changes", "free_models", "warns"), [(True, 30, True), (True, 40, False), (False, 50, True), (False, 60, False)]
 )
-def test_a_small_disk_is_named_before_the_first_step(tmp_path, monkeypatch, held, free_models, warns):
+def test_a_small_disk_is_named_before_the_first_step(tmp_path, monkeypatch, changes, free_models, warns):
     usage = shutil.disk_usage(tmp_path)._replace(free=free_models * 4 * 6760)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    assert (SMALL_DISK in dict(site(tmp_path / "a", new_swarm(edition=0, held_squares_every=held)).notices)) == warns
+    assert (SMALL_DISK in dict(site(tmp_path / "a", new_swarm(changes=changes)).notices)) == warns
 
 
 # First weights --------------------------------------------------------------------------------------------------------
@@ -288,9 +288,8 @@ def test_a_smaller_script_or_a_quorum_keeps_its_groups(width, settings):
     assert with_hops_for(swarm, width) == swarm
 
 
-@pytest.mark.parametrize("edition", [0, 1])
-def test_a_site_that_has_missed_rounds_sends_its_squares_out_of_turn(tmp_path, edition):
-    swarm = new_swarm(local_steps=2, edition=edition, held_squares_every=16)
+def test_a_site_that_has_missed_rounds_sends_its_squares_out_of_turn(tmp_path):
+    swarm = new_swarm(local_steps=2, held_squares_every=16)
     sites = [site(tmp_path / name, swarm) for name in "ab"]
     play(sites, swarm, 3)
     play(sites[:1], swarm, 4)
@@ -301,4 +300,4 @@ def test_a_site_that_has_missed_rounds_sends_its_squares_out_of_turn(tmp_path, e
         before = store[SHARED].clone()
         play(sites, swarm, 1)
         are_new.append(not torch.equal(before, store[SHARED]))
-    assert are_new == [bool(edition)] * 4 + [False]
+    assert are_new == [True] * 4 + [False]

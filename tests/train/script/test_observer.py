@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from msgspec.structs import replace
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -115,12 +114,9 @@ def test_the_loader_gives_the_epoch_of_batches_of_graphs(tmp_path, loop, steps):
     assert one.steps_by_round == [*steps, 0]
 
 
-@pytest.mark.parametrize(
-    ("edition", "samples", "batch_size", "steps"), [(0, 300, None, 1), (1, 300, 60, 5), (1, 1600, None, 2)]
-)
-def test_older_swarms_and_the_scripts_word_come_before_the_loader(tmp_path, edition, samples, batch_size, steps):
+@pytest.mark.parametrize(("samples", "batch_size", "steps"), [(300, 60, 5), (1600, None, 2)])
+def test_the_scripts_word_comes_before_the_loader(tmp_path, samples, batch_size, steps):
     model, swarm = network(), new_swarm()
-    swarm = replace(swarm, method=replace(swarm.method, edition=edition))
     loop = of_graphs(model, DataLoader(torch.randn(300, 25, 20), 32), 1, 1, 0, True)
     one = Site(tmp_path, swarm, Script(model, samples, batch_size=batch_size), loop)
     play([one], swarm, 1)

@@ -16,6 +16,7 @@ from peer.script.session import ScriptSession
 from peer.script.state import LoopState
 from tests.core.run.test_loops import swarm_position
 from tests.train.script.test_position import METHOD
+from topology.registry import ComponentSpec
 
 EPOCHS, LONGEST_ROUND, RULE = 20, 6, SiteRule("mix")
 SPACE = ParamSpace([Segment(f"w{number}", 4096 * number, (4096,), "weight") for number in range(2)])
@@ -75,7 +76,9 @@ class Site:
         if saved:
             self.state.load(saved)
         self.learner = SimpleNamespace(
-            config=SimpleNamespace(**METHOD | {"protocol": "rounds", "total_rounds": 0} | self.settings),
+            config=SimpleNamespace(
+                **METHOD | {"protocol": "rounds", "total_rounds": 0} | self.settings, task=ComponentSpec("script")
+            ),
             method=SimpleNamespace(step_count=SimpleNamespace(steps=lambda usual, *_: min(usual, LONGEST_ROUND))),
             turns=Turns(SPACE, has_pieces=self.settings.get("pieces", False)),
             state=SimpleNamespace(trained=False),
@@ -247,20 +250,3 @@ def test_epochs_of_varying_length_end_together():
     sites = [Site(varying, 100, 12), Site(varying, 5, 11)]
     play(sites)
     assert spread_of_ends(sites) <= 2
-
-
-@pytest.mark.parametrize("loop", LOOPS)
-@pytest.mark.parametrize("dropped", [0, 1])
-def test_passes_have_the_rounds_of_edition_1(loop, dropped):
-    before, now = ([Site(loop, rows, rows - dropped, edition=edition) for rows in (25, 9)] for edition in (1, 2))
-    for sites in before, now:
-        play(sites, is_absent=lambda site, round: site.rows == 9 and 5 < round < 20)
-    assert [(one.rounds, one.stretches, one.post) for one in now] == [
-        (one.rounds, one.stretches, one.post) for one in before
-    ]
-
-
-def test_edition_1_keeps_its_rounds_of_a_pass():
-    site = Site(plain, 6, 2, edition=1)
-    play([site])
-    assert [len(epochs) for epochs in site.rounds.values()] == [6] * 6 + [4]

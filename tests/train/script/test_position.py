@@ -22,12 +22,14 @@ from peer.script.script import Script
 from peer.script.session import ScriptSession
 from peer.script.state import LoopState
 from peer.status.versions import VersionStatus
-from peer.train.client.notices import BEHIND, BEHIND_IN_OLD_SWARM
+from peer.train.client.notices import BEHIND
 from peer.train.client.outcome import ScriptEndRecord
 from tests.core.run.test_loops import swarm_position
 from tests.train.script.sites import new_swarm
+from topology.registry import ComponentSpec
 
 EPOCHS, TYPICAL = 8, 9
+SCRIPT, FLOWER_APP = ComponentSpec("script"), ComponentSpec("script", {"flower": "app"})
 METHOD = asdict(new_swarm().method)
 
 
@@ -92,8 +94,8 @@ def rates_of(scheduler):
 class Site:
     """Does with its cores what `LeaderSession` and `ScriptSteps` do. It checks the rates of each step."""
 
-    def __init__(self, loop, length=TYPICAL, round_steps=TYPICAL, edition=1):
-        self.loop, self.loader, self.round_steps, self.edition = loop, range(length), round_steps, edition
+    def __init__(self, loop, length=TYPICAL, round_steps=TYPICAL, task=SCRIPT):
+        self.loop, self.loader, self.round_steps, self.task = loop, range(length), round_steps, task
         self.rates = list(map(rates_of, schedulers(length)))
         self.saved, self.end, self.post, self.last_round = None, ScriptEndRecord(), None, None
         self.notices, self.taken, self.num_starts = [], [], 0
@@ -106,7 +108,7 @@ class Site:
         if self.saved:
             self.state.load(self.saved)
         learner = SimpleNamespace(
-            config=SimpleNamespace(**METHOD | {"edition": self.edition}, protocol="rounds", total_rounds=0),
+            config=SimpleNamespace(**METHOD, task=self.task, protocol="rounds", total_rounds=0),
             method=SimpleNamespace(step_count=SimpleNamespace(steps=lambda *_: self.round_steps)),
             site=Weighting(typical=TYPICAL),
             turns=Turns(ParamSpace([Segment("w", 0, (1,), "weight")]), has_pieces=False),
@@ -220,11 +222,11 @@ def test_a_site_that_has_slept_skips_and_posts_its_missed_epochs(loop, starts):
     assert (site.post.missed_epochs, site.num_starts) == (3, starts)
 
 
-@pytest.mark.parametrize(("loop", "edition", "topic"), [(only_reading, 1, BEHIND), (by_epochs, 0, BEHIND_IN_OLD_SWARM)])
-def test_a_loop_that_cannot_follow_keeps_its_steps_and_gets_a_notice(loop, edition, topic):
-    site = Site(loop, edition=edition)
+@pytest.mark.parametrize(("loop", "task", "num_notices"), [(only_reading, SCRIPT, 1), (by_epochs, FLOWER_APP, 0)])
+def test_a_loop_that_cannot_follow_and_a_flower_app_keep_their_steps(loop, task, num_notices):
+    site = Site(loop, task=task)
     play(Site(loop), site, 2 * EPOCHS, absent=range(4))
-    assert (len(site.taken), site.notices.count(topic)) == (EPOCHS * TYPICAL, 1)
+    assert (len(site.taken), site.notices.count(BEHIND)) == (EPOCHS * TYPICAL, num_notices)
 
 
 def test_unequal_sites_end_together_even_with_fixed_local_steps(monkeypatch):
@@ -316,7 +318,7 @@ def test_a_restart_says_once_that_a_factor_does_not_apply_twice(factor, num_noti
         site.schedulers[0].optimizer.param_groups[0]["weight_decay"] *= factor
         yield from by_epochs_and_batches(swarm, *arguments)
 
-    site = Site(scaled, TYPICAL, 3, edition=2)
+    site = Site(scaled, TYPICAL, 3)
     site.schedulers[0].optimizer.param_groups[0]["weight_decay"] = 1.0
     site.state.cursor.new_rates.begin_stretch()
     site.train(0, None)
