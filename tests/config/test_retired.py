@@ -54,7 +54,11 @@ def test_only_a_changed_rule_rejects_the_previous_release(swarm, of_editions, se
 @pytest.mark.parametrize("task", ["script", "digits-mlp"])
 @pytest.mark.parametrize(
     "options",
-    [{}, {"method": "monna"}, {"method": "d-psgd", "settings": {"method.squares_every": 2, "method.codec": "half"}}],
+    [
+        {},
+        {"method": "monna"},
+        {"method": "d-psgd", "settings": {"method.squares_every": 2, "method.codec": {"name": "half"}}},
+    ],
 )
 def test_the_previous_release_can_join_a_new_swarm(task, options):
     assert as_run_today(new_swarm(task, **options)).oldest_release == PREVIOUS

@@ -8,7 +8,6 @@ from __future__ import annotations
 import random
 from collections import Counter
 from pathlib import Path
-from unittest.mock import patch
 
 import trio
 from msgspec.structs import replace
@@ -59,15 +58,12 @@ class NoTrainer(InlineExecutor):
 
 
 class Device:
-    """One start of a device; made again in the same folder it is the same one.
-
-    `version`: 0.1.0 knows neither changed settings nor newer discovery keys.
-    """
+    """One start of a device; made again in the same folder it is the same one."""
 
     def __init__(
-        self, name: str, folder: Path, network: MemoryNetwork, version: str, known: list[str], learned: Counter[str]
+        self, name: str, folder: Path, network: MemoryNetwork, known: list[str], learned: Counter[str]
     ) -> None:
-        self.name, self.version, self.identity = name, version, person(name)
+        self.name, self.identity = name, person(name)
         self.rests: list[float] = []
         self._learned = learned
         self._transport = network.transport(name, self.identity.peer_id)
@@ -75,15 +71,11 @@ class Device:
         peer = replace(peer_file(name, folder, known), net=NetSettings(keepalive_s=60.0))
         trainer = NoTrainer(train_config(peer, SWARM, self.identity))
         clock = WallClock(lambda: START_MS + int(trio.current_time() * 1000), lambda: True)
-        with patch("peer.daemon.AGENT", f"murmuration/{version}"):
-            daemon = Daemon(peer, SWARM, self.identity, self._transport, trainer, offload=inline, wall_clock=clock)
+        daemon = Daemon(peer, SWARM, self.identity, self._transport, trainer, offload=inline, wall_clock=clock)
         self._daemon = daemon
         self.node, self.state, self.desk = daemon.node, daemon.state, daemon.admission
         self.links, self.membership = daemon.node.links, daemon.node.membership
         self.access_control = daemon._access_control
-        if version == "0.1.0":
-            self.access_control._keyring.set_fingerprints = lambda marks, now_s: None
-            daemon.current.look = lambda: None
         self.resting = self._resting()
         self.gets_better = True
         self._scope, self.is_over = trio.CancelScope(), trio.Event()
@@ -121,7 +113,7 @@ class Device:
     async def _learn(self) -> None:
         """End a round whenever it is time: each makes the model a little better."""
         while True:
-            if self.version != "0.1.0" and self.desk.settings.look(self.round):
+            if self.desk.settings.look(self.round):
                 self.resting = self._resting()
             self._learned[self.name] += self.gets_better
             self.resting.round_ended(0.6 + self._rng.gauss(self._learned[self.name], 0.2) * GAIN, None)
@@ -135,7 +127,6 @@ class Swarm:
     def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
         self.folder = folder
         self.running: dict[str, Device] = {}
-        self.versions: dict[str, str] = {}
         self._network = MemoryNetwork()
         self._nursery = nursery
         self._num_visits = 0
@@ -148,9 +139,8 @@ class Swarm:
 
     async def start(self, *names: str) -> None:
         for name in names:
-            version = self.versions.get(name, "0.2.0")
             known = [other.address for other in self.running.values()][:2]
-            device = Device(name, self.folder / name, self._network, version, known, self._learned)
+            device = Device(name, self.folder / name, self._network, known, self._learned)
             await self._nursery.start(device.run)
             self.running[name] = device
 
@@ -175,10 +165,7 @@ class Swarm:
             welcome, _ = await ask_to_join(transport, identity, read_ticket(ticket), lambda _: None)
             nursery.cancel_scope.cancel()
         (self.folder / name / "state").mkdir(parents=True, exist_ok=True)
-        card = card_of(welcome)
-        if self.versions.get(name) == "0.1.0":
-            card = MembershipCard(door_key=welcome.door_key, grants=welcome.grants)
-        write_card(self.folder / name / "membership.json", card)
+        write_card(self.folder / name / "membership.json", card_of(welcome))
 
     def card(self, name: str) -> MembershipCard:
         card = read_card(self.folder / name / "membership.json")

@@ -22,12 +22,13 @@ from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.store.snapshots import STORE, SnapshotStore
 from tests.node import worlds
+from tests.train.samples import rounding_small_tensors
 from topology.registry import ComponentSpec
 
 METHOD = MethodSettings(
     step=ComponentSpec("adam"), local_steps=1, site_weights="rows", round_momentum=0.7, squares_every=4, mean_rounds=8
 )
-WITH_CHANGES = replace(METHOD, codec=ComponentSpec("half"), squares_packed=True, changes=True)
+WITH_CHANGES = replace(METHOD, codec=ComponentSpec("half"), changes=True)
 
 
 def drawn(seed):
@@ -50,7 +51,8 @@ def last_mean(device):
 
 
 async def play(plan, folder):
-    survivors = await worlds.play(plan, folder)
+    with rounding_small_tensors():
+        survivors = await worlds.play(plan, folder)
     first, *others = (last_mean(device) for device in survivors)
     for mean in others:
         torch.testing.assert_close(mean, first, **({"rtol": 0, "atol": 0} if plan.swarm.method.changes else {}))

@@ -131,7 +131,7 @@ def test_a_script_in_a_swarm_of_0_7(tmp_path, monkeypatch, has_changes):
     swarm = swarm_of_0_7()
     sites = [ScriptSite(tmp_path / name, swarm, 2_000, "adam") for name in ("a", "bb")]
     observed = assert_as_told(swarm, sites)
-    assert (bool(observed["momentum"]), observed["squares"]) == (True, 4)
+    assert (observed["momentum"], observed["squares"]) == (0.5, 4), "two equal sites limit it"
     assert observed["running_mean"]
     assert not warnings_of_swarm(swarm, sites[0].trainer.learner.method.features)
 

@@ -1,6 +1,5 @@
 """A daemon of the previous release and one of this code train a script through a cut."""
 
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -14,14 +13,13 @@ from netsim.emulation.rehearsal.plans import plan_runs
 from netsim.emulation.rehearsal.population import ScriptPopulation
 from netsim.emulation.rehearsal.run import Rehearsal
 from netsim.local_swarm import round_lines
-from peer.release import VERSION, version_in
+from peer.release import PREVIOUS, VERSION, version_in
 from tests.manual import ROOT
+from tests.released.checkouts import checked_out
 from tests.system.namespaces.conftest import skip_without_lab
 from tests.waiting import OTHERS_GUARD_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-
-RELEASE, COMMIT = "0.11.0", "a668b435"
 
 SCRIPT = """
 import pathlib, sys, torch, murmuration, peer
@@ -56,12 +54,7 @@ timeline = [
 
 @pytest.fixture(scope="module")
 def released_code(tmp_path_factory):
-    archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"this checkout lacks the commit {COMMIT} of the release {RELEASE}")
-    folder = tmp_path_factory.mktemp("released")
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
-    return folder
+    return checked_out(PREVIOUS, tmp_path_factory.mktemp("released") / "code")
 
 
 @pytest.mark.parametrize("old", [0, 1], ids=["old founder", "old member"])
@@ -74,7 +67,7 @@ def test_both_releases_end_with_one_version_that_has_learned_from_both(released_
     population, home = ScriptPopulation(plan), tmp_path / "home"
     home.mkdir()
     code, releases = [ROOT, ROOT], [VERSION, VERSION]
-    code[old], releases[old] = released_code, RELEASE
+    code[old], releases[old] = released_code, PREVIOUS
     deadline = time.monotonic() + OTHERS_GUARD_S
 
     def watch(_run):

@@ -10,6 +10,8 @@ from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from topology.families.hops import Hops
 
+pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
+
 
 def unplayed(count, total, **tables):
     whole = {
@@ -65,7 +67,7 @@ PAIRS = {"family": {"name": "hops", "complete_up_to": 3, "group": 2}}
 
 @pytest.mark.parametrize(("count", "topology"), [(3, PAIRS), (7, PAIRS), (11, {"family": {"name": "hops"}})])
 def test_without_faults_all_transfers_are_changes(count, topology):
-    squares = {"squares_every": 2, "squares_packed": True}
+    squares = {"squares_every": 2}
     world = played(count, 6, method=CHANGES | squares, topology=topology, world={"spread": 0.5})
     counters = world.all_counters()
     assert counters["changes_received"] >= counters["models_admitted"] - count * (count - 1) * (count <= 3) > 0
@@ -95,7 +97,7 @@ def test_bases_have_equal_names_only_with_equal_bits_and_agree_again_after_a_fau
     assert 0.5 < counters["changes_received"] / counters["models_admitted"] < 1
 
 
-PIECES = CHANGES | {"pieces": True, "local_steps": 8, "squares_every": 2, "squares_packed": True, "mean_rounds": 1}
+PIECES = CHANGES | {"pieces": True, "local_steps": 8, "squares_every": 2, "mean_rounds": 1}
 
 
 @pytest.mark.quick_cases(1)

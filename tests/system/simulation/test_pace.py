@@ -6,6 +6,8 @@ from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 
+pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
+
 MEAN_TASK = """
 from pathlib import Path
 import torch
@@ -82,6 +84,6 @@ def test_a_slow_site_with_one_long_step_counts_by_its_rows(tmp_path):
 
 def test_half_precision_keeps_the_shared_squares(tmp_path):
     """Without them, the large site outvotes the others, and the result is near 0.09."""
-    method = {"local_steps": 20, "codec": {"name": "half"}, "squares_packed": True}
+    method = {"local_steps": 20, "codec": {"name": "half"}}
     world = estimating(tmp_path, method)
     assert world.learning.merged_accuracy(world.everybody()) == pytest.approx(MEAN, abs=0.02)

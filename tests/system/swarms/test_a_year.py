@@ -42,7 +42,6 @@ WITHOUT_VALUES = {"cat", "eve", "max"}
 async def test_a_year(tmp_path: Path, nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     swarm = Swarm(tmp_path, nursery)
     swarm.found()
-    swarm.versions["fay"] = "0.1.0"
     told: dict[str, int] = {}
     banned = {person(name).peer_id for name in ("dan", "eve")}
     sizes = []
@@ -80,7 +79,6 @@ async def test_a_year(tmp_path: Path, nursery: trio.Nursery, autojump_clock: Moc
                 await swarm.start("ann")
             case 7:
                 await swarm.stop("fay")
-                swarm.versions["fay"] = "0.2.0"
                 await swarm.start("fay")
             case 8:
                 await swarm.start("cat")

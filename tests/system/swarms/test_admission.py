@@ -163,7 +163,7 @@ async def test_a_ban_gives_the_swarm_another_door_key(village: Village) -> None:
     await village.starts(CAT, cards[CAT])  # was away, and has the first key alone
     await until(lambda: village.daemons[CAT]._access_control.names(0) != names)
     eve = await village.admission_of(EVE, before)
-    assert eve.door_key == cards[BOB].door_key, "which version 0.1.0 would go by"
+    assert eve.door_key == cards[BOB].door_key
     assert discovery_name(eve.keys[0].key) == village.daemons[ANN]._access_control.names(0)[0]
     await village.starts(EVE, eve)
     await village.all_see(FOUNDER, ANN, CAT, EVE)

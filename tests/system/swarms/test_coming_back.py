@@ -41,7 +41,6 @@ async def test_devices_with_an_older_door_key_come_back(
 
     await ann.desk.unban(person("eve").peer_id)
     await trio.sleep(10)
-    swarm.versions["fay"] = "0.1.0"
     await swarm.is_admitted("fay", swarm.ticket("ann"))
     for name in ("cat", "dan", "eve", "fay", "max"):
         await swarm.start(name)

@@ -127,7 +127,7 @@ def checkpoints_in(folder):
         ({}, 2, 2.5, 2),
         ({"squares_every": 4}, 3, 2.5, 2),
         ({"edition": 0, "held_squares_every": 0}, 3, 2.5, 2),
-        ({"changes": False}, 3, 6.0, 3),
+        ({"changes": False}, 3, 7.0, 3),
     ],
 )
 def test_checkpoints_of_a_new_swarm_are_lean(tmp_path, monkeypatch, settings, keep, models, count):

@@ -24,12 +24,13 @@ from tests.aggregation.stages import features
 from tests.train.samples import digits
 from topology.registry import ComponentSpec
 
+pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
+
 SITE = Weighting(has_one_mean=True)
 METHOD = {
     "step": ComponentSpec("adam"),
     "codec": ComponentSpec("half"),
     "squares_every": 2,
-    "squares_packed": True,
     "changes": True,
 }
 
