@@ -73,6 +73,7 @@ from peer.core.sources import Source
 from peer.identity import Identity, peer_id_of, verify
 from peer.learning.gain import SoloBaselines
 from peer.learning.pauses import TrainingPauses
+from peer.learning.protocols.recent_rounds import member_name
 from peer.learning.trainer_setup import train_config
 from peer.monitoring.device_status import StatusReporter, peer_rows
 from peer.monitoring.diagnostics import Evidence, findings
@@ -646,7 +647,7 @@ class Daemon:
 
     def _on_refusal(self) -> None:
         """Show the operator why members reject this device, and which ones it rejects."""
-        note_outdated(self.notices, self._links.outdated, self.reporting.name_of)
+        note_outdated(self.notices, self._links.outdated, partial(member_name, self.node))
         is_liar = self._identity.public_key in self.state.liars()
         faults, folder = tuple(self._links.refused_by.values()), self._peer.swarm.file.parent
         note_refusals(self.notices, faults, len(self._links.peers()), self._identity.peer_id, folder, is_liar=is_liar)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
 
+from aggregation.algorithms.shared_squares import SharedSquares
 from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MethodSettings
@@ -15,6 +18,7 @@ from peer.stored.loading import GivenSnapshot
 from peer.stored.model import StoredModel, load_model
 from peer.train.trainer.kinds import new_trainer
 from tests.cli.trained_device import make_device, trained
+from tests.train.samples import rounding_small_tensors
 from topology.registry import ComponentSpec
 
 DIGITS = ComponentSpec("digits-mlp", {"hidden": 4})
@@ -97,6 +101,19 @@ def test_a_snapshot_of_somebody_else_is_completed_from_here(tmp_path: Path) -> N
     assert found.round == 7
     assert torch.equal(vector(found), other.learner.x)
     assert torch.equal(found.model[0].weight, own.learner.state.local["0.weight"])
+
+
+@pytest.mark.parametrize("settings", [{"codec": ComponentSpec("half")}, {"squares_every": 1}], ids=["half", "squares"])
+def test_a_snapshot_by_the_rules_of_an_earlier_release_opens_too(tmp_path: Path, settings) -> None:
+    config = make_device(tmp_path, DIGITS, method=MethodSettings(step=ComponentSpec("adam"), **settings))
+    model, squares = SharedSquares(1, None).channels
+    with rounding_small_tensors(), patch.object(SharedSquares, "channels", (model, replace(squares, dtype="f32"))):
+        earlier = trained(config, folder=tmp_path / "earlier")
+        of_earlier = earlier.snapshot()
+    present = trained(config)
+    assert present.snapshot().size_bytes != of_earlier.size_bytes
+    for trainer, path in ((earlier, of_earlier.path), (present, present.snapshot().path)):
+        assert torch.allclose(vector(load(tmp_path, GivenSnapshot(path))), trainer.learner.x, atol=1e-3)
 
 
 @pytest.mark.parametrize("name", ["pairs", "pushes"])
