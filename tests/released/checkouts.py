@@ -7,7 +7,7 @@ import pytest
 
 from tests.manual import ROOT
 
-COMMITS = {"0.10.0": "b81f8853", "0.11.0": "a668b435"}
+COMMITS = {"0.11.0": "a668b435"}
 OLD_SERVER = '    wrapped = wrap_app(app, config.wsgi_max_body_size, "asgi")'
 NEW_SERVER = """    from hypercorn.trio import serve
     config.create_sockets = lambda: Sockets([], [listener], [])

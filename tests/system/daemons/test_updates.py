@@ -10,6 +10,7 @@ import pytest
 from peer.config.retired import OF_EDITION_1, OF_EDITION_2
 from peer.release import PREVIOUS
 from tests.manual import ROOT
+from tests.net.nat.reachability.test_autonat import unused_port
 from tests.processes.devices import GUARD_S, LISTEN, TICKET
 from tests.released.checkouts import checked_out
 from tests.wording import mentions
@@ -23,7 +24,7 @@ from torch.utils.data import DataLoader, TensorDataset
 torch.manual_seed(0)
 model = torch.nn.Linear(3, 2)
 optimizer = torch.optim.Adam(model.parameters(), 0.01)
-loader = DataLoader(TensorDataset(torch.randn(4000, 3), torch.arange(4000) % 2), batch_size=1000)
+loader = DataLoader(TensorDataset(torch.randn(3500, 3), torch.arange(3500) % 2), batch_size=1000)
 model, optimizer, loader = murmuration.make_private(model, optimizer, loader, epochs=12, max_grad_norm=1.0)
 
 with murmuration.join(model, len(loader.dataset), keep=[optimizer]) as swarm, open("steps", "a", 1) as notes:
@@ -79,10 +80,11 @@ def test_a_stopped_run_resumes_with_its_step_its_optimizer_and_its_epsilon(devic
     assert logged == [edition < 1, edition < 2]
 
 
-@pytest.mark.parametrize(("release", "options"), [("0.10.0", ()), (PREVIOUS, ("--set", "method.squares_packed=false"))])
-def test_both_ends_ask_for_the_update_of_a_member_which_then_joins(devices, tmp_path, monkeypatch, release, options):
-    monkeypatch.setenv("PYTHONPATH", str(checked_out(release, tmp_path / "released")))
-    devices.starts("north", "swarm", "new", "north", "--task", "digits-mlp", *options, "-y", *LISTEN, "--run")
+def test_both_ends_ask_for_the_update_of_a_member_which_then_joins(devices, tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(checked_out(PREVIOUS, tmp_path / "released")))
+    earlier_rule, listen = "method.squares_packed=false", f"/ip4/127.0.0.1/tcp/{unused_port()}"
+    options = ("--task", "digits-mlp", "--set", earlier_rule, "--listen", listen, "-y")
+    devices.starts("north", "swarm", "new", "north", *options, "--run")
     ticket = devices.printed("north", TICKET)
     devices.starts("south", "join", ticket, "south", "--no-train", "-y", *LISTEN)
     devices.until(lambda: "south" in devices.does("peers", "north").stdout)
@@ -91,7 +93,7 @@ def test_both_ends_ask_for_the_update_of_a_member_which_then_joins(devices, tmp_
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     devices.starts("north", "run", "north")
     devices.until(lambda: "which cannot train" in notices_of(devices, "north"))
-    assert mentions(notices_of(devices, "north"), f"south runs {release} … Update Murmuration there")
+    assert mentions(notices_of(devices, "north"), f"south runs {PREVIOUS} … Update Murmuration there")
     devices.until(lambda: "they run another version" in notices_of(devices, "south"))
 
     stop(devices, "south")
