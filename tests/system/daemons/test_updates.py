@@ -82,8 +82,8 @@ def test_a_stopped_run_resumes_with_its_step_its_optimizer_and_its_epsilon(devic
 
 def test_both_ends_ask_for_the_update_of_a_member_which_then_joins(devices, tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(checked_out(PREVIOUS, tmp_path / "released")))
-    earlier_rule, listen = "method.squares_packed=false", f"/ip4/127.0.0.1/tcp/{unused_port()}"
-    options = ("--task", "digits-mlp", "--set", earlier_rule, "--listen", listen, "-y")
+    in_four_bytes, listen = "method.squares_every=4", f"/ip4/127.0.0.1/tcp/{unused_port()}"
+    options = ("--task", "digits-mlp", "--set", in_four_bytes, "--listen", listen, "-y")
     devices.starts("north", "swarm", "new", "north", *options, "--run")
     ticket = devices.printed("north", TICKET)
     devices.starts("south", "join", ticket, "south", "--no-train", "-y", *LISTEN)
@@ -93,7 +93,7 @@ def test_both_ends_ask_for_the_update_of_a_member_which_then_joins(devices, tmp_
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     devices.starts("north", "run", "north")
     devices.until(lambda: "which cannot train" in notices_of(devices, "north"))
-    assert mentions(notices_of(devices, "north"), f"south runs {PREVIOUS} … Update Murmuration there")
+    assert mentions(notices_of(devices, "north"), f"south … runs {PREVIOUS} … Update Murmuration there")
     devices.until(lambda: "they run another version" in notices_of(devices, "south"))
 
     stop(devices, "south")
