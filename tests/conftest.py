@@ -101,14 +101,6 @@ def forked_commands(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def rounds_small_tensors() -> Iterator[None]:
-    from tests.train.samples import rounding_small_tensors
-
-    with rounding_small_tensors():
-        yield
-
-
-@pytest.fixture
 def devices(tmp_path: Path) -> Iterator[Devices]:
     """Real devices in a folder of the test. Their processes end with it."""
     from tests.processes.devices import Devices

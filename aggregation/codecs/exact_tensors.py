@@ -1,4 +1,4 @@
-"""Chooses the parameters that half precision leaves in float32.
+"""Chooses the parameters that half precision leaves in float32. The setting `method.exact_tensors` asks for this.
 
 Half precision has 11 significant bits, and ends at 65,504. That suits the weights of a large layer, which are near
 zero. It undoes small steps of a normalisation's weights, which are near 1, and it changes constants.

@@ -1,7 +1,9 @@
 """The one migration of stored swarms: each keeps its id, model, versions and members, and trains by today's rules.
 
-Releases up to 0.11.0 chose a swarm's rules by its edition and by five settings. These stay in its file, because they
+Releases up to 0.11.0 chose a swarm's rules by its edition and by four settings. These stay in its file, because they
 are part of its id and of its versions' stamps. No rule of training reads them any more.
+
+`method.exact_tensors` keeps its effect, because it decides the hash of a layout, and the form of stored messages.
 """
 
 from __future__ import annotations
@@ -11,7 +13,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from peer.config.components import is_script
-from peer.config.features import features_of
 from peer.config.swarm_file import SwarmFile
 from peer.release import PREVIOUS
 
@@ -39,7 +40,6 @@ def as_run_today(swarm: SwarmFile) -> Migration:
     has_squares = method.squares_every > 0
     retired = (  # a setting, today's value, whether it matters in this swarm, and its rule
         ("squares_packed", True, has_squares, "Each shared square takes one byte."),
-        ("exact_tensors", True, bool(features_of(swarm).half), "Half precision leaves small tensors in float32."),
         ("script_squares", "all", has_script and has_squares, "Large scripts share Adam's squares too."),
         ("limits_momentum", True, has_script and has_squares, "The number of sites limits a script's momentum."),
         ("half_start", True, has_script and method.changes, "Large scripts send first weights in half precision."),

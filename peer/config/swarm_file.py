@@ -312,8 +312,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     exact_tensors: Annotated[
         bool,
         setting(
-            "Whether a script's layout marks each tensor with a first value above 2,048. Codec half and changes leave "
-            "these in float32, like all small tensors.",
+            "Whether codec half and changes leave small tensors in float32: biases, normalisations and constants. In a "
+            "script, this also applies to each tensor with a first value above 2,048.",
             since="0.8.0",
         ),
     ] = False

@@ -24,6 +24,7 @@ from peer.planning.hop_fits import (
     for_model_size,
     with_fewer_bytes,
     with_profile,
+    with_small_tensors_exact,
     without_hops,
 )
 from peer.planning.method_fits import ROUND_S, SHORT_ROUND_S, with_fitted_method
@@ -61,10 +62,10 @@ def draft_settings(recipe: str, task: ComponentSpec) -> SwarmFile:
 def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
     """Return the final settings of a new swarm. `trial` is None if the task was not tried, as with a script."""
     if trial is None:
-        return with_every_site(draft, None)
+        return with_small_tensors_exact(with_every_site(draft, None))
     swarm = for_language_adapters(draft, trial)
     swarm = with_fewer_bytes(with_every_site(settings_after(swarm, trial), trial.model_bytes), trial)
-    return for_model_size(swarm, trial.model_bytes)
+    return with_small_tensors_exact(for_model_size(swarm, trial.model_bytes))
 
 
 def with_method(name: str, task: ComponentSpec) -> SwarmFile:

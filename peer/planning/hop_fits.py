@@ -74,6 +74,11 @@ def with_fewer_bytes(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     return {"float32": swarm, "half": halved, "changes": changing}[sent]
 
 
+def with_small_tensors_exact(swarm: SwarmFile) -> SwarmFile:
+    """Return the settings with `exact_tensors` if the swarm sends half precision, or if its script may do so."""
+    return replace(swarm, method=replace(swarm.method, exact_tensors=True)) if features_of(swarm).half else swarm
+
+
 def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:
     """Return the settings with the complete graphs and groups that are fastest for a model of this size in float32."""
     if swarm.topology != ComponentSpec("hops"):

@@ -39,6 +39,7 @@ from peer.planning.fitting import (
     with_method,
     with_size_limit,
 )
+from peer.planning.hop_fits import with_small_tensors_exact
 from peer.planning.method_fits import METHOD_FITS, compares_rates, with_tried_steps
 from peer.planning.private_fits import LINEAR_TABLE, check_recipe, with_guarantee, with_person
 from peer.planning.recipe_fits import NOT_CONVEX, WITH_NETWORK, check_head, needed_of_task, recipe_for
@@ -205,6 +206,8 @@ def draft_plan(
     swarm = replace(swarm, name=request.name or swarm.name)
     own = with_attackers(swarm, request.settings, request.attackers)
     swarm = with_personal_layers(with_own_settings(swarm, own))
+    if "method.exact_tensors" not in own:
+        swarm = with_small_tensors_exact(swarm)
     check_components(swarm, path)
     check_head(swarm)
     if old is None and _may_fit_ridges(swarm, task, request):

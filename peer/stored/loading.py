@@ -148,8 +148,6 @@ class VectorLoader(ABC):
         from peer.train.trainer.snapshots import snapshot_form
 
         method, space = swarm.method, self._space
-        if not method.exact_tensors:
-            space = ParamSpace([replace(segment, is_exact=False) for segment in space.segments], space.base)
         spec = with_codec_for(method, swarm.protocol.name, space.width).codec
         codec = None if spec is None else ModelCodec(codecs.build(spec.name, spec.params), space)
         channels = algorithms.build(method.algorithm.name, method.algorithm.params).channels

@@ -148,7 +148,7 @@ def load_script(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = 
     """Return this device's newest model, or the one in `given`. Raises `TrainerError` if there is none."""
     folder = peer.store.folder / "snapshots"
     weights = ScriptWeights(folder, space_of_object(given.path) if given else checkpoint_space(folder, swarm_id(swarm)))
-    space = with_exact_tensors(weights.space)
+    space = with_exact_tensors(weights.space) if swarm.method.exact_tensors else weights.space
     loader = _ScriptLoader(peer, swarm, space)
     round = loader.load(given)
     return StoredScript(weights, loader.x, space, round, given.version if given else None)

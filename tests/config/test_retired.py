@@ -35,12 +35,12 @@ def new_swarm(task, **options):
         (
             stored(SCRIPT, squares_packed=True, **FEATURES),
             (OF_EDITION_1, OF_EDITION_2),
-            "exact_tensors script_squares limits_momentum half_start",
+            "script_squares limits_momentum half_start",
         ),
         (stored(FLOWER_APP), (), ""),
         (stored(DIGITS), (), ""),
         (stored(DIGITS, squares_every=4), (), "squares_packed"),
-        (stored(DIGITS, codec={"name": "half"}), (), "exact_tensors"),
+        (stored(DIGITS, codec={"name": "half"}), (), ""),
     ],
 )
 def test_only_a_changed_rule_rejects_the_previous_release(swarm, of_editions, settings):
@@ -65,8 +65,8 @@ def test_the_previous_release_can_join_a_new_swarm(task, options):
 
 
 def test_a_new_swarm_cannot_choose_an_earlier_rule():
-    with pytest.raises(ConfigError, match=r"method\.exact_tensors: leave it out"):
-        new_swarm("script", settings={"method.exact_tensors": False})
+    with pytest.raises(ConfigError, match=r"method\.limits_momentum: leave it out"):
+        new_swarm("script", settings={"method.limits_momentum": False})
 
 
 def test_only_the_first_start_logs_the_changed_rules(tmp_path):

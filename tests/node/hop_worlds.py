@@ -22,7 +22,6 @@ from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.store.snapshots import STORE, SnapshotStore
 from tests.node import worlds
-from tests.train.samples import rounding_small_tensors
 from topology.registry import ComponentSpec
 
 METHOD = MethodSettings(
@@ -51,8 +50,7 @@ def last_mean(device):
 
 
 async def play(plan, folder):
-    with rounding_small_tensors():
-        survivors = await worlds.play(plan, folder)
+    survivors = await worlds.play(plan, folder)
     first, *others = (last_mean(device) for device in survivors)
     for mean in others:
         torch.testing.assert_close(mean, first, **({"rtol": 0, "atol": 0} if plan.swarm.method.changes else {}))

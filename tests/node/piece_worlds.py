@@ -20,7 +20,6 @@ from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import RoundSettings
 from peer.store.snapshots import STORE, SnapshotStore
 from tests.node import hop_worlds, worlds
-from tests.train.samples import rounding_small_tensors
 from topology.registry import ComponentSpec
 
 METHOD = replace(hop_worlds.WITH_CHANGES, pieces=True, local_steps=4, mean_rounds=1, mean_of_two=True)
@@ -45,8 +44,7 @@ def last_model(device):
 
 
 async def play(plan, folder):
-    with rounding_small_tensors():
-        survivors = await worlds.play(plan, folder)
+    survivors = await worlds.play(plan, folder)
     first, *others = (last_model(device) for device in survivors)
     for model in others:
         torch.testing.assert_close(model, first, rtol=0, atol=0)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
 from pathlib import Path
-from unittest.mock import patch
 
 import msgspec
 import numpy as np
@@ -80,8 +78,3 @@ def values(path: Path) -> np.ndarray[tuple[int], np.dtype[np.float32]]:
     vector = safetensors.numpy.load_file(path)["x"]
     assert vector.dtype == np.float32
     return vector
-
-
-def rounding_small_tensors() -> AbstractContextManager[object]:
-    """Let half precision round all parameters, because a tiny model would otherwise stay in float32."""
-    return patch.multiple("aggregation.codecs.exact_tensors", SMALL=0, SMALL_VECTOR=0)

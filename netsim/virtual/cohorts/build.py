@@ -405,7 +405,7 @@ class _CohortBuilder:
             model = _new_model(task)
         method = self.scenario.method
         space = selectors.build(method.selector.name, method.selector.params).space(model)
-        return model, with_exact_tensors(space)
+        return model, with_exact_tensors(space) if method.exact_tensors else space
 
     def _shares(
         self, free: Indices, labels: Labels | None, groups: Labels | None, assigned: list[Indices] | None

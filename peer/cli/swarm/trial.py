@@ -56,7 +56,7 @@ def after_trial(plan: SwarmPlan, device: str = "auto", *, is_job: bool = False) 
     trial = plan.try_on(device)
     fitted = plan.fitted(trial)
     if fitted.swarm.method.codec != plan.swarm.method.codec:
-        in_half = _of_float32(trial, 0.5)  # it was tried in float32
+        in_half = _of_float32(fitted.swarm, trial, 0.5)  # it was tried in float32
         trial = msgspec.structs.replace(trial, model_bytes=int(in_half * trial.model_bytes))
     _show(fitted.swarm, for_job(trial) if is_job else trial)
     return fitted
@@ -108,7 +108,7 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
     usual_bytes = trial.mean_bytes[-1][1] if trial.mean_bytes else trial.model_bytes
     sent = f"{bytes_(usual_bytes)} to {receivers} neighbour in each round"
     if features_of(swarm).changes:
-        sent += f", or only its change of {bytes_(round(_change_share(trial) * usual_bytes))}"
+        sent += f", or only its change of {bytes_(round(_change_share(swarm, trial) * usual_bytes))}"
     elif usual_bytes < trial.model_bytes:
         sent += f" on average; {bytes_(trial.model_bytes)} at most"
     samples = "a stream" if trial.is_stream else f"{trial.samples} to train on"
@@ -142,14 +142,15 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
     ]
 
 
-def _of_float32(trial: Trial, share: float) -> float:
+def _of_float32(swarm: SwarmFile, trial: Trial, share: float) -> float:
     """Return the bytes of a message divided by those of float32, if its rounded entries take `share` of theirs."""
-    return trial.exact_share + (1 - trial.exact_share) * share
+    exact = trial.exact_share if swarm.method.exact_tensors else 0.0
+    return exact + (1 - exact) * share
 
 
-def _change_share(trial: Trial) -> float:
+def _change_share(swarm: SwarmFile, trial: Trial) -> float:
     """Return the bytes of a change divided by those of the whole model in half precision."""
-    return _of_float32(trial, CHANGE_SHARE) / _of_float32(trial, 0.5)
+    return _of_float32(swarm, trial, CHANGE_SHARE) / _of_float32(swarm, trial, 0.5)
 
 
 def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
@@ -164,7 +165,7 @@ def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
     def in_rounds(count: float) -> str:
         of_model = 0.5 if swarm.method.codec == ComponentSpec("half") else 0.25
         squares = of_model / swarm.method.squares_every if swarm.method.squares_every else 0.0
-        of_whole = _change_share(trial) if features_of(swarm).changes else 1.0
+        of_whole = _change_share(swarm, trial) if features_of(swarm).changes else 1.0
         return bytes_(round(2 * (of_whole + squares) * trial.bytes_in(swarm.method.gossip_steps * count)))
 
     each = "" if swarm.sampler == ONE_NEIGHBOUR else " for each neighbour"

@@ -27,8 +27,8 @@ GPU_NOT_USED = Topic(
 )
 CUT_VALUES = Topic(
     "half precision",
-    "Start again with `murmuration swarm new`. For values that grow during training, add "
-    "`--set method.codec=identity`.",
+    "Start again with `murmuration swarm new`, which sends small tensors exactly. For values that grow "
+    "during training, add `--set method.codec=identity`.",
 )
 MISSED = Topic("Flower client", "The swarm has continued without it. This notice ends at the next start.")
 ASSUMED_BATCHES = Topic(

@@ -65,7 +65,7 @@ class Trial(msgspec.Struct, frozen=True):
     has_samples_first: bool = True
     labels: str = ""  # as `LocalTask.labels`
     trains_on_logits: bool = False
-    exact_share: float = 0.0  # of the exchanged entries, which half precision leaves in float32
+    exact_share: float = 0.0  # of the exchanged entries, which `method.exact_tensors` leaves in float32
     has_huge_tensors: bool = False  # that half precision would round, and cannot hold
     writes_text: bool = False  # the model has a part from transformers that can generate
 

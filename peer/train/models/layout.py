@@ -90,12 +90,13 @@ def space_of(
     select = selector.space
     if is_script and edition_of(method).mixes_frozen_statistics and type(selector) is Trained:
         select = partial(selector.space, changing=STATISTICS)
-    return with_exact_tensors(_selected(model, method, thawing, select))
+    space = _selected(model, method, thawing, select)
+    return with_exact_tensors(space) if method.exact_tensors else space
 
 
 def with_huge_tensors(model: nn.Module, method: MethodSettings, space: ParamSpace) -> ParamSpace:
     """Return the layout in which half precision also spares the parameters whose first values it cannot hold."""
-    if not method.exact_tensors or method.codec != HALF:  # the marks are part of the hash in stored models
+    if not method.exact_tensors or method.codec != HALF:
         return space
     tensors = dict(model.named_parameters())
     huge = {one.name for one in space.segments if one.name in tensors and is_huge(one, tensors[one.name])}

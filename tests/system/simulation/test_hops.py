@@ -10,8 +10,6 @@ from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from topology.families.hops import Hops
 
-pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
-
 
 def unplayed(count, total, **tables):
     whole = {

@@ -6,8 +6,6 @@ from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 
-pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
-
 MEAN_TASK = """
 from pathlib import Path
 import torch

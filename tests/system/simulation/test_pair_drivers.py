@@ -7,8 +7,6 @@ from tests.netsim.conformance.drivers import Setting
 from tests.netsim.conformance.pair_drivers import play_under_the_heap, play_under_trio
 from tests.netsim.virtual.worlds import with_slow
 
-pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
-
 RING = {"name": "ring"}
 STEP = {"name": "sgd", "lr": 0.1, "momentum": 0.5}
 

@@ -6,8 +6,6 @@ from netsim.scenario.reading import scenario_of, swarm_of
 from tests.netsim.conformance.drivers import Setting
 from tests.netsim.conformance.push_drivers import play_under_the_heap, play_under_trio
 
-pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
-
 STEP = {"name": "sgd", "lr": 0.1, "momentum": 0.5}
 SPEEDS = [1.0, 1.31, 0.77, 1.13, 0.59]
 

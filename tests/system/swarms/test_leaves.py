@@ -13,8 +13,6 @@ from peer.identity import Identity
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import hop_worlds, worlds
 
-pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
-
 COUNT, TOTAL = 5, 14
 METHOD = replace(hop_worlds.WITH_CHANGES, local_steps=0, max_growth=3.0)
 

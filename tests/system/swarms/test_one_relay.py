@@ -23,8 +23,6 @@ from peer.net.transport import inline
 from peer.node.net_options import reach_config, relay_limits, transport_limits
 from tests.node import hop_worlds, worlds
 
-pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
-
 TOTAL, STEPS_S = 4, 5.0
 
 

@@ -24,17 +24,12 @@ def new_swarm(recipe="hops", **settings):
     return with_own_settings(swarm, {f"method.{name}": value for name, value in settings.items()})
 
 
-def stored_swarm(**settings):
-    """Return a new swarm's settings with values that only an earlier release has written."""
-    swarm = new_swarm()
-    return replace(swarm, method=replace(swarm.method, **settings))
-
-
 def swarm_of_0_7():
     """Return the settings that release 0.7.0 has written for a script."""
     released = {"mean_rounds": 8, "script_squares": "small", "limits_momentum": False, "limits_growth": False}
     released |= {"edition": 0, "pairs_from": 0, "held_squares_every": 0, "half_start": False}
-    return stored_swarm(**released, mean_of_two=False)
+    swarm = new_swarm()
+    return replace(swarm, method=replace(swarm.method, **released, mean_of_two=False))
 
 
 def lower_thresholds(monkeypatch, **thresholds):

@@ -6,7 +6,7 @@ from torch import nn
 
 from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.train.client.notices import CUT_VALUES
-from tests.train.script.sites import lower_thresholds, new_swarm, play, stored_swarm
+from tests.train.script.sites import lower_thresholds, new_swarm, play
 from tests.train.script.test_fitted import site
 
 
@@ -64,31 +64,45 @@ def test_members_that_send_changes_end_with_the_same_bits(tmp_path, width):
     assert torch.equal(first.trainer.learner.x, second.trainer.learner.x)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("form", FORMS)
-def test_an_older_swarm_keeps_its_layout_and_names_the_large_tensor_that_it_cuts(tmp_path, form):
-    for one in played(tmp_path, stored_swarm(exact_tensors=False, **FORMS[form]), CONSTANTS["table"]):
-        assert "huge" not in {segment.kind for segment in one.trainer.learner.space.segments}
+@pytest.mark.parametrize("name", CONSTANTS)
+def test_an_older_swarm_names_the_tensor_that_it_cuts(tmp_path, name, form):
+    for one in played(tmp_path, new_swarm(exact_tensors=False, **FORMS[form]), CONSTANTS[name]):
         (detail,) = cuts(one)
         assert "constants" in detail
 
 
-def test_small_steps_of_a_normalisation_arrive_in_each_swarm(tmp_path):
+def test_small_steps_of_a_normalisation_arrive_or_get_a_notice(tmp_path):
     swarms = {
         "float32": new_swarm(changes=False, codec={"name": "identity"}),
         "new": new_swarm(changes=False),
-        "older": stored_swarm(changes=False, exact_tensors=False),
+        "older": new_swarm(changes=False, exact_tensors=False),
     }
     sites = {name: played(tmp_path / name, swarm, rate=1e-4)[0] for name, swarm in swarms.items()}
     steps = {name: one.model.layers[1].weight.detach() - 1 for name, one in sites.items()}
-    for name in ("new", "older"):
-        assert torch.dist(steps[name], steps["float32"]) < 0.05 * steps["float32"].norm()
-        assert not cuts(sites[name])
+    errors = {name: torch.dist(steps[name], steps["float32"]) / steps["float32"].norm() for name in ("new", "older")}
+    assert errors["new"] < 0.05 < 0.5 < errors["older"]
+    assert not cuts(sites["new"])
+    assert "layers.1.weight" in cuts(sites["older"])[0]
+
+
+def test_an_older_swarm_with_usual_steps_gets_no_notice(tmp_path):
+    assert not cuts(played(tmp_path, new_swarm(changes=False, exact_tensors=False))[0])
+
+
+def test_a_large_tensor_that_grows_too_far_gets_a_notice_in_a_new_swarm(tmp_path):
+    one = site(tmp_path, new_swarm(), model=Prices(torch.ones(50, 100)))
+    one.trainer.learner.space.views(one.trainer.learner.state.store["best.iterate"])["constants"].mul_(1e5)
+    play([one], new_swarm(), 1)
+    assert "constants at 65,504" in cuts(one)[0]
 
 
 @pytest.mark.parametrize(
     ("task", "settings", "is_exact"),
     [
         ("script", {}, True),
+        ("script", {"method.exact_tensors": False}, False),
         ("digits-mlp", {}, False),
         ("digits-mlp", {"method.codec": {"name": "half"}}, True),
     ],

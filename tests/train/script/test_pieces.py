@@ -30,10 +30,11 @@ STEP = 2.0**-6  # so that all sums are exact
 @pytest.fixture(autouse=True)
 def _all_are_large(monkeypatch):
     lower_thresholds(monkeypatch, changes_from=1000)
-    monkeypatch.setattr("aggregation.codecs.exact_tensors.SMALL", WIDTH)  # so the pieces are rounded
 
 
-def site(folder, speed, num_steps=10**6, *, evaluate=None, pieces=True, rows=(WIDTH,) * PIECES, **options):
+def site(
+    folder, speed, num_steps=10**6, *, evaluate=None, pieces=True, is_exact=False, rows=(WIDTH,) * PIECES, **options
+):
     """Each step adds `speed` times `STEP` to all weights, which begin at 1."""
     model = nn.ParameterList(torch.ones(count, WIDTH) for count in rows)
 
@@ -44,7 +45,7 @@ def site(folder, speed, num_steps=10**6, *, evaluate=None, pieces=True, rows=(WI
             made.trainer._background.wait()  # so that each request in the second thread lasts one step
             yield 1.0
 
-    swarm = new_swarm(local_steps=2 * PIECES, pieces=pieces, max_change=0.0)
+    swarm = new_swarm(local_steps=2 * PIECES, pieces=pieces, max_change=0.0, exact_tensors=is_exact)
     made = Site(folder, swarm, Script(model, 8, evaluate), steps(), **options)
     return made
 
@@ -81,10 +82,8 @@ def pair(folder, *arguments, **options):
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("runs_ahead", "is_exact"), [(True, False), (False, False), (True, True)])
-def test_each_piece_gets_the_mean_of_all_steps_up_to_its_turn(tmp_path, monkeypatch, runs_ahead, is_exact):
-    if is_exact:
-        monkeypatch.setattr("aggregation.codecs.exact_tensors.SMALL", WIDTH**2)
-    one, other = sites = pair(tmp_path, evaluate=lambda model: 1.0)
+def test_each_piece_gets_the_mean_of_all_steps_up_to_its_turn(tmp_path, runs_ahead, is_exact):
+    one, other = sites = pair(tmp_path, evaluate=lambda model: 1.0, is_exact=is_exact)
     play(sites, range(6), runs_ahead=runs_ahead)
     assert bases(one) == bases(other) == [2 * steps for steps in (10, 12, 6, 8)]
     one.train(Train(6, SITE))

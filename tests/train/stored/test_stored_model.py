@@ -18,7 +18,6 @@ from peer.stored.loading import GivenSnapshot
 from peer.stored.model import StoredModel, load_model
 from peer.train.trainer.kinds import new_trainer
 from tests.cli.trained_device import make_device, trained
-from tests.train.samples import rounding_small_tensors
 from topology.registry import ComponentSpec
 
 DIGITS = ComponentSpec("digits-mlp", {"hidden": 4})
@@ -103,17 +102,16 @@ def test_a_snapshot_of_somebody_else_is_completed_from_here(tmp_path: Path) -> N
     assert torch.equal(found.model[0].weight, own.learner.state.local["0.weight"])
 
 
-@pytest.mark.parametrize("settings", [{"codec": ComponentSpec("half")}, {"squares_every": 1}], ids=["half", "squares"])
-def test_a_snapshot_by_the_rules_of_an_earlier_release_opens_too(tmp_path: Path, settings) -> None:
-    config = make_device(tmp_path, DIGITS, method=MethodSettings(step=ComponentSpec("adam"), **settings))
+def test_a_snapshot_with_squares_in_four_bytes_opens_too(tmp_path: Path) -> None:
+    config = make_device(tmp_path, DIGITS, method=MethodSettings(step=ComponentSpec("adam"), squares_every=1))
     model, squares = SharedSquares(1, None).channels
-    with rounding_small_tensors(), patch.object(SharedSquares, "channels", (model, replace(squares, dtype="f32"))):
+    with patch.object(SharedSquares, "channels", (model, replace(squares, dtype="f32"))):
         earlier = trained(config, folder=tmp_path / "earlier")
         of_earlier = earlier.snapshot()
     present = trained(config)
     assert present.snapshot().size_bytes != of_earlier.size_bytes
     for trainer, path in ((earlier, of_earlier.path), (present, present.snapshot().path)):
-        assert torch.allclose(vector(load(tmp_path, GivenSnapshot(path))), trainer.learner.x, atol=1e-3)
+        assert torch.equal(vector(load(tmp_path, GivenSnapshot(path))), trainer.learner.x)
 
 
 @pytest.mark.parametrize("name", ["pairs", "pushes"])

@@ -24,8 +24,6 @@ from tests.aggregation.stages import features
 from tests.train.samples import digits
 from topology.registry import ComponentSpec
 
-pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
-
 SITE = Weighting(has_one_mean=True)
 METHOD = {
     "step": ComponentSpec("adam"),

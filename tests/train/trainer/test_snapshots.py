@@ -30,8 +30,6 @@ from peer.train.trainer.snapshots import snapshot_form
 from tests.train.samples import digits, slot_of
 from topology.registry import ComponentSpec
 
-pytestmark = pytest.mark.usefixtures("rounds_small_tensors")
-
 BYTE = ComponentSpec("block-quant")
 PARTS = ComponentSpec("top-k", {"ratio": 0.1})
 CODECS = {
