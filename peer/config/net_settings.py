@@ -166,6 +166,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
         setting(
             "A file by which `murmuration emulate` decides this daemon's graph and paths. Not set: a real swarm.",
             example="wiring.json",
+            since="0.6.0",
         ),
     ] = None
     dial_backoff_s: Annotated[

@@ -77,7 +77,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     enabled: Annotated[bool, setting("false: the device only connects and relays, and is not a neighbour.")] = True
     measure_only: Annotated[
         bool,
-        setting("true: the device measures each version on its data, and has no effect on the model."),
+        setting("true: the device measures each version on its data, and has no effect on the model.", since="0.11.0"),
     ] = False
     device: Annotated[
         str,
@@ -92,6 +92,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
         setting(
             "This device's copy of the swarm's pretrained model, a folder. Not set: as in swarm.toml.",
             example="models/base",
+            since="0.6.0",
         ),
     ] = None
     threads: Annotated[
@@ -587,10 +588,10 @@ class PeerFile(Section, frozen=True, kw_only=True):
     discovery: DiscoverySettings = DiscoverySettings()
     store: StoreSettings = StoreSettings()
     train: TrainSettings = TrainSettings()
-    when: WhenSettings = WhenSettings()
+    when: Annotated[WhenSettings, setting(since="0.2.0")] = WhenSettings()
     data: DataSettings = DataSettings()
-    flower: FlowerSettings = FlowerSettings()
-    jobs: JobSettings = JobSettings()
+    flower: Annotated[FlowerSettings, setting(since="0.5.0")] = FlowerSettings()
+    jobs: Annotated[JobSettings, setting(since="0.11.0")] = JobSettings()
     control: ControlSettings = ControlSettings()
     log: LogSettings = LogSettings()
     attack: AttackerSettings = AttackerSettings()

@@ -5,7 +5,8 @@ that a later version can improve them. In `swarm.toml` they are spelled out, bec
 A recipe's settings are commented out, so that editing the line `recipe` changes the method. With an edition,
 `[method]` spells out only the differences from it, and the settings that users often edit.
 
-The settings that came after the first release are comments at their defaults, so that they override no other recipe.
+Settings and tables from after the first release (`since`) are comments at their defaults. So they override no other
+recipe, and a program can append such a table.
 """
 
 from __future__ import annotations
@@ -81,10 +82,13 @@ def _file(head: str, settings: Section, is_understood: IsUnderstood) -> str:
 def _table(table: Setting, settings: Section, is_understood: IsUnderstood) -> list[str]:
     name = table.name
     lines = [*_comment(table.meaning), ""]
+    is_used = not table.is_newer
     for key, setting in declared_settings(type(settings)).items():
         value = getattr(settings, key)
-        lines += _setting(setting, value, is_understood(f"{name}.{key}", setting, value))
-    return [f"[{name}]", *lines]
+        is_comment = is_understood(f"{name}.{key}", setting, value)
+        is_used |= not is_comment
+        lines += _setting(setting, value, is_comment)
+    return [f"[{name}]" if is_used else f"#[{name}]", *lines]
 
 
 def _setting(setting: Setting, value: object, is_understood: bool) -> list[str]:
@@ -145,7 +149,7 @@ def without_proxy_password(content: bytes) -> bytes:
 
 def _with_default(text: str, table: str, key: str) -> str:
     """Uncomment a setting and its table, so that the new value appears below its explanation."""
-    text = text.replace(f"\n#[{table}]\n", f"\n[{table}]\n")  # as releases up to 0.11.0 wrote unused tables
+    text = text.replace(f"\n#[{table}]\n", f"\n[{table}]\n")
     before, heading, after = text.partition(f"\n[{table}]\n")
     inside, next_heading, rest = after.partition("\n[")
     inside = re.sub(rf"(?m)^#(?={key} = )", "", inside, count=1)

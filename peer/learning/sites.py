@@ -2,7 +2,7 @@
 
     the trainer has loaded its data ──samples──▶ shared state ──▶ all members ──▶ `Weighting` of each round
 
-Neighbours also report their sizes in each manifest, which is newer, and works with older versions.
+Neighbours also report their sizes in each manifest, which is newer.
 """
 
 from __future__ import annotations

@@ -35,8 +35,8 @@ class DiscoveryKey(msgspec.Struct, frozen=True, array_like=True):
 
     A banned member knows the key, so every ban replaces it. The founder writes the ban and the *mark* of the new key in
     one entry, so a member that knows the mark also knows the ban. Members request the key from each other by its mark.
-    A member that was offline may greet with an older key. The first key is always accepted, because version 0.1.0 knows
-    no other.
+    A member that was offline may greet with an older key. The first key is always accepted, because all members
+    have it.
 
     `since_s` is the Unix time at which the key came into use, or 0 for the first key.
     """

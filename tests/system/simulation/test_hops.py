@@ -34,6 +34,7 @@ def played(count, total, **tables):
 def test_hops_give_the_models_of_the_complete_graph_for_half_of_its_bytes(monkeypatch):
     for bound in ("MAX_RATIO", "FAULTY_RATIO"):  # each hop applies them
         monkeypatch.setattr(f"aggregation.algorithms.coarse_squares.{bound}", 1e30)
+    monkeypatch.setattr("aggregation.algorithms.shared_squares.rounded", lambda sums, **_: sums)  # and rounds its sum
     hops = played(9, 5)
     monkeypatch.setattr(Hops, "_num_halvings", lambda *_: 0)  # another scenario would draw other models
     complete = played(9, 5)
