@@ -4,8 +4,6 @@ An audit sees the message as it is sent, after codec and noise. It never looks a
 reconstruction proves nothing, because real attackers may be better or know more.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -13,8 +13,6 @@ Costs use B for the number of nodes, K for their neighbours, and D or W for the 
 the components, but the built-in ones do not load torch.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator, Mapping

@@ -5,8 +5,6 @@ standings, which may set mixing weights or guide the choice of neighbours. Stand
 (`median_reputations`), because a peer that lies about models also lies about scores. `agreement` finds swapped labels.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections import Counter

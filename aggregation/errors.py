@@ -3,8 +3,6 @@
 All errors except `PacketError` mean a mistake of the caller, because received models are checked before they get here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 `peer.config.features.features_of` derives them from the settings.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import astuple, replace
 

@@ -1,7 +1,5 @@
 """A proxy that imports torch at first use, so that the daemon can read the settings of methods without it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 __all__ = ["Tensor", "torch"]
@@ -22,4 +20,4 @@ else:
             return value
 
     torch = _Torch()
-    Tensor = "torch.Tensor"  # for annotations alone
+    type Tensor = torch.Tensor  # for annotations alone

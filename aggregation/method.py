@@ -11,8 +11,6 @@ The daemon calls a method with one row, and the simulator with all rows that act
 results. Sending bytes, timing and the choice of receivers are left to them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -5,8 +5,6 @@ and one slot per received message. The simulator calls the same rule with thousa
 neighbourhood.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace

@@ -4,8 +4,6 @@ Tensors outside the space (personal layers, integer counters) stay local. Two pe
 is equal.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import math

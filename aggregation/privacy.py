@@ -15,8 +15,6 @@ Sources: [Dwork & Roth 2014, The Algorithmic Foundations of Differential Privacy
 [McMahan et al. 2018, Learning Differentially Private Recurrent Language Models].
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ A recipe describes training and mixing. The swarm file or the scenario sets the 
 They are listed in `to_give` and set with `adapted`.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Mapping

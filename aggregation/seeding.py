@@ -4,8 +4,6 @@ No generator state has to be kept in step. So daemon and simulator draw the same
 Peers with the same seed, run and round agree on a matching or a mask without sending a message.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Selectors: which tensors of a model are exchanged, and which of their entries each message contains."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Iterable
@@ -37,7 +35,7 @@ class Selector:
     library_only: ClassVar[str] = ""
     """The reason why only programs can use the selector; empty if a setting can select it."""
 
-    def space(self, model: nn.Module) -> ParamSpace:
+    def space(self, model: "nn.Module") -> ParamSpace:
         """Return the layout of the tensors that `model` exchanges. Raises `SpaceError` if there are none."""
 
         return ParamSpace.from_module(model, self.kind)
@@ -80,7 +78,7 @@ class Trained(Selector, Component):
     Source: [Houlsby et al. 2019, Parameter-Efficient Transfer Learning for NLP].
     """
 
-    def space(self, model: nn.Module, changing: Collection[str] = ()) -> ParamSpace:
+    def space(self, model: "nn.Module", changing: Collection[str] = ()) -> ParamSpace:
         """`changing` names the buffers of frozen layers that are exchanged too, such as "running_mean"."""
         frozen: dict[str, Tensor] = {name: t for name, t in model.named_parameters() if is_frozen(t)}
         for prefix, layer in frozen_layers(model):
@@ -103,7 +101,7 @@ class Trained(Selector, Component):
         return "lora_b" if "lora_B" in parts else guess
 
 
-def frozen_layers(model: nn.Module) -> Iterable[tuple[str, nn.Module]]:
+def frozen_layers(model: "nn.Module") -> "Iterable[tuple[str, nn.Module]]":
     """Yield the names and layers whose parameters are all frozen. Their running statistics must not change either."""
 
     for name, layer in model.named_modules():
@@ -112,7 +110,7 @@ def frozen_layers(model: nn.Module) -> Iterable[tuple[str, nn.Module]]:
             yield name, layer
 
 
-def hold_still(layer: nn.Module) -> None:
+def hold_still(layer: "nn.Module") -> None:
     """Let a frozen layer compute as in evaluation, while gradients may pass through it.
 
     cuDNN has no backward pass for a recurrent layer in evaluation mode. So that one loses its dropout instead.

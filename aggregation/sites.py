@@ -23,8 +23,6 @@ Data]; the bias of unequal steps in [Wang et al. 2020, Tackling the Objective In
 Federated Optimization]. Scaled progress and the bound of c are ours.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ large one *rests* in a mapping of its own, and the shell decides whether that is
 of the files from the process until the next access.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import mmap

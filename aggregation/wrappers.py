@@ -4,8 +4,6 @@ With error feedback (`ef`, `dgc`), each packet is decoded and used by itself. Wi
 receivers keep the same reference vector, and each packet is an increment to it. The channel must then be a STREAM.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Annotated, ClassVar, NamedTuple
 

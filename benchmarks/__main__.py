@@ -1,7 +1,5 @@
 """`python -m benchmarks` lists the benchmarks by topic, with their cost."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 SHORT, MEDIUM, LONG = "minutes", "up to an hour", "an hour or more"

@@ -8,8 +8,6 @@ fifth of the rows of all sites. Boosting is scikit-learn's, with early stopping.
 beside three of 200 rows. Its line also has the score of the large site if it trains our model alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

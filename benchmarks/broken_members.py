@@ -7,8 +7,6 @@ mean accuracy of the honest peers. Its last column is the least share of its wei
 the bound, divided by that share without the bound. Finished runs are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from pathlib import Path

@@ -7,8 +7,6 @@ the script without mapped files. `written` is a site's share of all real writes 
 should run. The run ends with the loops, before the version. Prints a table and one JSON line.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

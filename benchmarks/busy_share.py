@@ -11,8 +11,6 @@ rests until its modelled time is over (`train.step_s`): as if each device had a 
 so that all else counts as idle: waiting, copying, mixing, evaluating, saving. Prints a table and one JSON line.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -19,8 +19,6 @@ A figure is that of the mean of all members' models, which a version is. The set
 `s` is the virtual time until the final figure of 0.6.0, and `training` the share of time in local steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

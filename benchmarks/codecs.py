@@ -13,8 +13,6 @@ Where a part of the entries is sent, the share of what did not arrive stays with
 is divided among what did under `coverage-mean`. With a memory (`ef21`, `econtrol`, `gmf`) differences are sent.
 """
 
-from __future__ import annotations
-
 import argparse
 from typing import Any, NamedTuple
 

@@ -6,8 +6,6 @@ It plays the bundled scenario `six-methods` with a team's Python file, so that `
 It prints two tables, and draws `comparison.png`. Finished runs are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Callable, Iterator, Mapping

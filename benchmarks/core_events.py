@@ -12,8 +12,6 @@ rounds are not. Target: 200,000 events per second. `--profile` prints where the 
 Prints a table and one JSON line. Never fails on a slow machine: it only measures.
 """
 
-from __future__ import annotations
-
 import argparse
 import cProfile
 import gc

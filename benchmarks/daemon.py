@@ -14,8 +14,6 @@ processes. Wall times need two quiet cores.
 Each part prints tables and one JSON line. A missed target is no error.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -8,8 +8,6 @@ file system writes besides, for names and its journal, is not among them.
 Target: 1 GB a day. Prints a table and one JSON line. Never fails on a slow machine: it only measures.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -14,8 +14,6 @@ round but one. `daemons_share` is the part of our time that the daemons take, wi
 mean over the sites.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gzip

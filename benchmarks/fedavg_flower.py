@@ -7,8 +7,6 @@ The processes stay alive between rounds, which is Flower's cheapest way to run. 
 Adam, and evaluates the mean on the test set. Rate and batch size are those of a new Murmuration swarm.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

@@ -12,8 +12,6 @@ span a factor of 30, and Dirichlet shares of the classes (alpha 0.3). The settin
 FedAvg is plain PyTorch. Its sites together do as many local steps as ours, each in proportion to its rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import gzip

@@ -6,8 +6,6 @@ killed   20 daemons, of which four are killed in round 10, beside their simulati
 skew     4 daemons with a CNN and three classes each; the first version, at most after `--rounds` rounds
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

@@ -6,8 +6,6 @@ The pretend GPU of the tests counts them, so the figures are the same on every m
 rounds: local steps, evaluation, mixing with two neighbours, and checkpoints. Waits and copies are for one step.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import tempfile

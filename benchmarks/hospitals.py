@@ -7,8 +7,6 @@ test.csv is above that of the sites alone. If `swarm new` rejects a recipe, the 
 The exit code is 1 if a recipe fails. With `--swap`, one site has its two classes swapped when the sites train together.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import csv

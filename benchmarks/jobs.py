@@ -12,8 +12,6 @@ The time is from the first submission to the last result. Accuracy is on a fifth
 and after N.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -8,8 +8,6 @@ to one, over lines of 100 Mbit/s with 20 ms and 1 % loss: there, our transfers h
 Bytes are counted in models of float32, so that they apply to models of any size. A local step counts as a second.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Sequence

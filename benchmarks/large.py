@@ -21,8 +21,6 @@ With `--checkpoint-every-s 0`, each round has a checkpoint, as rounds of a minut
 Prints a table and one JSON line. `--side 5000` is a model of 100 M parameters, with 4 GB of memory and 8 GB of disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

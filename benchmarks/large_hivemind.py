@@ -6,8 +6,6 @@ vectors in half precision, all in one group. What counts is all from the end of 
 model: the copies in and out, matchmaking, and the exchange. hivemind writes nothing to the disk.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -4,8 +4,6 @@
 open swarm without tickets. A benchmark that writes all settings itself uses `netsim.local_swarm` instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

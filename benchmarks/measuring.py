@@ -1,7 +1,5 @@
 """Tools that several benchmarks share: resident memory (Linux only), child processes, and TLS for baselines."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

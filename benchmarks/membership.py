@@ -16,8 +16,6 @@ and gets lost with the probability `--loss`, over links too (real links repeat w
 Prints a table and one JSON line. Never fails on a slow machine: it only measures.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

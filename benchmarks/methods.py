@@ -13,8 +13,6 @@ Each run ends with its first version, or after `GRADIENTS_PER_ROW` gradients for
 the accuracy of that version on rows that no site has. The settings were tuned on the seeds 1 and 2.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -17,8 +17,6 @@ for rules that are coefficients. ByzFL is no dependency (it would bring torchvis
 out; `pip install --no-deps byzfl==0.0.11 scipy` gets it.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import importlib.util

@@ -19,8 +19,6 @@ Members measure their speeds. Both settings get the same sites, speeds, events a
     rare       its recall of class 9, if only the slowest device has that class
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -7,8 +7,6 @@ and a local step takes at least 50 ms. The lines are ten quantiles of the long t
 In round 4, the host of the slowest member is killed. The run with the settings of 0.5.0 loses the same member.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

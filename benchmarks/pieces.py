@@ -9,8 +9,6 @@ The figure is the final loss on the text, or the final accuracy on the unlike si
 figure that the swarm without pieces has after half of its rounds, and `training` the share of time in local steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

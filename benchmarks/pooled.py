@@ -5,8 +5,6 @@
 FILE is a CSV file with the column `ocean_proximity`. A third site joins after the first two have ended.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

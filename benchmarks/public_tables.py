@@ -11,8 +11,6 @@ The exit code is 1 if a version is more than 0.03 behind, and beyond the 95 % ma
 The list was fixed before the first run. `meats` is a further case, with two sites.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -8,8 +8,6 @@ The loss is the mean over the sites' local models. The time counts from a site's
 transfer of the first weights, and hivemind's sites begin with the same seed. Prints one JSON line for each way.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -14,8 +14,6 @@ training, the bytes that a site sends, and the processor minutes of all sites to
 
 # N rows
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

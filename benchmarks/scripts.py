@@ -7,8 +7,6 @@ settings of `swarm new`, the same optimizer, and the same number of steps in bat
 DiLoCo get `method.local_steps`, so that both forms have the same rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

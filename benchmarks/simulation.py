@@ -17,8 +17,6 @@ for the settings of `swarm new` for a Python file: Adam, hops, leaves, momentum,
 decentralizepy: see `simulation_gossipy` and `simulation_decentralizepy`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -14,8 +14,6 @@ begin.
 Each process has one thread. Prints one JSON line. Never fails on a slow machine: it only measures.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

@@ -16,8 +16,6 @@ The child runs with one thread: for products as small as these, more of them tak
 Prints one JSON line. Never fails on a slow machine: it only measures.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib

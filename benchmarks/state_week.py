@@ -7,8 +7,6 @@ of `SWARM_SIZE` has; a user's key now and then. They leave and come at `churn` p
 Chains are independent of each other, so a sample of members represents all of them.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ the shared state. The daemons have no trainers, and the time limits of one machi
     heal     from the end of the cut until all know all, and what either half has written
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime
 import json

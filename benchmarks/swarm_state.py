@@ -13,8 +13,6 @@ thousand members, made the same way, from eight links, in frames with a latency 
 timed on the way, and memory counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import hashlib

@@ -17,8 +17,6 @@ Targets: two peers >= 1.5 times trio TLS and lattica in both directions; four re
 <= 64 MB for 1 GB; 1 kB <= 1 ms, and < 20 ms beside bulk; wss >= 0.6 of TCP. Prints tables and one JSON line.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import socket

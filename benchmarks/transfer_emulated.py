@@ -5,8 +5,6 @@ packets lost, each way. Ours against one plain TCP socket that carries the same 
 Prints a table and one JSON line.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Three ways to move the same bytes: a stream call that carries them (up), one tha
 its CID (block), which Lattica checks against its hash as we do. What comes is written to a file, as by us.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """One process of `benchmarks.transfer`: serves its snapshots in three ways, and gets those of others on command."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

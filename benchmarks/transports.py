@@ -13,8 +13,6 @@ bytes and of 1 kB, one after the other, on the same connection. No files, no has
 Each way in turn, `repeats` times, medians. Prints a table and one JSON line.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

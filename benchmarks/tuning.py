@@ -22,8 +22,6 @@ All sites are honest. `largest_ratio` is the largest change of a model beside th
 models that `method.max_change` has taken for broken.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import json

@@ -8,8 +8,6 @@ shares of the classes from a Dirichlet distribution. The settings are those of `
 is the accuracy of the worst site's final model on rows that no site has.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -8,8 +8,6 @@ other sign. Tables: `--sites`, a CSV file for each device; else those of scikit-
 into four devices. These differ in their inputs and in the shares of their classes.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

@@ -11,8 +11,6 @@ An installed torch stays if `pyproject.toml` admits it. A source that lacks the 
 An extra that pip cannot install is left out with one line. With `--strict`, it is an error.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import itertools

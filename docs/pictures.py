@@ -8,8 +8,6 @@ blackout  the scenario in docs/research/simulation.md, with fewer peers and more
 
 # ruff: noqa: S603  # all commands are this project's
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Records a command on a pseudo-terminal, and writes its screens as a GIF. It knows the escapes that rich uses."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -22,8 +22,6 @@ runs = murmuration.simulate("demo", {"peers.count": 50}, seeds=[1, 2, 3])
 runs.plot()
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -86,19 +84,19 @@ def __dir__() -> list[str]:
 
 
 def join(
-    model: nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module],
+    model: "nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module]",
     samples: int,
-    evaluate: Evaluate | None = None,
+    evaluate: "Evaluate | None" = None,
     *,
-    keep: Sequence[Stateful] = (),
+    keep: "Sequence[Stateful]" = (),
     by_epochs: bool | None = None,
     unfreezes: bool | None = None,
     batch_size: int | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
     statistics: Literal["shared", "frozen", "local"] = "shared",
-    test: Evaluate | None = None,
-) -> ScriptSession:
+    test: "Evaluate | None" = None,
+) -> "ScriptSession":
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
 
     `model` is a module, or a list or dictionary of all modules that the script trains. `evaluate` gets these as a
@@ -189,15 +187,15 @@ def join(
 
 
 def make_private(
-    model: nn.Module,
-    optimizer: Optimizer,
-    loader: DataLoader[Any],
+    model: "nn.Module",
+    optimizer: "Optimizer",
+    loader: "DataLoader[Any]",
     *,
     epochs: int,
     max_grad_norm: float,
     epsilon: float | None = None,
     loss_reduction: Literal["mean", "sum"] = "mean",
-) -> tuple[nn.Module, Optimizer, PrivateLoader]:
+) -> "tuple[nn.Module, Optimizer, PrivateLoader]":
     """Give each record differential privacy, by DP-SGD with Opacus. Call it once, before `join`.
 
         model, optimizer, loader = murmuration.make_private(model, optimizer, loader, epochs=10, max_grad_norm=1.0)
@@ -284,12 +282,12 @@ def pooled_categories(name: str, values: Iterable[Any]) -> list[Any]:
 def callback(
     *,
     samples: int | None = None,
-    evaluate: Evaluate | None = None,
+    evaluate: "Evaluate | None" = None,
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
     statistics: Literal["shared", "frozen", "local"] = "shared",
-    test: Evaluate | None = None,
+    test: "Evaluate | None" = None,
 ) -> Any:
     """Return a callback that makes the `Trainer` of transformers train in the swarm.
 
@@ -315,12 +313,12 @@ def callback(
 def lightning_callback(
     *,
     samples: int | None = None,
-    evaluate: Evaluate | None = None,
+    evaluate: "Evaluate | None" = None,
     unfreezes: bool | None = None,
     higher_is_better: bool | None = None,
     average: object = None,
     statistics: Literal["shared", "frozen", "local"] = "shared",
-    test: Evaluate | None = None,
+    test: "Evaluate | None" = None,
 ) -> Any:
     """Return a callback that makes the `Trainer` of Lightning train in the swarm.
 
@@ -343,9 +341,9 @@ def flower(
     client: object,
     *,
     rounds: int | None = None,
-    config: ClientConfig | None = None,
+    config: "ClientConfig | None" = None,
     initial_parameters: Sequence[Any] | None = None,
-) -> Arrays:
+) -> "Arrays":
     """Train with a client of Flower in the swarm of the device that runs this script. Return the final arrays.
 
         parameters = murmuration.flower(MyClient(), rounds=10)
@@ -374,7 +372,7 @@ def simulate(
     out: str | Path = "runs",
     workers: int = 0,
     progress: bool = True,
-) -> Runs:
+) -> "Runs":
     """Run a scenario in virtual time, as `murmuration sim` and `sweep` do; return the runs.
 
     `scenario` is a file or the name of a bundled scenario. `settings` overrides values by their dotted keys. `over`
@@ -393,7 +391,7 @@ def simulate(
     return running.simulate(scenario, settings or {}, over or {}, seeds, Path(out), workers, progress=progress)
 
 
-def results(*folders: str | Path) -> Runs:
+def results(*folders: str | Path) -> "Runs":
     """Read the runs of `sim`, `sweep`, `emulate` or `simulate` from their folders, or from parent folders."""
     check_packages(FOR_SIMULATION)
     from netsim.experiments.running import results_in

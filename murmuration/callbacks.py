@@ -3,8 +3,6 @@
 Each class here is combined with the library's base class when it is needed, so this module imports neither library.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -162,7 +160,7 @@ class TransformersSwarm(SwarmCallback):
 
     _loads_best = False  # the Trainer ends with its best checkpoint, and that has a model of the swarm
 
-    def on_train_begin(self, args: Any, state: Any, _control: Any, *, model: nn.Module, **more: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, _control: Any, *, model: "nn.Module", **more: Any) -> None:
         if self._swarm is None:
             self._losses = TrainerLosses(model)
         loader, is_resumed = more["train_dataloader"], state.global_step > 0
@@ -221,7 +219,7 @@ class TransformersSwarm(SwarmCallback):
             if score is not None and _is_best(args, state, score):
                 control.should_save = True
 
-    def on_train_end(self, _args: Any, state: Any, _control: Any, *, model: nn.Module, **_: Any) -> None:
+    def on_train_end(self, _args: Any, state: Any, _control: Any, *, model: "nn.Module", **_: Any) -> None:
         has_loaded_best = self._loads_best and state.best_model_checkpoint is not None
         with swapped(model, ignore) if has_loaded_best else nullcontext():
             self._finish()
@@ -365,7 +363,7 @@ class LightningSwarm(SwarmCallback):
         self._functions = [one for one in (evaluate, test) if one is not None]
         self._checkpoints = _CheckpointGuard()
 
-    def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
+    def on_fit_start(self, trainer: Any, module: "nn.Module") -> None:
         trainer.fit_loop.setup_data()
         schedules = [config.scheduler for config in trainer.lr_scheduler_configs]
         accumulated = trainer.accumulate_grad_batches
@@ -452,7 +450,7 @@ class LightningSwarm(SwarmCallback):
         self._show_shared()  # the checkpoint has the model's own tensors, which change in place
         self._checkpoints.correct(checkpoint)
 
-    def on_train_batch_start(self, trainer: Any, module: nn.Module, *_: Any) -> None:
+    def on_train_batch_start(self, trainer: Any, module: "nn.Module", *_: Any) -> None:
         self._show_local()
         if self._steps_before is None and self._swarm is not None and self._options.average is None:
             self._swarm.follow_averages(averages_of(self._new_averages(trainer, module), module))

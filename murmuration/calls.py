@@ -1,7 +1,5 @@
 """Remembers the call that has made a device, so that a notebook's cell can run twice."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 A notebook has an event loop, signal handlers and logs of its own, which the commands would disturb.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

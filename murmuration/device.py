@@ -1,7 +1,5 @@
 """`murmuration.Device`: create, run and use a device from Python."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os
@@ -50,7 +48,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
     from torch import nn
 
-    from peer.stored.model import StoredModel
+    from peer.inference.model import StoredModel
 
 LOOK_S = 0.5
 MAX_FAILURES = 3  # of the trainer in a row, before `wait` gives up
@@ -247,7 +245,7 @@ class Device:
             record = record_of_resting_job(self.folder, peer)
             return status_of(peer) if record is None else resting_status(record, peer)
 
-    def peers(self) -> DataFrame:
+    def peers(self) -> "DataFrame":
         """Return the members that the running daemon knows, with the fields of `murmuration peers --json`."""
         with self._messages() as peer:
             return frame_of(PEERS.send(peer).peers, PeerRow)
@@ -271,19 +269,19 @@ class Device:
 
     # Results, which need no daemon ---------------------------------------------------------------------------------
 
-    def history(self) -> DataFrame:
+    def history(self) -> "DataFrame":
         """Return the learning curve. `accuracy` is this device's metric, and `mean` is that of all members."""
         with self._messages() as peer:
             return frame_of(history_of(peer), Point, without=("day",))
 
-    def versions(self) -> DataFrame:
+    def versions(self) -> "DataFrame":
         """Return the versions, oldest first."""
         from peer.versions.ledger import version_rows
 
         with self._messages() as peer:
             return frame_of(version_rows(peer), VersionRow, without=("sites",))
 
-    def model(self, version: int | None = None) -> nn.Module:
+    def model(self, version: int | None = None) -> "nn.Module":
         """Return the model of a version, in evaluation mode on the CPU.
 
         The default is the current version, or the newest model if there is none.
@@ -293,7 +291,7 @@ class Device:
         _note_origin(stored, self.folder)
         return stored.model.cpu()
 
-    def predict(self, data: Data, version: int | None = None) -> DataFrame:
+    def predict(self, data: Data, version: int | None = None) -> "DataFrame":
         """Return the columns of `murmuration predict` for each row of `data`, with its index.
 
         The result's `attrs["version"]` has the number of the version that was used.
@@ -302,7 +300,7 @@ class Device:
             as_file(data, "data", _task_of(self.folder), keeps_rows=True) as path,
             self._model_source(version) as source,
         ):
-            from peer.stored.predictions import answers_to
+            from peer.inference.predictions import answers_to
 
             stored = source.load_fitted().moved_to(source.peer.train.device)
             each_class = source.gives_each_class
@@ -313,8 +311,8 @@ class Device:
         return answers
 
     def evaluate(
-        self, data: Data | None = None, version: int | ArrayLike | None = None, *, y: ArrayLike | None = None
-    ) -> DataFrame:
+        self, data: Data | None = None, version: "int | ArrayLike | None" = None, *, y: "ArrayLike | None" = None
+    ) -> "DataFrame":
         """Measure the model on `data`. The default is one row each for the common test set and the held-out data.
 
         The targets may be separate, as in `evaluate(X, y)` or `evaluate(X, y=y, version=2)`.

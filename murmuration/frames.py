@@ -1,7 +1,5 @@
 """Turns data frames into the files that devices read, and results into data frames. Imports pandas and pyarrow late."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import hashlib

@@ -1,7 +1,5 @@
 """`Device.jobs`: the commands of `murmuration job` from Python."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
@@ -42,7 +40,7 @@ class Jobs:
         given = [*options_for(submit, options, reserved=("--json", "--yes")), *(["--", *words] if words else [])]
         return json_of(JobRow, "job", "submit", self._folder, "--json", "-y", *given, cwd=cwd)
 
-    def list(self) -> DataFrame:
+    def list(self) -> "DataFrame":
         """Return the jobs, oldest first. The column `arguments` has those that differ between them."""
         rows = json_of(JobList, "job", "list", self._folder, "--json").jobs
         return frame_of(rows, JobRow, without=("version", "sites", "metrics")).assign(

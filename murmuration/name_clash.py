@@ -1,7 +1,5 @@
 """Detects a user's module that hides one of Murmuration's top-level packages. It imports none of them."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The keywords of `Device`'s methods, for editors and type checkers. Each is an option of a command."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypedDict

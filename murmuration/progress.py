@@ -1,7 +1,5 @@
 """The progress bar of `Device.wait`, for notebooks, terminals and logs."""
 
-from __future__ import annotations
-
 import contextlib
 import html
 import sys

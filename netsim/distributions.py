@@ -1,7 +1,5 @@
 """Distributions of times, sizes and rates, and draws from them that are pure functions of a seed and some names."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from math import exp, expm1, fsum, gamma, inf, isfinite, log, log1p, pi, sqrt
 from pathlib import Path

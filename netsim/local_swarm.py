@@ -4,8 +4,6 @@ Each daemon starts as an operator would start it (`murmuration run FOLDER`), wit
 are in separate sessions, so Ctrl-C in the terminal reaches only their parent. They always die with that parent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

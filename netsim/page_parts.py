@@ -1,7 +1,5 @@
 """Reads and replaces the generated parts of a Markdown page."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from peer.errors import ConfigError

@@ -1,7 +1,5 @@
 """Seeded random numbers, which the C code draws alike."""
 
-from __future__ import annotations
-
 from topology.hashing import position
 
 _MASK = (1 << 64) - 1

@@ -3,8 +3,6 @@
 Its trainer forges the models (`aggregation/attacks/`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -30,8 +30,6 @@ settings, only the learning restarts. If another device runs with the same key, 
 stops. The daemon starts again when the other device is gone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import secrets

@@ -21,8 +21,6 @@
 `peer.core` never raises an error for bytes from a peer. It returns a `Misbehaved` event.
 """
 
-from __future__ import annotations
-
 import importlib.machinery
 import importlib.util
 from collections.abc import Iterable, Sequence

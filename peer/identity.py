@@ -20,8 +20,6 @@ The check line distinguishes a damaged file from a wrong passphrase, but does no
 passphrase, AES-GCM also authenticates the public key and the parameters. A file is opened with the parameters in it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

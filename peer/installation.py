@@ -3,8 +3,6 @@
 Murmuration is not on PyPI, and `murmuration` there is another project. So no advice may name it as a package.
 """
 
-from __future__ import annotations
-
 import importlib.machinery
 import json
 import re

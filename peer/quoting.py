@@ -1,7 +1,5 @@
 """Quotes users' text, so that it stays text in messages, terminals and Markdown."""
 
-from __future__ import annotations
-
 import html
 import io
 import re

@@ -1,7 +1,5 @@
 """Removes secrets and local paths from the words of a command. It goes by their looks, so it cannot find them all."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

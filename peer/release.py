@@ -1,7 +1,5 @@
 """The version of Murmuration. The package metadata takes it from this file."""
 
-from __future__ import annotations
-
 import re
 
 VERSION = "0.12.0"

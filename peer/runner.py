@@ -5,8 +5,6 @@
 The model is kept, and usually the trainer process too.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

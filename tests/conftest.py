@@ -1,7 +1,5 @@
 """What holds for all tests: patience with slow machines, one thread for torch, and one page for figures."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import logging

@@ -5,8 +5,6 @@ trainer that a daemon among them starts. Only the start of a new Python is left 
 `tests/system/daemons/test_local_swarm.py` has it, and `make demo`.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What a process does that was forked from the tests' one, in place of starting a Python of its own."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import faulthandler

@@ -8,8 +8,6 @@ remote is silent, and never because this process did not get to run. And as nobo
 `processes`: other processes are busy where we cannot see it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -3,8 +3,6 @@
 The check runs after the last test of a process. With `--workers`, that is the end of each file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import re

@@ -1,7 +1,5 @@
 """The users' pages, in reading order, and the commands that they show."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -12,8 +12,6 @@ Each line has the place, the kind and the text. The kinds are:
     text      any other text: status lines, hints, questions and reports
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import itertools

@@ -3,8 +3,6 @@
 A test's cost includes the processes that it has waited for, so the trainer of a killed daemon is missing.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """A seed for the order in which trio runs its ready tasks. trio has no public way to set it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from unittest.mock import patch

@@ -5,8 +5,6 @@ The mark `quick_cases(N)` leaves N cases of a test in each run, and makes its ot
 Names decide both, so a new test moves no other one.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import re

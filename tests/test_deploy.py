@@ -1,7 +1,5 @@
 """What `deploy/` and the image are made of fits the program."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Without a package that only some commands need: one line, at once, with the command that helps."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import re

@@ -1,7 +1,5 @@
 """Forked command lines are processes of their own, where they are told to run."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

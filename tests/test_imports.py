@@ -1,7 +1,5 @@
 """Imports go one way, and what is heavy stays where it belongs: read from the source, and tried in fresh processes."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import graphlib
@@ -39,7 +37,7 @@ TORCH_ALLOWED = (
     # The trainer process, and the commands that use a trained model.
     "peer.export",
     "peer.script",
-    "peer.stored",
+    "peer.inference",
     "peer.tasks",
     "peer.train.conventions",
     "peer.train.data",
@@ -56,7 +54,7 @@ TORCH_ALLOWED = (
 )
 RELEASED_PATHS = ("peer.train.script",)  # they only repeat names of other packages
 # Each of these imports only earlier ones.
-TRAINING = ("peer.train", "peer.readers", "peer.tasks", "peer.script", "peer.flower", "peer.stored", "peer.export")
+TRAINING = ("peer.train", "peer.readers", "peer.tasks", "peer.script", "peer.flower", "peer.inference", "peer.export")
 KERNEL = (
     "aggregation.method",
     "peer.core.rounds.delivery",

@@ -1,7 +1,5 @@
 """`make setup` chooses a Python and a build of torch, and installs only system packages that the manual names."""
 
-from __future__ import annotations
-
 import importlib.machinery
 import os
 import platform

@@ -1,7 +1,5 @@
 """Logs and notices."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """What the README and the pages under docs/ show is what works."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

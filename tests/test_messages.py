@@ -1,7 +1,5 @@
 """The list of messages finds each kind of text and skips those that users never see. Each log event has a sentence."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

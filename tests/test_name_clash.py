@@ -1,7 +1,5 @@
 """A user's module with the name of one of our packages gets an error that names it."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Users' text stays text."""
 
-from __future__ import annotations
-
 from peer.quoting import excerpt, in_markdown, without_controls
 
 

@@ -1,7 +1,5 @@
 """The committed pages are what the code says now."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Waiting for what another task, socket or process does: a condition, looked at until it holds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import psutil

@@ -4,8 +4,6 @@ With `--workers N`, each file gets a new process, so no file depends on those be
 Python for each, which imports everything and collects ten thousand tests again.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

@@ -10,8 +10,6 @@ Source: [Kingman 1993, Poisson Processes]; clocks of edges as in [Boyd, Ghosh, P
 algorithms].
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Targets: rules that choose the peers that a simulated disaster hits."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence

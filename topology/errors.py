@@ -1,7 +1,5 @@
 """The errors of `topology` and of the plug-in registry, and the decoding of text files that users write."""
 
-from __future__ import annotations
-
 
 class TopologyError(Exception):
     """The base of all errors that this package raises on purpose."""

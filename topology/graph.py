@@ -1,7 +1,5 @@
 """Immutable graphs over named nodes. A family returns a `Graph`, and a sampler returns a `Digraph` for each round."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -102,7 +100,7 @@ class Graph[Node: int | str]:
         """Return whether every node can reach every other. The empty graph is connected."""
         return len(next(self.components(), ())) == len(self)
 
-    def to_networkx(self) -> nx.Graph[Any]:
+    def to_networkx(self) -> "nx.Graph[Any]":
         """Return a networkx copy, for analysis and drawing. Imports networkx."""
         import networkx as nx
 

@@ -1,7 +1,5 @@
 """Orders and random numbers from hashes, which all peers compute alike."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Movement by the random waypoint model, which all peers compute alike."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Parses users' TOML and JSON, and rejects deep nesting, which would exhaust the stack of the parser or its callers."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

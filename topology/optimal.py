@@ -24,8 +24,6 @@ Source: the condition, [Nabli & Oyallon 2023, DADAO: Decoupled Accelerated Decen
 the program is ours.
 """
 
-from __future__ import annotations
-
 import importlib
 import math
 import warnings

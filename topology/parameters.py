@@ -1,7 +1,5 @@
 """The base class for the parameters of a component, and the reader of their descriptions."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """The places of a graph file's nodes: on the globe or in a plane, and on the map, which is the unit square."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean, median

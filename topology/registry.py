@@ -12,8 +12,6 @@ An unknown name or parameter is an error, so that a typo in a swarm file never s
 suggests the nearest spelling and lists the valid names.
 """
 
-from __future__ import annotations
-
 import difflib
 import importlib
 import importlib.metadata

@@ -1,7 +1,5 @@
 """Samplers choose the exchanges of each round. Every peer computes them alone from members, seed and round."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import Counter
@@ -46,7 +44,7 @@ class Sampler(Protocol):
         """
 
 
-def generator(seed: int, round: int, purpose: str) -> np.random.RandomState:
+def generator(seed: int, round: int, purpose: str) -> "np.random.RandomState":
     """Return an independent generator for this seed, round and purpose.
 
     One generator is 50 times as fast as a hash per pair: 0.02 s against 1.2 s for 10,000 members with 14 partners each.
@@ -59,7 +57,9 @@ def generator(seed: int, round: int, purpose: str) -> np.random.RandomState:
     return np.random.RandomState([half for word in words for half in (word >> 32, word & 0xFFFFFFFF)])
 
 
-def distinct_others(rng: np.random.RandomState, who_N: NDArray[np.int64], count: int, n: int) -> NDArray[np.int64]:
+def distinct_others(
+    rng: "np.random.RandomState", who_N: "NDArray[np.int64]", count: int, n: int
+) -> "NDArray[np.int64]":
     """Draw S = `count` <= n−1 distinct others from 0…n−1 for each of the N in `who_N`, uniformly: int64 [N, S].
 
     This is Floyd's method on all rows at once: step j draws t from 0…j and takes it, or takes j if t is already in the
@@ -433,7 +433,7 @@ class Affinity:
         self.profiles: Mapping[Any, Profile] = {}
         """The profile of each member, as far as it is known. Daemon and simulator set it."""
 
-    def similarities(self, nodes: Sequence[Node]) -> Iterator[NDArray[np.float64]]:
+    def similarities(self, nodes: Sequence[Node]) -> "Iterator[NDArray[np.float64]]":
         """Yield the row of S for each of `nodes`, [n]. The diagonal is 0."""
         import numpy as np
 

@@ -1,7 +1,5 @@
 """Schedules: the rounds in which peers exchange models. Other rounds have only local steps."""
 
-from __future__ import annotations
-
 from typing import Annotated, Protocol
 
 import msgspec

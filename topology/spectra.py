@@ -10,8 +10,6 @@ For larger graphs, the Lanczos method finds the two extremes from products with 
 in 1 − λ₂, in the algebraic connectivity and in the largest eigenvalue.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

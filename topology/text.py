@@ -1,7 +1,5 @@
 """Decodes text files that users write."""
 
-from __future__ import annotations
-
 import codecs
 
 _MARKS = {  # longest first, because UTF-32's mark begins with UTF-16's

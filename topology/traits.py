@@ -6,8 +6,6 @@
 A subclass inherits traits only if it defines no method or property, because other code may break their promises.
 """
 
-from __future__ import annotations
-
 import enum
 import inspect
 

@@ -9,8 +9,6 @@ algorithm's name ("d2.c"). An algorithm declares its channels (`aggregation.stor
 loss and retries.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from enum import Enum

@@ -1,7 +1,5 @@
 """A codec applied to all channels of an algorithm's message."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from aggregation.algorithms.base import Algorithm

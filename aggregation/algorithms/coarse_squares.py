@@ -6,8 +6,6 @@ small squares, so a site withholds the small ones and rounds the others. That is
 Each tensor is treated separately. Its *size* is the mean of its squares.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 

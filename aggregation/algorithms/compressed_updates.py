@@ -3,8 +3,6 @@
 Both start with a warm-up of larger messages. Each stage of the warm-up has its own channel (`Channel.begin`).
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping
 from typing import Annotated, ClassVar, NamedTuple

@@ -1,7 +1,5 @@
 """DADAO: accelerated asynchronous optimization by exchanges in pairs. `pairwise.py` fits its rates to a graph."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import cached_property

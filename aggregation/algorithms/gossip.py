@@ -1,7 +1,5 @@
 """Algorithms that send only the model: plain gossip, and variants with momentum or orthonormal matrices."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Mapping

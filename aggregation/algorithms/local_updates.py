@@ -1,7 +1,5 @@
 """Algorithms for rounds with many local steps: DES-LOC, eager updates, NoLoCo and Streaming DiLoCo."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, ClassVar

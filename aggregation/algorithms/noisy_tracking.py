@@ -1,7 +1,5 @@
 """Gradient tracking over noisy messages: VRA-DGT."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar
 

@@ -15,8 +15,6 @@ entries that only it has. Until then it creates no entries, because their slopes
 has. The past with more entries wins, so the work of a small isolated group may be lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple
 

@@ -4,8 +4,6 @@ An exchange has one slot. An empty slot is a failed exchange and changes nothing
 each edge, and the constants that an algorithm needs, from the graph.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Algorithms that do not simply average all models: FedCAC, population based training, KnFu and prototypes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Algorithms that send the progress of a round instead of the model, so that the outer step can be a round late."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Algorithms that send a weight together with the model: push-sum and gossip learning."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Annotated

@@ -6,8 +6,6 @@ A site sends the squares of its *local* gradients. If it sent the shared ones ag
 site could raise them by the bound in each exchange. Adam has only one mean, so `ADDED` records the part from mixing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Algorithms that send a compact update instead of the model: DeMo, Distributed Lion and federated rank learning."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

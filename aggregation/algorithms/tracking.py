@@ -3,8 +3,6 @@
 Gradient tracking, D² and EXTRA correct for different data. CHOCO compresses without bias. BEER and CDProxSGT do both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, cast
 

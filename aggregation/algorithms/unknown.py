@@ -5,8 +5,6 @@ Its shape, dtype and device are known. A view, a cast or a copy of it is unknown
 
 # ruff: noqa: SLF001  `_Unknown` has only private names, because a public one would pass for a tensor's attribute
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NoReturn, cast
 

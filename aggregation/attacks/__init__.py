@@ -5,8 +5,6 @@ one for each receiver. The simulator passes all nodes and attackers at once. Fau
 models that one attacker received. Attackers collude, and see all honest messages of a round before they send.
 """
 
-from __future__ import annotations
-
 from aggregation.attacks.base import Attack, AttackView
 from topology.registry import Registry
 

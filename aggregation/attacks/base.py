@@ -1,7 +1,5 @@
 """The interface of attacks, and what an attacker can see."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Simple faults and attacks, which do not adapt to the mixing rule."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

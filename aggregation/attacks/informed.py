@@ -1,7 +1,5 @@
 """Attacks that use the honest vectors, the weights or the rule to get past robust mixing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from statistics import NormalDist
 from typing import Annotated

@@ -7,8 +7,6 @@ A packet has no header. The codec's Config and the width determine its tensors a
 can only contain wrong values, and those are checked before they are used.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from abc import ABC, abstractmethod

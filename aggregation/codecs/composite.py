@@ -1,7 +1,5 @@
 """Codecs built from another codec: several vectors in one packet, exact buffers, and L-GreCo's ratio per tensor."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, Self

@@ -16,8 +16,6 @@ error s − v is added to e. A sum with a model of another base is sent as half(
 Source: error feedback as in [Karimireddy, Rebjock, Stich & Jaggi 2019, Error Feedback Fixes SignSGD].
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -6,8 +6,6 @@ zero. It undoes small steps of a normalisation's weights, which are near 1, and 
 Members must agree on the choice. So it depends only on the layout's hash, and never on the values of a round.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from aggregation.lazy_torch import Tensor, torch

@@ -1,7 +1,5 @@
 """Codecs that project a vector onto fewer dimensions: PowerSGD and the count sketch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated
 

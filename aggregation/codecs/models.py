@@ -22,8 +22,6 @@ with DecentralizePy]; random parts as in [Hegedus, Danner & Jelasity 2021, Decen
 Comparison of Gossip Learning and Federated Learning].
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from aggregation.codecs.base import Codec, Field, Packet

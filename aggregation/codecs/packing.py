@@ -5,8 +5,6 @@ drawn separately, on any device, and results do not depend on pieces or batches.
 Flood 2014, Fast Splittable Pseudorandom Number Generators].
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Codecs that send every entry, with full or reduced precision."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Codecs that send only some entries or coefficients of a vector."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

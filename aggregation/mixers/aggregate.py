@@ -1,7 +1,5 @@
 """Two ways to reuse a rule: `aggregate` calls it on plain vectors, and `Premixed` runs it after pre-aggregations."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import lru_cache
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Mixing rules that average: the weighted mean, and variants for partial messages and adapters."""
 
-from __future__ import annotations
-
 from aggregation import Component, vector_pool
 from aggregation.errors import SpaceError
 from aggregation.lazy_torch import Tensor, torch

@@ -15,8 +15,6 @@ peer.**
 Components take torch from `aggregation.lazy_torch`, so that a device without torch can check a swarm file.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import replace
 from typing import ClassVar, Literal

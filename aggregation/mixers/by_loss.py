@@ -1,7 +1,5 @@
 """Mixing rules that evaluate the received models on local data."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -10,8 +10,6 @@ Missing values are replaced by −∞ and +∞ in turn. The kept ranks are then 
 network serves all rows of a piece.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from array import array
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Robust mixing rules based on distances and directions: clipping, BALANCE, geometric median and flag aggregation."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

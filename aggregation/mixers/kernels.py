@@ -10,8 +10,6 @@ which gives the same bits. The C code uses as many threads as torch, and their n
 This package does no I/O, so a shell compiles the library and passes it to `use`: `peer.system.native.speed_up_mixing`.
 """
 
-from __future__ import annotations
-
 import ctypes
 from array import array
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Nearest-neighbour averaging (NNA), the mixing rule of MoNNA."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

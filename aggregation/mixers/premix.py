@@ -1,7 +1,5 @@
 """Pre-aggregations: linear maps that are applied to all vectors of a neighbourhood before a robust rule."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from functools import lru_cache
 from typing import Annotated, ClassVar

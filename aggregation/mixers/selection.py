@@ -1,7 +1,5 @@
 """Mixing rules that select some of the vectors and average them: Krum, MDA and clustering."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Statistics for coefficient rules (inner products of differences, and losses), and reading data in pieces."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Variance-corrected averaging, which keeps the scale of models that started differently."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """Outer optimizers: they treat the progress of a whole round as a gradient (see `aggregation.outer.base`)."""
 
-from __future__ import annotations
-
 from aggregation.outer.base import Outer
 from topology.registry import Registry
 

@@ -9,8 +9,6 @@ It works after any algorithm and any mixing rule, robust ones included. On a com
 of federated learning. `aggregation.method` keeps φ as "outer.phi" in the store.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The built-in outer optimizers."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

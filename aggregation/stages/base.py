@@ -7,8 +7,6 @@ A stage keeps all its state in the store. So it works on a span of the model if 
 context with that span's layout.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -34,8 +34,6 @@ Source: the running mean of [Polyak & Juditsky 1992, Acceleration of Stochastic 
 stopping as in [Prechelt 1998, Early Stopping - But When?]. The votes are ours.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from aggregation.features import Features

@@ -30,8 +30,6 @@ Source: the bound on the norm of an update in [Sun et al. 2019, Can You Really B
 change, the reach, the majority and the test of the direction are ours.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

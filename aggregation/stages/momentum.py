@@ -14,8 +14,6 @@ Classification]. The limit is that of [Chen & Huo 2016, Scalable Training of Dee
 Training with Intra-block Parallel Optimization and Blockwise Model-Update Filtering].
 """
 
-from __future__ import annotations
-
 from aggregation.features import Features
 from aggregation.lazy_torch import Tensor
 from aggregation.mixers import kernels

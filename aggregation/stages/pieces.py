@@ -14,8 +14,6 @@ takes the mean of the others, and drops its local steps.
 Source: [Douillard et al. 2025, Streaming DiLoCo with overlapping communication], which blends z with b′ instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -7,8 +7,6 @@ steps at a higher rate (`aggregation.sites`) have the same reach. The steps of S
 is infinite.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, NamedTuple
 

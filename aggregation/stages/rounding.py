@@ -1,7 +1,5 @@
 """Rounds each model as its receivers get it, if members send changes in four bits (`aggregation.codecs.deltas`)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from aggregation.codecs.deltas import BASE, ERROR, STAGE, take_rounded

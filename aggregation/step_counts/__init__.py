@@ -1,7 +1,5 @@
 """Step counts: how many local steps a device does in a round."""
 
-from __future__ import annotations
-
 from aggregation.step_counts.base import StepCount
 from topology.registry import Registry
 

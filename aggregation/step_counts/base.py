@@ -5,8 +5,6 @@ crash. That state includes the device's speed. The trainer measures it and saves
 models it.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

@@ -1,7 +1,5 @@
 """How the speeds of a swarm change one device's local steps. `peer.core.rounds.pace` measures them."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

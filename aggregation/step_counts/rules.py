@@ -1,7 +1,5 @@
 """The built-in step counts."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated
 

@@ -12,8 +12,6 @@ has done its H steps, its rows of the store are saved, and they are restored at 
 later values in such a row, even infinite ones, are discarded.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Annotated, ClassVar, Protocol

@@ -1,7 +1,5 @@
 """Standard optimizers as local steps: SGD, momentum, two forms of Adam and Lion, and growing batches for any."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Sharpness-aware minimization (SAM), the local step of DFedSAM and DFedSAM-MGS."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

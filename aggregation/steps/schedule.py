@@ -13,8 +13,6 @@ Source: [Loshchilov & Hutter 2017, SGDR: Stochastic Gradient Descent with Warm R
 Accurate, Large Minibatch SGD].
 """
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Local steps that evaluate the loss at several points: FedSpeed, APFL and zeroth-order steps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Mixing weights: factors that depend on the metadata of a slot, never on its values."""
 
-from __future__ import annotations
-
 from aggregation.weights.base import Weights, follows_scores, weigh
 from topology.registry import Registry
 

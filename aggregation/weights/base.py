@@ -1,7 +1,5 @@
 """The interface of weight factors, and how factors become mixing weights."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from aggregation.lazy_torch import Tensor

@@ -1,7 +1,5 @@
 """The built-in factors of mixing weights."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Mixing weights that the user gives as a matrix."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from aggregation.lazy_torch import Tensor, torch

@@ -10,8 +10,6 @@ limit, unless the manual documents a miss of that size. Choose settings with oth
 Delete the cache after a change of a script.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

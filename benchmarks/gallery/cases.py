@@ -1,7 +1,5 @@
 """The gallery's cases. Each is a script, its data, and its sites."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The gallery's data sets, and the ways to divide one among sites."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Literal, NamedTuple

@@ -4,8 +4,6 @@ Each site runs its unchanged script in a thread, with a stand-in for `murmuratio
 each keeps its own random numbers. So a site has the same batches as in a swarm.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence

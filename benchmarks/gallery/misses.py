@@ -1,7 +1,5 @@
 """The misses that docs/research/benchmarks.md explains, and the exit code of the gallery's programs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 

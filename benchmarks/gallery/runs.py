@@ -1,7 +1,5 @@
 """Runs a case as a swarm, with FedAvg or in one place, and scores the saved models on the test set."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """The scores that several scripts use. They leave the model in the mode that it had."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy

@@ -1,7 +1,5 @@
 """The rows and options of one site, which a script of the gallery reads from the file in its command."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@
 The exit code is 1 if a job misses. `docs/research/benchmarks.md` describes the checks.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Generated tables, texts and images, and their split over unequal sites."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The jobs: their data, their sites, and their options of `swarm new`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

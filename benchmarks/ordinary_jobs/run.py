@@ -1,7 +1,5 @@
 """Runs one job, from its data files to its scores."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

@@ -1,7 +1,5 @@
 """Scores a job's answers without any code of Murmuration."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The sites of one job, which are driven by the commands that users type."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ The first step of each round is a real one of AdamW. All steps last `STEP_S`, an
 It adds a line with the seconds of each round to FOLDER/SITE.jsonl.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

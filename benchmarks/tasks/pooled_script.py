@@ -1,7 +1,5 @@
 """The training script of `benchmarks.pooled`. Its arguments are the file, the site, the scale and the seed."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 

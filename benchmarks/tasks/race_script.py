@@ -5,8 +5,6 @@ a round. All steps last `step_s`, and sleep as if a GPU computed. The script log
 With hivemind, it runs in an environment that lacks this project.
 """
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The site's reference of the commands, from their help texts."""
 
-from __future__ import annotations
-
 import html
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The site's reference of recipes and components, with the formulas and parameters in their docstrings."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 A test fails if a committed page is stale.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path

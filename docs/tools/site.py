@@ -3,8 +3,6 @@
 Links in `docs/` are written for a checkout. Here, those that leave `docs/` get their place in the site.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

@@ -1,7 +1,5 @@
 """Churn models: rules for when each peer is online. `trace.py` has the model that replays a file."""
 
-from __future__ import annotations
-
 from netsim.churn.base import Churn, Session
 from topology.registry import Registry
 

@@ -1,7 +1,5 @@
 """The built-in churn models: sessions of random length, and a daily cycle."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from itertools import accumulate

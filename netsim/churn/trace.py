@@ -3,8 +3,6 @@
 Each layout has a reader that returns `Sessions`, and `Trace` assigns these to the peers.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import pickle

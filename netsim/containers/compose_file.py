@@ -7,8 +7,6 @@ Containers can mount this machine's installation of murmuration read-only. Their
 contains only the links at the root of this machine's file system.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

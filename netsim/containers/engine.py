@@ -4,8 +4,6 @@ A *caretaker* removes the containers when the run ends. It is a separate process
 up after SIGKILL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

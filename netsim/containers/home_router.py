@@ -6,8 +6,6 @@ The container has one interface on the device's line and one in the home network
 same rules as a router in network namespaces (`netsim.namespaces.nat`).
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ A run mounts this machine's installation, and also the places from which it load
 another installation, so it gets a copy of their code and entry points.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -7,8 +7,6 @@ program passes it through the sender's line and the receiver's line (`netsim.nam
 writes it back. The kernel then delivers it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

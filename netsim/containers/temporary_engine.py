@@ -4,8 +4,6 @@ Its bridges, firewall rules and mounts are in namespaces that end with it, so th
 shell that waits on a pipe ends the engine and removes its files, also after SIGKILL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

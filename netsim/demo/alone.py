@@ -4,8 +4,6 @@ For a table, a device alone has the better of scikit-learn's boosting and linear
 default method.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Watch real daemons on this machine learn together: on digits, your data or your script."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Mapping
 from pathlib import Path

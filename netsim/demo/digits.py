@@ -1,7 +1,5 @@
 """The demo on scikit-learn's digits: compares each daemon with itself alone, and with all data in one place."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

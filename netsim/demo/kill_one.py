@@ -1,7 +1,5 @@
 """`--kill-one`: kills one daemon of a demo, and starts it again some rounds later."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import monotonic
 

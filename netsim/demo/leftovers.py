@@ -4,8 +4,6 @@ A daemon cannot do that alone. A script notices its daemon's death only after `j
 So a watchdog process notes the sessions of the demo's descendants, and kills their members when its input closes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

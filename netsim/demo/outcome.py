@@ -1,7 +1,5 @@
 """The end of a demo: the version, its figure on the test set, and whether it has learned."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import sys
@@ -75,7 +73,7 @@ def _ready_version(status: Status | None) -> VersionRow | None:
 
 def measure_model(daemon: LocalDaemon) -> EvaluationResult:
     """Measure the model that the commands of a stopped device use, on the common test set. Imports torch."""
-    from peer.stored.model import evaluate_set
+    from peer.inference.model import evaluate_set
 
     device = device_in(daemon.folder)
     with running_user_code():

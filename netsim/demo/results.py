@@ -1,7 +1,5 @@
 """The output of the demos: the live table, and for the digits the results file, the plot and the summary."""
 
-from __future__ import annotations
-
 import platform
 import time
 from collections.abc import Sequence

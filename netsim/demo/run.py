@@ -3,8 +3,6 @@
 plan ─▶ start the daemons and the training alone ─▶ poll (kill one, restart it) ─▶ stop
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """The user's data for the demo: reads rows or images, and divides them into a test set and a share for each device."""
 
-from __future__ import annotations
-
 import contextlib
 import zipfile
 from collections.abc import Callable, Mapping, Sequence

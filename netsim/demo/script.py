@@ -5,8 +5,6 @@
 A real daemon restarts a script that fails. The demo ends at the first failure instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Follows one site's script through its daemon's log and files: its output, its failure, and its end."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from netsim.local_swarm import LocalDaemon, event_in

@@ -3,8 +3,6 @@
 The system does not record which process has written a file, so the names decide.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

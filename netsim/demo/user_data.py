@@ -7,8 +7,6 @@ Both sides have the same test set. If its classes are unequal, they are compared
 as their common test set, so it does not decide on the version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

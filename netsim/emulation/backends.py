@@ -3,8 +3,6 @@
 To add a backend, implement `Backend` and add an entry to `LIVE_WORLDS`, whose keys are the values of `--in`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex

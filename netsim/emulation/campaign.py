@@ -1,7 +1,5 @@
 """The work of `murmuration emulate`: run a scenario with real daemons, or write it as a compose project."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Run a scenario with real daemons, in real time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """The settings of a scenario that `emulate` rejects, or names before the run. A test lists the honoured ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from netsim.scenario.network import needs_routes

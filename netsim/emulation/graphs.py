@@ -4,8 +4,6 @@ Daemons detect failures themselves, and compute an overlay themselves. They have
 so they get those edges from the simulator's `Directory`, which runs here in real time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Measurements of real daemons, in the same rows as those of a simulation."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

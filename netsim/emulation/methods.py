@@ -6,8 +6,6 @@ The file has the variations and the papers' claims, then the Markdown tables, th
 are copied to the page, and `--only` matches the page's rows by them.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Peer i has the same samples, class and place in the graph as the simulation's peer i, so targets select the same peers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands that work on a machine that refuses a backend. Each one has a line of its own, for copying."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Sequence

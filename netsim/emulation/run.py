@@ -1,7 +1,5 @@
 """One run of a scenario with real daemons, from their first start to the folder of results."""
 
-from __future__ import annotations
-
 import os
 import platform
 import resource

@@ -1,7 +1,5 @@
 """The events of a timeline, applied to real daemons: a crash is SIGKILL, a departure SIGTERM, an arrival a start."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -3,8 +3,6 @@
 Read `base.py` first. `builtin.py` has the built-in events, and `netsim.virtual.schedule` fires them.
 """
 
-from __future__ import annotations
-
 from netsim.events.base import TimelineEvent
 from topology.registry import Registry
 

@@ -1,7 +1,5 @@
 """The interface between the events of a timeline and a world, which is virtual or has real daemons."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Protocol
 

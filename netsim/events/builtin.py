@@ -3,8 +3,6 @@
 Their notes become part of `run.json`, and so of a run's digest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Any, Literal
 

@@ -8,8 +8,6 @@ Progress is read from the measurements that a running run writes, so it needs no
 workers may have another file system, so they return their files when a run ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import gc

@@ -1,7 +1,5 @@
 """The number of cores that this process may use. A cluster job or a container has fewer than its machine."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -3,8 +3,6 @@
 A whole command gets one setup, so the runs of a sweep stay comparable. Imports no torch, because workers fork later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

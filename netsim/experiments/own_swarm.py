@@ -1,7 +1,5 @@
 """Writes the scenario of `murmuration sim DEVICE`: a real swarm's settings, members and sizes, and a failure."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Create an HTML report of one or more runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Run simulations for `sim`, `sweep` and `murmuration.simulate`: progress, options, and the `Runs` result."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import math
@@ -413,7 +411,7 @@ FORMATS = {"pdf": pdf, "svg": svg, "png": png}
 class Picture(NamedTuple):
     """A plot. Notebooks display it, `figure` is the matplotlib figure, and `save` writes a file."""
 
-    figure: Figure
+    figure: "Figure"
     look: PlotStyle
 
     def save(self, path: str | Path) -> None:

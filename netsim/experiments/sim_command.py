@@ -1,7 +1,5 @@
 """Run a scenario in virtual time: thousands of peers on this machine."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

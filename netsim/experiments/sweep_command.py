@@ -1,7 +1,5 @@
 """Run a scenario over a grid of settings: any key, all combinations, all seeds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

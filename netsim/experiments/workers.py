@@ -4,8 +4,6 @@ Imports take longer than a small simulation. So on Linux, a command forks its wo
 A process with threads or with torch cannot fork safely, so it starts new interpreters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import multiprocessing

@@ -1,7 +1,5 @@
 """`python -m netsim.namespaces clean | plans | run PLAN`: remove leftovers, list the plans, or run one."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 

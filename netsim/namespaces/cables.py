@@ -4,8 +4,6 @@ A cable is a pair of TAP devices. One process copies the frames of all cables an
 kernel needs no netem. The router of `netsim.containers` uses the same `LinkDirection` and device functions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

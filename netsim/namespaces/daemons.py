@@ -3,8 +3,6 @@
 Their folders are outside the namespaces. Control sockets are files, so they work across namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import tempfile

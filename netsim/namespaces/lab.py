@@ -8,8 +8,6 @@ Every place (router or host) is a namespace. The Internet is one more namespace,
 Leaving the block kills all processes in the namespaces and removes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -5,8 +5,6 @@ model, which is polled from their status every 50 ms. Bytes are counted by nftab
 independently of the daemons.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import platform

@@ -10,8 +10,6 @@ cone learns its port mappings from outgoing packets. A shifted NAT has a fixed p
 remaps ports per destination if it chooses them itself. These behaviours were measured from two public hosts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network

@@ -12,8 +12,6 @@ packets (section 5).
     symmetric        another port for every destination      address and port          strict firewalls, some CGNAT
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass
 from pathlib import Path

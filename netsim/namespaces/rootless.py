@@ -4,8 +4,6 @@ The command runs again as root of that namespace. It gains no right over the mac
 Its network and its mounts are private, so all of them vanish when its last process ends.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -4,8 +4,6 @@ The name of a namespace begins with `mur-` and its creator's process id, so the 
 Removing a namespace also removes its interfaces, addresses, rules and connections.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -5,8 +5,6 @@ classes.jsonl   a line for each measurement by time, with each measured peer's r
 metrics.jsonl   a line for each measurement, with each metric of `measure.metrics` for each measured peer
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Says who was in the model of a finished run, and warns of peers that were left out, with the cause and a remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Shows whether real daemons kept the pace of their scenario: the table of returns, and warnings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from netsim.results.run_folder import LiveRecord, RunRecord

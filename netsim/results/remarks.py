@@ -1,7 +1,5 @@
 """Warns of a finished run that did not do what its scenario asked for."""
 
-from __future__ import annotations
-
 import re
 
 from netsim.results.run_folder import RunRecord

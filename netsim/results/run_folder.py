@@ -16,8 +16,6 @@ same run cannot mix their files.
 The first three files contain no clock time, path or hash-table order, so equal digests mean equal runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib
@@ -267,7 +265,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     series: str = ""
     """The start of the names of the files with its measurements."""
     totals_by_time: list[TotalsRow] = []
-    comparison: TwinComparison | None = None
+    comparison: "TwinComparison | None" = None
     """The comparison with its twin, which `twins.with_twin` adds."""
 
     def by_time(self) -> Run:
@@ -276,7 +274,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
             msgspec.structs.replace(self, totals=self.totals_by_time, series=BY_TIME) if self.totals_by_time else self
         )
 
-    def peers(self) -> pa.Table:
+    def peers(self) -> "pa.Table":
         """Return `peers.parquet`: `at_s` and COLUMNS, in the order of time. Raises `ConfigError`."""
         import pyarrow as pa
         import pyarrow.parquet as pq

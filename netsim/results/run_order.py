@@ -4,8 +4,6 @@ A run's folder is named by a hash, so a shell pattern such as `runs/study-*` lis
 meaning. The file `.order` beside the runs has one scenario hash on each line, and reports follow it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Sequence

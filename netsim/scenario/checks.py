@@ -4,8 +4,6 @@ An error is one line with the path of the key. The graph is drawn with the first
 show only in a drawn graph.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from pathlib import Path

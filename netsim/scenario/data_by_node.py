@@ -6,8 +6,6 @@
 A name is a node of the graph file, or a peer such as peer-0003. In a partition file it may also be a peer's number.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath

@@ -3,8 +3,6 @@
 A built-in task on public data stands for a team's model, so it gets the settings of a Python file.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The scenario of a real swarm's settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Latencies and speeds of a real network: from a matrix, from the places of nodes, and from a table of devices."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

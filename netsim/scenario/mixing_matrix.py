@@ -3,8 +3,6 @@
 Each function gets the scenario's `file`, which is None for other graph families.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

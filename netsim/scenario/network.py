@@ -1,7 +1,5 @@
 """Decides whether a scenario's graph is an overlay or the physical network, and how it moves and splits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import NamedTuple

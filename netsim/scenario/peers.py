@@ -1,7 +1,5 @@
 """The names and seeds of a scenario's peers, and choices among them."""
 
-from __future__ import annotations
-
 import difflib
 import unicodedata
 from collections.abc import Mapping, Sequence

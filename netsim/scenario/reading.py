@@ -1,7 +1,5 @@
 """Read a scenario, override its settings, and compute its hash."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import os

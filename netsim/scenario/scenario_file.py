@@ -1,7 +1,5 @@
 """`scenario.toml`: one experiment. Every setting but the name has a default."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from peer.config.declarations import Section, setting

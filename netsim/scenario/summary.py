@@ -1,7 +1,5 @@
 """Says in plain words how a variant of a study trains, so that its name hides no surprise."""
 
-from __future__ import annotations
-
 from netsim.scenario.scenario_file import ALONE, BASELINES, Scenario
 from peer.config.features import hops_of
 from peer.config.protocols import traits_of

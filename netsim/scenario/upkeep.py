@@ -1,7 +1,5 @@
 """The graph of neighbours as members come and go. Simulations and emulations both take it from here."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from netsim.scenario.scenario_file import TopologySettings

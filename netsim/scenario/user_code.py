@@ -3,8 +3,6 @@
 The search parses files and runs none. Installed libraries do not count, unless they are plug-ins of the scenario.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Iterable, Iterator, Mapping

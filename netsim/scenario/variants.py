@@ -6,8 +6,6 @@
 Both train with the local step of the file itself. A fitted file without a recipe gives them that of plain gossip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

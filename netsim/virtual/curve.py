@@ -5,8 +5,6 @@ written later, when the slower peers have ended the round too. So a run that is 
 time, with only the models that exist at that time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable

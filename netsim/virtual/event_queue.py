@@ -3,8 +3,6 @@
 Events of the same instant run in the order of their planning, so a run depends only on its seed.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import sys

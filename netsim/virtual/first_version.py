@@ -6,8 +6,6 @@ as hostile daemons do. The votes and the transfers of a version are not simulate
 Shapes: N sites, D entries of a model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import cast

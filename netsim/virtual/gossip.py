@@ -1,7 +1,5 @@
 """The daemon's `MembershipCore` in virtual time, for a whole world."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice

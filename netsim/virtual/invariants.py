@@ -1,7 +1,5 @@
 """The invariants that are checked while a world runs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from netsim.virtual.event_queue import EventQueue

@@ -1,7 +1,5 @@
 """The members of a simulated world, and a directory that tells each its neighbours at no cost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Protocol, get_args
 

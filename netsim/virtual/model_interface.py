@@ -4,8 +4,6 @@ A shell (`exchanges/`) decides when an operation happens in virtual time. The im
 computed: `work.py` defers operations and then runs independent ones in batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 

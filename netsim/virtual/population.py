@@ -1,7 +1,5 @@
 """The peers of a simulated world: their classes, speeds, links and roles, and the directory of their neighbours."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

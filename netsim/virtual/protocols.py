@@ -1,7 +1,5 @@
 """Chooses the shells of a scenario's protocol: those in C where they can run it, otherwise those in Python."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from netsim.virtual.exchanges.hops import HopProtocol

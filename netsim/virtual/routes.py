@@ -3,8 +3,6 @@
 Neighbours use their edge, and other peers the path with the least latency. Routes adapt at once and cost no messages.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Runs a scenario in virtual time, measures it, and writes the folder of results."""
 
-from __future__ import annotations
-
 import math
 import platform
 import time

@@ -1,7 +1,5 @@
 """Schedules a scenario's timeline and churn on the clock of a world."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

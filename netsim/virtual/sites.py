@@ -1,7 +1,5 @@
 """The sizes of a simulated world's sites. All peers know them at once, without messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from aggregation.sites import SiteRule, Sizes, Weighting

@@ -5,8 +5,6 @@
 The protocols `rounds` and `modest` count the first step, and the models count the second.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -4,8 +4,6 @@ A peer *waits* from the end of its local steps to the start of the next ones. Th
 is no wait. A peer is *cut off* between two measurements if it can reach no neighbour at the second one.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ In a physical network, both follow `Routes`. Peers on the way count the bytes, b
 A link opens one round trip after a dial. A broken link is noticed after `silence_s`, or at once after a goodbye.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence

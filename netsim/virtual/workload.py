@@ -1,7 +1,5 @@
 """The work of local steps, in gradients of single samples, and the budgets that end a run."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

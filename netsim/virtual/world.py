@@ -8,8 +8,6 @@ The scenario's timeline (`netsim.events`) calls `crash`, `start`, `leave`, `part
 daemons have the same methods.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math

@@ -1,7 +1,5 @@
 """The interface between a world and its protocol (`WorldAccess`, `ExchangeProtocol`), and the parts that both use."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, MutableSequence, Sequence
 from typing import Any, Protocol, runtime_checkable

@@ -3,8 +3,6 @@
 Any member can hand a newcomer the grants in a document. Those in this file are handed out only by this device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A stolen founder can rewrite its document, and can give any date to an entry. So
 that it had read before its ban, and reads only that copy from then on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

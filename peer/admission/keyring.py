@@ -1,7 +1,5 @@
 """A device's credentials in a private swarm: its membership card and its discovery keys."""
 
-from __future__ import annotations
-
 import os
 import random
 import stat

@@ -1,7 +1,5 @@
 """Builds the register that users see from the members' documents: members, founders, bans and tickets."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

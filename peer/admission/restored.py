@@ -4,8 +4,6 @@ Without them, it would obey a stolen founder that it has banned. A backup does n
 their posts name models that the restored device lacks.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping
 from pathlib import Path

@@ -6,8 +6,6 @@ founder's revisions, and takes the copy of the highest remaining founder, which 
 Without such a founder, each member keeps its own copy, and the published ones show which settings differ.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 

@@ -9,8 +9,6 @@ An open swarm keeps no seats, because invented members could take them all. A de
 seat. A member that finds its seat taken is rejected at each link (`Links.has_room_for`), until a seat is free.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 import trio

@@ -9,8 +9,6 @@ The rules are in `peer.core.admission.policy` and `peer.core.admission.grants`. 
 decision, so the last use of an invitation is granted only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 

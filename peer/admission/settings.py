@@ -6,8 +6,6 @@
 for all online members to receive it. An offline member gets it with the first documents after it reconnects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex

@@ -23,8 +23,6 @@ New kinds of statement go under `admitted`, where the first release forwards and
 a whole entry that has a new map. A document has 32 kB, enough for the uses of 2,000 tickets in a month.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from collections import Counter

@@ -3,8 +3,6 @@
 `peer.core.admission.grants` explains grants, discovery keys and invitations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

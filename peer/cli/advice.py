@@ -3,8 +3,6 @@
 The daemon does not know how its user names the folder, so it writes `murmuration doctor`. The command line adds it.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The option `--announce`: the outside address of a mapped port, as on a rented machine."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

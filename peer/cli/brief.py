@@ -1,7 +1,5 @@
 """Shorter output for a person at a terminal. A pipe gets the full lines, because scripts read them."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import shutil

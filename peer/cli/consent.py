@@ -1,7 +1,5 @@
 """Asks the operator before a swarm's Python code runs on this device."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 It is a separate process that reads the daemon's history. So a slow or broken tracker never disturbs training.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

@@ -1,7 +1,5 @@
 """Starts and stops the process of a device's daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

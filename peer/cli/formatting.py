@@ -1,7 +1,5 @@
 """Plain tables, and numbers with their units."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING

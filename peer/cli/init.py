@@ -1,7 +1,5 @@
 """The commands `init` and `id`, and the helpers that create a device's files. Existing files are never overwritten."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """Lets the commands for one device work on a job's folder, and points them away from its site's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`report` for a site of jobs, and for the folders of several jobs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shows jobs as text. All names and words come from other members, so each line is escaped."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterator, Sequence

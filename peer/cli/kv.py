@@ -1,7 +1,5 @@
 """The command `kv`: keys that all members share."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A group of commands whose help is quick, because it imports a command only to run it."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Mapping
 from typing import Any

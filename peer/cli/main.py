@@ -8,8 +8,6 @@ An error is one line on standard error. The exit code is 2 for settings and usag
 for an interrupt. A traceback means a bug.
 """
 
-from __future__ import annotations
-
 import peer.net  # noqa: F401  before a plugin imports libp2p, so that it gets our copy
 
 try:

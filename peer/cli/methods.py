@@ -1,7 +1,5 @@
 """The command `methods`: lists recipes and components, with their formulas, sources and parameters."""
 
-from __future__ import annotations
-
 import difflib
 import pkgutil
 import re

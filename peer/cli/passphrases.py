@@ -1,7 +1,5 @@
 """Gets the passphrase of a key or a backup from the environment, a credential or the terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands that start and stop training: `run`, `stop`, `pause` and `resume`."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import os

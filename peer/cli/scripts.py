@@ -1,7 +1,5 @@
 """Commands that end with the command line of a training script: `-- python train.py`."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Mapping, Sequence

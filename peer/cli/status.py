@@ -1,7 +1,5 @@
 """The commands that watch a running daemon: `status`, `peers`, `top` and `open`."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import html

@@ -4,8 +4,6 @@ Texts may come from remote peers. So they are never read as markup, and control 
 `rich` is imported only when something is shown, because it is slow to import.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

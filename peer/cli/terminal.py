@@ -1,7 +1,5 @@
 """Parts that many commands share: common options, Ctrl-C, passphrases, and consent to run a swarm's code."""
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import itertools

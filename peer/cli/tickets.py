@@ -1,7 +1,5 @@
 """Helpers of the commands about members: read, show and make tickets, and find members by name."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

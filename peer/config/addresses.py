@@ -1,7 +1,5 @@
 """Parses the addresses of HTTP servers in settings."""
 
-from __future__ import annotations
-
 import ipaddress
 
 

@@ -1,7 +1,5 @@
 """Which settings of a running swarm may change, and the swarm file that results from changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any

@@ -7,8 +7,6 @@
 `values` has the device's values on the left, because several may mean the same. `""` on the right is a missing value.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import shlex

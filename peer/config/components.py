@@ -4,8 +4,6 @@ Swarm files and scenarios use the same checks. To forbid a combination, add a ro
 import torch, so it never builds a component from another package; the trainer checks those.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

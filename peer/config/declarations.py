@@ -8,8 +8,6 @@ Error messages, the comments in new files, `docs/reference/settings.md` and the 
 declaration. As in memberlist's config.go, each setting states the effect of a larger and of a smaller value.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Mapping

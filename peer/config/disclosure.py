@@ -5,8 +5,6 @@
 `RULES` has a row for each `Source`, and a test compares it with the table in docs/training/data-protection.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

@@ -5,8 +5,6 @@ messages and the swarm's id have the resolved values. A released edition must ne
 training, because all swarms have the same ones (`peer.config.retired`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final

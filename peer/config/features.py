@@ -4,8 +4,6 @@ A feature that does not fit the method is no error, because a founder may edit t
 A script's trainer may turn off further features, because only it knows the model and the optimizer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol, cast
 

@@ -1,7 +1,5 @@
 """Selects the settings that have had an effect on a training."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

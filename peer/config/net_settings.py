@@ -1,7 +1,5 @@
 """The tables `[net]`, `[reach]` and `[discovery]` of `peer.toml`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

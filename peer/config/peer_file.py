@@ -3,8 +3,6 @@
 Every table and setting is optional. A relative path starts at the folder of the file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -5,8 +5,6 @@
 Each protocol has a core in `peer/core/`, a driver for the daemon in `peer/learning/`, and one in `netsim/virtual/`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal

@@ -4,8 +4,6 @@ Each mistake becomes a `ConfigError` of one line: the path of the setting, the p
 finds the problem, and the setting's declaration (`peer.config.declarations`) gives the expected value.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import tomllib

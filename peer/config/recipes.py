@@ -1,7 +1,5 @@
 """Fills in the settings that a swarm file's recipe implies."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from typing import Any

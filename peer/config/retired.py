@@ -6,8 +6,6 @@ are part of its id and of its versions' stamps. No rule of training reads them a
 `method.exact_tensors` keeps its effect, because it decides the hash of a layout, and the form of stored messages.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Decides from a swarm's settings how its sites count (`aggregation.sites`)."""
 
-from __future__ import annotations
-
 from aggregation.features import Features
 from aggregation.sites import SiteRule, Way
 from peer.config.features import SharedSettings, features_of, is_hidden

@@ -4,8 +4,6 @@ Case, separators between words and a full stop at the end are spelling. Signs, d
 meaning.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

@@ -5,8 +5,6 @@ not affect the id. Parameters of components (`degree = 4`) always count, even at
 compute the id without having the component installed.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from typing import Annotated, Any, Literal

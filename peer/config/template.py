@@ -9,8 +9,6 @@ Settings and tables from after the first release (`since`) are comments at their
 recipe, and a program can append such a table.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Callable, Mapping

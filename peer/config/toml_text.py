@@ -1,7 +1,5 @@
 """Writes the values of settings as TOML."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A plug-in may load torch, which a daemon must not. So `swarm new`, `swarm set` a
 record its traits in `method.traits`. A plug-in without a record has no traits.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache

@@ -3,8 +3,6 @@
 An exported program contains these definitions and has no further packages, so they use no library for units.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

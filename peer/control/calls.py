@@ -6,8 +6,6 @@ The table at the end declares each call once. The command line runs `CALL.send(p
 Fields may be added. Peers are full peer ids. Times are Unix seconds on the swarm's clock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import pkgutil
 from collections.abc import Generator, Iterator

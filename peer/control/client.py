@@ -1,7 +1,5 @@
 """The HTTP client by which commands reach the daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import socket

@@ -6,8 +6,6 @@ socket, whose file mode admits only the owner. A handler raises `MurmurationErro
 `page_actions` gives the status page three of these operations.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import zipfile

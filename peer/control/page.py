@@ -1,7 +1,5 @@
 """Serves the status page, and decides who may use its buttons."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

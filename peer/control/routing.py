@@ -1,7 +1,5 @@
 """Turns calls into HTTP routes, and rejects requests that are not meant for loopback."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -10,8 +10,6 @@ Only the unix socket and the page can change anything. Web pages cannot read the
 rebinding: a request with another `Host` is rejected, and no header allows another origin to read an answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Opens the sockets on which the daemon serves HTTP."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

@@ -1,7 +1,5 @@
 """The turns of a Flower app, and the reports that its sites exchange in each."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 import msgspec

@@ -5,8 +5,6 @@
 - `UplinkCore` limits the upload rate, and shares it fairly between receivers.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

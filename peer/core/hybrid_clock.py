@@ -1,7 +1,5 @@
 """A hybrid logical clock, which follows the majority of the members when this device's clock is wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

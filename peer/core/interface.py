@@ -1,7 +1,5 @@
 """The interface that all cores share: messages and time go in, messages and events come out."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable

@@ -1,7 +1,5 @@
 """The description of a model that members compare, so that they can name the tensor in which they differ."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

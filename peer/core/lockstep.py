@@ -4,8 +4,6 @@ Otherwise the slowest site trains its last epochs alone, and the model forgets a
 site in any case, so the faster ones lose no time by waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from peer.core.messages import PeerId

@@ -1,7 +1,5 @@
 """Short hashes of contents and members, for posts."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Annotated

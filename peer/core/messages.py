@@ -12,8 +12,6 @@ fields, because a reader skips unknown fields and uses defaults for missing ones
 bound, so decoding never costs more than the size of the frame.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, NewType
 
 import msgspec

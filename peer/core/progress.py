@@ -11,8 +11,6 @@ If no version can end the training, the detectors in `peer.core.rounds.early_sto
 A script ends its training itself, so they never delay it.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import statistics

@@ -26,8 +26,6 @@ Invariants (tests/core/test_mass_properties.py): the sum of all states and of al
 parcel is taken twice, or both taken and refunded. Every parcel settles if messages get through.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

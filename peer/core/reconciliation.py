@@ -18,8 +18,6 @@ A message has at most `MAX_HEADS` heads. If an attacker fills a bucket with more
 is concluded from absent keys.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

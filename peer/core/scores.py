@@ -6,8 +6,6 @@ So a site that has a snapshot or a sum also has the scores of its authors, and n
 No site sends scores until one needs them. That site sends a *question*, which spreads while the known scores grow.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Set
 

@@ -3,8 +3,6 @@
 Each field of a published record declares one: `loss: Annotated[float | None, Source.TRAINING_ERROR] = None`.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import typing

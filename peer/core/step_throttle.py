@@ -1,7 +1,5 @@
 """Slows a device's local steps when its exchanges fall behind."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial

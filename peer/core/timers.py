@@ -1,7 +1,5 @@
 """Time for cores: retry backoff, a heap of timers, time in units of rounds, and a hybrid logical clock."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from typing import Protocol

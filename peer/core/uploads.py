@@ -1,7 +1,5 @@
 """Shares the uplink among those who download. `now` is in seconds of any monotonic clock."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Hashable

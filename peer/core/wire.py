@@ -1,7 +1,5 @@
 """The unions of message types that each kind of stream accepts."""
 
-from __future__ import annotations
-
 from peer.core.membership.swim import ProbeMessage, RecordsWanted, Suspicions
 from peer.core.merge.messages import GroupMessage
 from peer.core.messages import (

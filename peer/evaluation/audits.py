@@ -1,7 +1,5 @@
 """The result of `murmuration audit`."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The names of export formats and of their files, and the check for the packages that a format needs."""
 
-from __future__ import annotations
-
 import importlib.util
 
 from peer.errors import PACKAGES, ConfigError, TrainerError

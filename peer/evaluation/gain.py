@@ -1,7 +1,5 @@
 """The comparison of the swarm's model with a site's own on a test file, as `evaluate` prints it. Imports no torch."""
 
-from __future__ import annotations
-
 import msgspec
 
 from peer.evaluation.histograms import IntervalEstimate

@@ -8,8 +8,6 @@ Correlated Receiver Operating Characteristic Curves], and that of average precis
 under the Precision-Recall Curve: Point Estimates and Confidence Intervals].
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from statistics import fmean

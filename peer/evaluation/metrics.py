@@ -1,7 +1,5 @@
 """Results of evaluations, predictions and audits, and the names of export formats. Imports no torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from functools import partial

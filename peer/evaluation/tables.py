@@ -1,7 +1,5 @@
 """Writes predictions as CSV, so that users' text stays text in a spreadsheet."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -5,8 +5,6 @@ top-level definitions, all that these use, and the imports of other packages. A 
 in its body, and the copied names must differ.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import sys

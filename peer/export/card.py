@@ -1,7 +1,5 @@
 """The README of an export, and its facts as JSON."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

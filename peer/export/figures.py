@@ -1,14 +1,12 @@
 """The figures in an export. It leaves the site, so they follow the same policy as messages. Imports torch."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from peer.config.disclosure import MIN_GROUP, Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
 from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult
-from peer.stored.model import StoredModel, evaluate_set
+from peer.inference.model import StoredModel, evaluate_set
 from peer.train.data.splits import split_data
 from peer.train.oracles.releases import Releases
 

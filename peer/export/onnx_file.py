@@ -3,8 +3,6 @@
 torch follows the model through a few of this device's samples. The file gets their shapes, and none of their values.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Writes the results of `pooled_mean_std` and `pooled_categories` into an export, and their part of its README."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

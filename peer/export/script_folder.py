@@ -4,8 +4,6 @@
 configuration.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -13,11 +11,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from peer.errors import ConfigError, TrainerError
 from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, need_only, not_rebuilt
 from peer.export.pooled import write_pooled
+from peer.inference.raw_tensors import Tensors, read_tensors, write_tensors
+from peer.inference.script_model import MAX_NAMED, ScriptWeights, StoredScript
 from peer.quoting import in_markdown, listed
 from peer.script.files import PROMPT, PeftAdapter, PretrainedModel
 from peer.store.pooled import PoolRecord
-from peer.stored.raw_tensors import Tensors, read_tensors, write_tensors
-from peer.stored.script_model import MAX_NAMED, ScriptWeights, StoredScript
 
 if TYPE_CHECKING:
     from torch import nn

@@ -3,8 +3,6 @@
 Frozen tensors are not exchanged. They are read from the pretrained model that the script has loaded.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,11 +13,11 @@ import torch
 from torch import Tensor, nn
 
 from peer.evaluation.exports import EXPORT_MARK, not_rebuilt
+from peer.inference.raw_tensors import RawTensor, Tensors, file_pieces, read_tensors
+from peer.inference.script_model import ScriptWeights
 from peer.quoting import listed
 from peer.script.files import PROMPT, PretrainedModel
 from peer.script.pretrained import checksum
-from peer.stored.raw_tensors import RawTensor, Tensors, file_pieces, read_tensors
-from peer.stored.script_model import ScriptWeights
 from peer.train.failures import describe_error
 from peer.train.models.layout import add_tensor
 

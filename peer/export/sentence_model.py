@@ -3,8 +3,6 @@
 Imports torch and transformers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

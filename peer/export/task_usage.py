@@ -1,7 +1,5 @@
 """The part of an export's README that loads a task's model without this package. Imports torch."""
 
-from __future__ import annotations
-
 import json
 import keyword
 from collections.abc import Iterable, Mapping
@@ -12,8 +10,8 @@ from peer.config.column_map import ABSENT
 from peer.evaluation.exports import FILES, HUGGINGFACE, ONNX, PROGRAM
 from peer.export.bundle import bundle
 from peer.export.writing import ADAPTERS, PreparedExport, has_adapters, is_sentence_classifier
+from peer.inference.model import PublicSet
 from peer.quoting import in_markdown
-from peer.stored.model import PublicSet
 from peer.tasks.pretrained.tasks import ImageTask, PretrainedTask, TextTask
 from peer.tasks.public_sets import ClassTask
 from peer.tasks.table.task import TableTask

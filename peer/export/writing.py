@@ -1,7 +1,5 @@
 """Writes a task's trained model as a file or a folder. Imports torch."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -16,7 +14,7 @@ from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX, PROGRAM
 from peer.export.onnx_file import Batch, example_batches, write_onnx
-from peer.stored.model import StoredModel
+from peer.inference.model import StoredModel
 from peer.tasks.pretrained.tasks import PretrainedTask, TextTask
 from peer.tasks.table.task import TableTask
 from peer.train.local_task import LocalTask

@@ -1,7 +1,5 @@
 """Starts the host of a Flower app, and calls it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The `pyproject.toml` of a Flower app, and configs in the syntax of Flower's command line."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

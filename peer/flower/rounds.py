@@ -4,8 +4,6 @@ The ServerApp always starts at its first round. After a restart, a late join or 
 models or else the current one, without training, until it has reached the swarm's round or its end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -10,8 +10,6 @@ That needs constant weights. Sites that share their metrics take m from the last
 Source: [Hsu et al. 2019, Measuring the Effects of Non-Identical Data Distribution for Federated Visual Classification].
 """
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tries a Flower app before a device is made, and compares it with the app of a swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Reads the files that a job names from a site's store. Commands need no daemon for this."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A post is MessagePack in base64, under a key "job/...", "job-post/..." or "job-s
 document is signed, so each post has a proven author.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple

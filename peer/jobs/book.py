@@ -1,7 +1,5 @@
 """The records of a site's jobs in the daemon's memory. A change is on the disk before anything acts on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

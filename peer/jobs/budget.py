@@ -10,8 +10,6 @@ Only the commands that create a device open this file. A site without it cannot 
 budget as spent, as in `peer.store.privacy_ledger`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -1,7 +1,5 @@
 """The archive of a job's code. It has only regular files with plain paths, so none can land outside its folder."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

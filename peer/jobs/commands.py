@@ -1,7 +1,5 @@
 """The daemon's side of `job submit`, `approve`, `decline`, `cancel`, `release` and `remove`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any

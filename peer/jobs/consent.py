@@ -1,7 +1,5 @@
 """Describes what a job discloses, and decides whether a site's rule approves it."""
 
-from __future__ import annotations
-
 import math
 import posixpath
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Decides when a site's run of a job is over. Unlike `--until-done`, it never gives up on a site that is offline."""
 
-from __future__ import annotations
-
 import math
 
 import trio

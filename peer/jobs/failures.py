@@ -1,7 +1,5 @@
 """Describes a job's failure for other members. An error's text can quote records, so only known words are taken."""
 
-from __future__ import annotations
-
 import builtins
 import re
 import signal

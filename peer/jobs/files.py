@@ -3,8 +3,6 @@
 All members may fetch a job's description. Only its sites and its submitter may fetch its other files and its result.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial

@@ -6,8 +6,6 @@ code/        the files of a script or a Flower app, which runs there
 state/       as on any device
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The description of a job. Its digest is the job's id, so an approval of that id covers all that it names."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from functools import cached_property

@@ -4,8 +4,6 @@ The script's *opening* is its docstring and its first imports of installed packa
 and before an import of the job's own files, because these can read data.
 """
 
-from __future__ import annotations
-
 import ast
 import posixpath
 import warnings

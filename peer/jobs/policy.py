@@ -1,7 +1,5 @@
 """The members of a job: its sites, without those that the sites' swarm has banned."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from peer.admission.tickets import rules_of

@@ -1,7 +1,5 @@
 """Finds what an approved job lacks at this site: a program, packages, or data that fit. None of its code runs here."""
 
-from __future__ import annotations
-
 import codecs
 import re
 import shutil

@@ -9,8 +9,6 @@ state/jobs/outbox/          the files of a job that is being submitted
 state/jobs/approved-code    the last archive that the operator has approved
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import os

@@ -4,8 +4,6 @@ They get the version log, the model, and what an export needs besides. Nothing i
 beyond the figures that all sites of the job have.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

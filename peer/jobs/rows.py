@@ -1,7 +1,5 @@
 """Describes a job and its sites for users, from the queue. It does no I/O."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Collection, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """One start of a job at a site: an ordinary `Daemon` in the job's folder, on the site's connections."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path

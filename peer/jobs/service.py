@@ -7,8 +7,6 @@
 Each step of the service reads the whole queue again, so a restart needs no other code than a start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Sequence

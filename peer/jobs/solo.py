@@ -5,8 +5,6 @@ job submit --measure   each site measures the job's first weights
 any other job          a site that only measures waits for the result, and measures that
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

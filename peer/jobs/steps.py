@@ -3,8 +3,6 @@
 Each step may be repeated after a crash. It changes a record only if the job's stage is still the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection, Mapping

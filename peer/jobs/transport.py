@@ -1,7 +1,5 @@
 """A transport that uses a site's connections under other protocol names, so a job needs no port and no discovery."""
 
-from __future__ import annotations
-
 import contextvars
 from collections import Counter
 from collections.abc import Callable, Sequence

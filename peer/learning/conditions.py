@@ -1,7 +1,5 @@
 """Checks the conditions in `[when]`: time of day, mains power, a metered line, and an idle user."""
 
-from __future__ import annotations
-
 import datetime
 import subprocess
 import time

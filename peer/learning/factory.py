@@ -1,7 +1,5 @@
 """Builds the learning loop of a daemon for the protocol in its swarm file."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Mapping

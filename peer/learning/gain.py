@@ -8,8 +8,6 @@ compared with the last model that a device trained before it first mixed:
     that device   adds up these sums, and the same members' sums for the mixed model (`HeldOutMetric`)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial

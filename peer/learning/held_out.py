@@ -1,7 +1,5 @@
 """The swarm's figure: the model's quality on the held-out rows of all members, from the sums that they publish."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial

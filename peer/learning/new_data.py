@@ -5,8 +5,6 @@
 The trainer keeps its old samples until it has read the new ones. So training continues if the new files are unusable.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path

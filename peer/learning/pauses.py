@@ -13,8 +13,6 @@ networkmanager.dev/docs/api/latest/gdbus-org.freedesktop.NetworkManager.html (Me
 freedesktop.org/software/systemd/man/org.freedesktop.login1.html (IdleHint, IdleSinceHint).
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 import time

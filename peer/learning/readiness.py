@@ -5,8 +5,6 @@
 An open trainer is not enough, because a script may load its data after `join`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peer.learning.trainer_supervisor import TrainerSupervisor

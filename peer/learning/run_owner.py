@@ -5,8 +5,6 @@ protocol, versions ── note(fact) ──▶ RunOwner ── row of `peer.core
 versions, measuring ── note_judged() ──▶ the end of the script's process
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NoReturn
 

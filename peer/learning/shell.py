@@ -10,8 +10,6 @@ A *core* (`peer/core/`) makes the decisions of a protocol and does no I/O. A *sh
 saves a protocol's state before its messages leave.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence, Set

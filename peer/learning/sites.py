@@ -5,8 +5,6 @@
 Neighbours also report their sizes in each manifest, which is newer.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Set

@@ -1,7 +1,5 @@
 """Builds the trainer's settings from peer.toml and swarm.toml, and finds the checkpoint to resume from."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -5,8 +5,6 @@ wait grows with each crash since `reset_backoff`. A trainer that cannot use the 
 change. One that keeps running out of memory restarts only once an hour.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Reports on a running daemon: its status, the list of members, and notices about problems that the owner can fix."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ if it works but could be better, and `problem` if the device cannot connect or t
 `tests/cli/test_advice.py` has examples for every rule.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each member publishes its `GradientHealth`, so all can name a site, even those that receive its model only in a sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from statistics import median_low
 

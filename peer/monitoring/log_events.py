@@ -5,8 +5,6 @@ and have the details. Programs rely on the names of events, so only a sentence m
 need none. `tests/test_messages.py` compares this table with the source.
 """
 
-from __future__ import annotations
-
 _CHECK_DISK = "If this happens again, check the disk."
 _RETRIED = "The device tries again."
 _IGNORED = "Nothing needs to be done."

@@ -5,8 +5,6 @@ on a terminal, and otherwise as one JSON object a line. Warnings and errors of l
 contain text from a remote peer, so control characters are escaped on a terminal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

@@ -1,7 +1,5 @@
 """Records how this device and its swarm perform over time: accuracy by round, daily totals, and the current view."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """The texts of notices about problems that the operator can fix."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections import Counter

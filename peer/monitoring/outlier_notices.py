@@ -1,7 +1,5 @@
 """Names the members whose models change more than training can explain (`aggregation.stages.bound`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from peer.core.messages import PeerId

@@ -4,8 +4,6 @@ Running devices (`murmuration curves`) and simulations (`murmuration report`) bo
 imported when its tracker opens. A tracker continues an earlier run with the same id.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

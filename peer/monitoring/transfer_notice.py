@@ -1,7 +1,5 @@
 """Offers `method.pieces` when a device stands still for transfers much of its time."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from msgspec.structs import replace

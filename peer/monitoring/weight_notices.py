@@ -7,8 +7,6 @@
 The texts contain no changing figures, because each new text is logged.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 

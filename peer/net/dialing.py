@@ -11,8 +11,6 @@ A peer that is only wanted as an extra link is dialed after `NEWS_S`. While many
 each of them, and without this delay every device would link to every other. A device without links does not wait.
 """
 
-from __future__ import annotations
-
 import random
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The real `Transport`: TCP with Noise and yamux, QUIC, WebSockets and relays, on top of py-libp2p."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

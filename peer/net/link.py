@@ -9,8 +9,6 @@ A frame is four bytes of length (big endian), then one message in MessagePack. T
 same frames, through `send_message` and `MessageReader`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -21,8 +21,6 @@ A second link to the same peer has three possible causes:
 If the path of a link dies, the link ends and the dialer finds another path.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

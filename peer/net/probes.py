@@ -6,8 +6,6 @@
 No greeting is needed, because members know each other's records, and a ping includes its sender's record.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, get_args

@@ -11,8 +11,6 @@ every protocol violation in `faults`.
 The file also has the helpers that all protocols share: the fault log, protobuf framing and multiaddr parsing.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

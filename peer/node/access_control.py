@@ -9,8 +9,6 @@
 An open swarm has no discovery key and no grants, so only bans apply. `leave` takes this device out of its swarm.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Publishes this device's addresses, and gives those of the members to the network."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import trio

@@ -10,8 +10,6 @@
 Files that a user pinned are hashed once a day. Damaged or lost ones are downloaded again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The parts of a daemon that last as long as it runs, whatever the swarm's settings are."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from peer.config.peer_file import PeerFile

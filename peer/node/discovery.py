@@ -12,8 +12,6 @@ also stay visible under former names for a while, so each name has a separate `_
 This module also translates the settings files into the settings of the network layer.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

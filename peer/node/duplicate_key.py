@@ -1,7 +1,5 @@
 """Waits until no other device uses this device's key."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 

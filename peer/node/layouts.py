@@ -4,8 +4,6 @@ A device asks once for each link: before it fetches the member's first model, or
 ends then show a notice that names the tensor. They exchange no models until one of them reconnects with another model.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ member's note and dials the addresses once. It repeats that with growing pauses.
 device, because the missing member finds that relay in our note.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Converts the settings of a device to the options of its network parts."""
 
-from __future__ import annotations
-
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
 from peer.core.membership.view import MembershipConfig

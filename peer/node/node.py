@@ -14,8 +14,6 @@ changes on its links, so that members which train already do not wait for it. It
 Call `Node.flush` after every change to a state machine. Everything runs in one trio thread, so no locks are needed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Sequence, Set

@@ -9,8 +9,6 @@ Between `hold` and `release` the file is open, so the store cannot evict it whil
 Received snapshots are keyed by manifest, not by digest, because two neighbours may send the same bytes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lets an emulation decide a daemon's graph and cut its paths, by the file `net.wiring`. Real swarms have none."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import ClassVar

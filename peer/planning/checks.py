@@ -5,8 +5,6 @@ package, only the name is checked, because its module may import torch. The trai
 The combinations that do not work are listed in `peer.config.components`.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Applies the founder's `--set` and `--attackers`, which override the settings that the planner has fitted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

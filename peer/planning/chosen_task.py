@@ -1,7 +1,5 @@
 """The task of a new swarm with its files: a built-in task fitted to the founder's data, or a Python file."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path

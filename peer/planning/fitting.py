@@ -5,8 +5,6 @@
 Both steps are pure functions. They never change a default, because defaults are part of released swarm ids.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from aggregation.algorithms import registry as algorithms

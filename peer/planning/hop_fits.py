@@ -1,7 +1,5 @@
 """Fits the default recipe, `hops`, to a task and to the size of its model."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from peer.config.changes import changed

@@ -6,8 +6,6 @@ still learn new data after a year. No setting depends on the number of members, 
 the graphs and MoNNA's f follow the members that are online. `benchmarks/methods.py` measures the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@
 `plan_swarm` takes these steps with the default answers. `swarm new` takes them one by one, and asks in between.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass, field

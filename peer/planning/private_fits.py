@@ -1,7 +1,5 @@
 """Chooses the model and the settings of a new swarm with `--epsilon`. Nothing here depends on the founder's rows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple

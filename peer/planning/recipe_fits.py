@@ -4,8 +4,6 @@ The results are written into `swarm.toml`. The recipes stay as they are, because
 `benchmarks/hospitals.py` tries each recipe with these settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 

@@ -4,8 +4,6 @@
 `peer.train.script_settings` resolves the rest when the script joins.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from peer.config.components import is_script

@@ -1,7 +1,5 @@
 """Chooses the settings by which every site of a new swarm counts by its rows, however large or slow it is."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from aggregation.algorithms import registry as algorithms

@@ -1,7 +1,5 @@
 """Tries a task with a swarm's settings on local data, in a process of its own."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Names each setting of a swarm or scenario that has no effect, and the setting that is the cause."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from aggregation.features import Feature, Features

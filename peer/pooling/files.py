@@ -1,7 +1,5 @@
 """Keeps the pooled results in the state folder, and moves them and the sites' values through the content store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any

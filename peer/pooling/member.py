@@ -1,7 +1,5 @@
 """The shell of `peer.core.pooling.agreement`. It also runs without a script, because a founder may not train."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """The notices about pooled results that a script may not expect."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 
 from peer.core.pooling.results import PoolResult

@@ -1,7 +1,5 @@
 """Serves the socket of `peer.train.client.pool_socket`."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Awaitable, Callable

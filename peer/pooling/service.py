@@ -1,7 +1,5 @@
 """Answers a script's calls of `all_gather` and its helpers, and explains each wait and error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

@@ -1,7 +1,5 @@
 """Converts table cells to numbers, dates and categories. Imports pyarrow."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

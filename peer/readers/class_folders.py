@@ -1,7 +1,5 @@
 """Finds the classes of images in the names of their folders, and the parts `train`, `val` and `test` of a data set."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Finds numbers that are codes: for a missing value, such as -999, or for answers, such as 1 and 2."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

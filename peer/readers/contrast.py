@@ -3,8 +3,6 @@
 The rule depends only on the image, so every site gets the same pixels from the same file.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

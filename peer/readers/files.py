@@ -1,7 +1,5 @@
 """Finds data files and reads them as text. Also reads lists of sample indices, and probes the Hugging Face hub."""
 
-from __future__ import annotations
-
 import bz2
 import codecs
 import contextlib

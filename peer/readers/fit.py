@@ -1,7 +1,5 @@
 """Finds the columns of a file that do not fit the swarm: empty ones, other categories or codes, or another scale."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

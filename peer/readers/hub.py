@@ -1,7 +1,5 @@
 """Uses the cache of Hugging Face if its hub does not answer."""
 
-from __future__ import annotations
-
 import ssl
 import urllib.error
 import urllib.request

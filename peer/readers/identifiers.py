@@ -3,8 +3,6 @@
 Values decide where they can. A name decides only where amounts and identifiers could have the same values.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from pathlib import Path

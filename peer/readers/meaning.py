@@ -4,8 +4,6 @@ The trainer and exported programs parse cells with different libraries, but both
 for which the swarm records nothing is read as it is written.
 """
 
-from __future__ import annotations
-
 import datetime
 import functools
 import math

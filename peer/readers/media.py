@@ -1,7 +1,5 @@
 """Reads texts from plain files or table columns, and images from folders or ZIP archives. Images need Pillow."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 A number such as `12,5` shows whether the decimal mark is a comma or a point, but `1,234` is ambiguous.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple

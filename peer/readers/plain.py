@@ -5,8 +5,6 @@ their patterns and messages. Both leave meanings to `meaning.py`, and codes and 
 `tests/train/readers/test_plain.py` compares the results. Formats other than CSV and JSON need their libraries.
 """
 
-from __future__ import annotations
-
 import csv
 import datetime
 import functools

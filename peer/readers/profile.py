@@ -1,7 +1,5 @@
 """Infers the type of each column from its values. Imports pyarrow."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

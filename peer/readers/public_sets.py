@@ -3,8 +3,6 @@
 Shapes: N samples, n selected samples, C colour channels, T characters, F features.
 """
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

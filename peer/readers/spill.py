@@ -4,8 +4,6 @@ The files are mapped into memory, so the system reads the rows of each batch whe
 has a length, and is shuffled and split as any other. The files have no name, so they vanish with the process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import mmap

@@ -1,7 +1,5 @@
 """Reads tables of all formats in chunks, and chooses their columns by name. Imports pyarrow."""
 
-from __future__ import annotations
-
 import csv
 import functools
 import io

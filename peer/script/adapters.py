@@ -1,7 +1,5 @@
 """Describes the adapter of a peft model, so that an export can write it without the model's code. Imports torch."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Mapping

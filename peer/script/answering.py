@@ -8,8 +8,6 @@
 So the script needs only one thread, and the daemon sees the same protocol as from `peer.train.trainer.worker`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

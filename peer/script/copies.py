@@ -1,7 +1,5 @@
 """Copies the weights and the states of a script's objects. Imports torch."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 It reads only plain values, and calls none of the script's objects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import sys

@@ -15,8 +15,6 @@ All but the last two belong to one script with its arguments. A changed script k
 The state folder has a copy of each layout under its hash. So a version stays readable without the trainer's folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

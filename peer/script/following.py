@@ -5,8 +5,6 @@ A loop that cannot skip its whole lag takes longer rounds, or restarts if the la
 nothing takes longer rounds too. So does a loop that has fallen behind before it knew the lengths of the sites' epochs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

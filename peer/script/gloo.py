@@ -3,8 +3,6 @@
 gloo listens on the address of the host's name, which Debian and Ubuntu map to loopback.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Implements `murmuration.join`: it gives each process of a script its kind of session. Imports torch."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -3,8 +3,6 @@
 A site's own score of its last model proves little, because a model that lacks the other sites fits its rows best.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

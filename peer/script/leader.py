@@ -5,8 +5,6 @@ exit   does so for a while if no `script_runner` has reported that line; the dae
 stop   saves and unwinds a script that waits between two steps, once the daemon has lost its patience
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

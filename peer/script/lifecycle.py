@@ -1,7 +1,5 @@
 """The life of a script's process, as a core without I/O."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from peer.train.client.outcome import ScriptEndRecord

@@ -1,7 +1,5 @@
 """Describes the buffers of a script's model that stay at its site. No member gets their values. Imports torch."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import defaultdict

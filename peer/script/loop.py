@@ -3,8 +3,6 @@
 Shapes: D exchanged parameters, M models.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager

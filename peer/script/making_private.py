@@ -1,7 +1,5 @@
 """Implements `murmuration.make_private`. Imports torch and Opacus."""
 
-from __future__ import annotations
-
 import math
 import numbers
 import os

@@ -5,8 +5,6 @@ in each step, which would undo the mix. They are found by their values, among th
 optimizers in this process. `peer.train.models.watch.OverwriteMonitor` detects other copies.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple

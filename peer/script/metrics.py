@@ -1,7 +1,5 @@
 """Reads the result of a script's `evaluate` or `test`: one number, or a dictionary of numbers. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple, SupportsFloat
 

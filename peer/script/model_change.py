@@ -4,8 +4,6 @@ A swarm has one model, because members cannot mix or compare two. The newest che
 version. The check comes before any file of the earlier script changes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

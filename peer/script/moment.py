@@ -1,7 +1,5 @@
 """The saved form of a script's `LoopState`. Imports torch."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 from typing import Any, NamedTuple

@@ -9,8 +9,6 @@ The rest is local models, which the swarm's model y replaces:
 Shapes: T steps, S sampled weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import re

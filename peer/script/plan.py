@@ -1,7 +1,5 @@
 """Turns a swarm's settings and the facts about a script into a plan. It has no state and no I/O."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec.structs import replace

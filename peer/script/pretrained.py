@@ -1,7 +1,5 @@
 """Describes the transformers model of a script, so that an export can write its folder. Imports torch."""
 
-from __future__ import annotations
-
 import copy
 import json
 import warnings

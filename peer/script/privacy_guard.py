@@ -4,8 +4,6 @@ The weights at the start of a round are *proven*. So are those after a private s
 After `swarm.step`, only the newest ones stay proven.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Makes the processes of one `torchrun` act as one member. Imports torch."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The swarm's settings contain neither a script's optimizer nor its batches. So th
 the local optimizer, and the number of steps from each sender's manifest.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -10,8 +10,6 @@ The two share a folder beside the trainer's, which real devices do not have:
     scores       the script's score for each of these files, by its name, as JSON
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ A CUDA graph replays on addresses, and a script may keep its rate as a tensor, o
 keeps these objects, and gets only their values.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import pickle

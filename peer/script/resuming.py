@@ -1,7 +1,5 @@
 """Saves a script's state with each checkpoint of its model, and loads it in the next process. Imports torch."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import sys

@@ -7,8 +7,6 @@ An epoch is a pass over `samples`, until any site's loop shows another length. A
 They cover the same part of these in a round, and the typical epoch takes the place of the typical size.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import accumulate
 from typing import NamedTuple

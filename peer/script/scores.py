@@ -4,8 +4,6 @@ The script's word decides: `higher_is_better`, or else the name of the function.
 score behaves like a loss. Such a score ranks no models, because it may also be an accuracy that falls.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,7 +1,5 @@
 """Describes a training script to its trainer. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -4,8 +4,6 @@ With several processes, DDP or `fully_shard` runs the steps. Only rank 0 talks t
 ranks wait for its command in `join` and after each step. They may run on other machines, which have no daemon.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence

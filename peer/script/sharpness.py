@@ -4,8 +4,6 @@ The closure runs twice: at the weights x, and at the worst point x + ε near the
 optimizer then moves x by the second gradient.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

@@ -7,8 +7,6 @@ With pieces, Adam takes steps between `read` and `write`. Its mean of the gradie
 must keep them too. Otherwise a weight whose first gradient falls into that time is divided by almost 0.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -3,8 +3,6 @@
 It has none of the script's code, so it cannot evaluate a model.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import zlib

@@ -5,8 +5,6 @@ state of a round's start is *open* at first. It is copied again when the loop as
 no turns from us, only the hyperparameters are recorded again, just before the optimizer's next step.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 The trainer cannot call the script, so the script has done its steps before the trainer asks for them.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

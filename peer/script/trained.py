@@ -4,8 +4,6 @@ A loop that resumes or skips never runs a line such as `if epoch == 2`. It may t
 or than the other sites.
 """
 
-from __future__ import annotations
-
 import zlib
 
 from peer.core.run.position import Trained

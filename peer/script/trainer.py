@@ -14,8 +14,6 @@ With pieces, most requests need neither the script's model nor its optimizer. `b
 So the caller repeats `begin` after the steps of a request that `has_second_part`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds the parts of a script's training that the mixes do not reach. Imports torch."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial

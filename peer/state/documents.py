@@ -23,8 +23,6 @@ Numbers are varints (base 128, little-endian, shortest form). A text is preceded
 Source: github.com/yjs/yjs, `src/utils/UpdateEncoder.js` and `src/structs/`; the layout is described in its README.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

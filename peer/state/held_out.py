@@ -1,7 +1,5 @@
 """The sums over held-out rows that members publish, and the swarm's metric that follows from them."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -13,8 +13,6 @@ device that is alone cannot fetch it. That copy is written at each checkpoint an
 Methods that write are thread-safe.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import threading

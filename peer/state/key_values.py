@@ -1,7 +1,5 @@
 """The key-value store that the documents of all members form together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

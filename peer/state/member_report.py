@@ -15,8 +15,6 @@ part in the swarm.
 `gain_of` compares the mixed model with a model that one member trained alone, from sums over the same rows.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """This device's own chain of entries: their numbers and their times."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Decides whose documents a replica keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peer.core.messages import PublicKey

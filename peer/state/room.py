@@ -10,8 +10,6 @@
 A device applies these rules only to its own document, and accepts full documents from others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from peer.errors import StateError

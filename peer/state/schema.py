@@ -25,8 +25,6 @@ A document has these maps. Each value is a JSON text.
 Values are texts, not nested Yjs maps, because they are replaced as a whole and Yjs would turn integers into floats.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple

@@ -10,8 +10,6 @@ batches in the background. If saving fails, they are fetched again after the nex
 saved before it is sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import random

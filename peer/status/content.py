@@ -3,8 +3,6 @@
 The functions at the end serve both the daemon and a command that opens the store itself. They block on the disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Protocol

@@ -6,8 +6,6 @@ each neighbour, and a remote peer cannot make it long.
 The client uses only the standard library, so that `murmuration status` starts quickly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The activities that a daemon repeats after a failure, and the time from which a failure needs a notice."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

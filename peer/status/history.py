@@ -1,7 +1,5 @@
 """The curve of a device's metric, which it keeps on disk."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable, Sequence

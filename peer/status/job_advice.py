@@ -5,8 +5,6 @@ reader: its status, its log, its version's notes, its failure, and the errors of
 commands in backticks and our own sentences, so names and paths stay as they are.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Compares the metrics of several jobs, site by site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

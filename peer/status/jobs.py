@@ -1,7 +1,5 @@
 """The jobs of a swarm as users see them. `job list --json` and `job show --json` print these structs."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from typing import Literal

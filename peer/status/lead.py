@@ -1,7 +1,5 @@
 """The first lines of the page: the figure of the whole swarm, and the state of its version."""
 
-from __future__ import annotations
-
 import msgspec
 
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix

@@ -1,7 +1,5 @@
 """The members, founders, bans and tickets of a swarm, as commands show them. `--json` prints these structs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """All metrics of one model at each site, and their means."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple

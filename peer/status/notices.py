@@ -1,7 +1,5 @@
 """Notices: the problems that an operator should know about, which `status` shows until they end."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

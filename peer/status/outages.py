@@ -1,7 +1,5 @@
 """Describes the outages and the repeated epochs of a run for people."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from peer.core.run.course import Course, Outage

@@ -1,7 +1,5 @@
 """The data of the page's picture of the swarm: its links, and each member's share in the model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Most values are read from `Status` at each scrape, so the two always agree. Only
 happen. Labels have a fixed set of values and are never peer ids, so a remote peer cannot add series.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from prometheus_client import CollectorRegistry, Histogram, disable_created_metrics, generate_latest

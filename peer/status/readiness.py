@@ -1,7 +1,5 @@
 """Decides whether a device can work, for `/readyz`."""
 
-from __future__ import annotations
-
 from peer.status.device import Status
 from peer.status.waiting import Wait
 

@@ -1,7 +1,5 @@
 """The members that took part in a device's last rounds, for `status`, the page and the log."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 

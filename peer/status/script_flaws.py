@@ -1,7 +1,5 @@
 """The flaws that a script's trainer can find in a version, and their description for people."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

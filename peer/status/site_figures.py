@@ -4,8 +4,6 @@ Every figure is a sum over at least `MIN_ROWS` rows. For curves, a site sorts it
 sums over groups of neighbouring rows.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Unites a site's signed figures of a version with its further metrics."""
 
-from __future__ import annotations
-
 import math
 
 from peer.core.versions.metrics import SiteMetrics, Values

@@ -1,7 +1,5 @@
 """A device's own record of how it has trained. No other member gets it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

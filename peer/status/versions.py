@@ -1,7 +1,5 @@
 """The status of versions, and its description for people."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The data of the status page and of `murmuration top`: the current `View`, and the `RoundHistory` of the metric."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

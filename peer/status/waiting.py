@@ -1,7 +1,5 @@
 """The things that a device can wait for. Code decides by the reason, and only people read the sentence."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The addresses of the members that this device knew last, so that it finds them after a restart."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The metrics on which the sites of a Flower app have agreed. The daemon saves them, and the trainer reads them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

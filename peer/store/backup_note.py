@@ -1,7 +1,5 @@
 """The note of when a device was last backed up."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Every chunk is checked against its hash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

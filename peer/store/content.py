@@ -30,8 +30,6 @@ outside the lock. Reads use `pread`, not `mmap`, because truncating a mapped fil
 mapped model would count as the daemon's memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import threading

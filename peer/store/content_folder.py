@@ -8,8 +8,6 @@ is it added to the index. So a file with a root block beside it is complete and 
 Small volatile files have the same names, but are kept in `memory_folder` if there is one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

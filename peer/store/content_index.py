@@ -15,8 +15,6 @@ Everything except the pins can be rebuilt from the files. The pins have a spare 
 The index is not thread-safe. The store calls it under its lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence

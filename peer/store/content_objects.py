@@ -22,8 +22,6 @@ An index with any damage, even in one row, is set aside and rebuilt in this way.
 If that is lost too, every object is pinned as `recovered`. An index of a later version is an error and stays unchanged.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

@@ -17,8 +17,6 @@ Sources: the CID, multihash and multicodec specifications of multiformats; ipld.
 ("Strictness"); RFC 8949 section 3. A list of links under one root is the idea of UnixFS and git.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """What a device has computed, sent and written today."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """SQLite databases that report damage and a full disk as errors of this package."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator

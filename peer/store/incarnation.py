@@ -1,7 +1,5 @@
 """The incarnation: a number that rises with each start of a device, so that its new records replace the old ones."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Makes sure that a state folder has one daemon at a time, and belongs to one device and swarm."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The file that records an operator's pause, so that the pause survives a restart."""
 
-from __future__ import annotations
-
 import datetime
 import time
 from pathlib import Path

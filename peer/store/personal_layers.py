@@ -3,8 +3,6 @@
 A restored trainer that has no checkpoint takes them from that file, and the rest of its model from the swarm.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

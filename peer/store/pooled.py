@@ -1,7 +1,5 @@
 """The file with a device's pooled results. The daemon writes it, and `export` and `backup` read it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

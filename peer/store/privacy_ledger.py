@@ -4,8 +4,6 @@ Only the commands that create a device open a ledger. A device without one count
 know what it has sent. So a lost or damaged file is safe. Backups omit the ledger, because their copy would be outdated.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -11,8 +11,6 @@ A file of a later version is rejected and left unchanged. A version that differs
 counts as damage. So never give a format such a version number, or one flipped bit could stop a device permanently.
 """
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 

@@ -19,8 +19,6 @@ Invariants (for checkpoints, they are tested with a power failure at every step)
 releases ignore.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """File names in a device's state folder that several packages share."""
 
-from __future__ import annotations
-
 HISTORY_FILE = "history.jsonl"
 TICKET_BOOK_FILE = "tickets.json"
 BANNED_FOUNDERS_FILE = "banned-founders"

@@ -13,8 +13,6 @@ two readers can interpret it differently.
 Source: the format's description in the README of huggingface/safetensors.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import struct

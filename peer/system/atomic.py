@@ -12,8 +12,6 @@ A crash before the rename leaves a temporary file, which `is_temporary` recognis
 Source: Pillai et al. 2014, "All File Systems Are Not Created Equal", which lists what goes wrong without each step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

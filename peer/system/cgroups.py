@@ -1,7 +1,5 @@
 """Reads the limits that Linux puts on this process, as in a container or a service."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 Daemon and trainer both use this module. The *version* of the data is a hash of the names, sizes and times of its files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import glob

@@ -1,7 +1,5 @@
 """Hashes a file that is being written, whole or in chunks."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Makes the imports at the start of a process cheaper."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import sys

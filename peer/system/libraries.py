@@ -1,7 +1,5 @@
 """Finds the installed versions of libraries, without importing them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -1,7 +1,5 @@
 """Finds out how much main memory this process may use, also within a container, a service or a job."""
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Iterator

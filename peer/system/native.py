@@ -4,8 +4,6 @@ A library is compiled into the user's cache folder, unless a wheel has put it be
 hash of the sources and flags. Without a library, Python and torch do the same work more slowly.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import hashlib

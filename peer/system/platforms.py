@@ -1,7 +1,5 @@
 """What differs on macOS, in WSL, on network volumes and under nohup."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Lets a unix socket lie in a folder of any depth, although the kernel accepts only a short path."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

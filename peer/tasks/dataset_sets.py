@@ -5,8 +5,6 @@ Images and texts stay bytes, which takes a quarter of the memory. The model's fi
 Shapes: N samples, C colour channels, T characters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,9 +1,8 @@
 """The tasks `file` and `script`, and the questions that tasks put to the founder of a swarm."""
 
-from __future__ import annotations
-
 import inspect
 import json
+from annotationlib import Format
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast, get_args
@@ -93,7 +92,9 @@ class FileTask(LocalTask):
     def has_own(self, name: str) -> bool:
         if name in PARAMETERS:
             own = getattr(self._module, name, None)
-            return inspect.isfunction(own) and list(inspect.signature(own).parameters) == PARAMETERS[name]
+            if not inspect.isfunction(own):
+                return False
+            return list(inspect.signature(own, annotation_format=Format.FORWARDREF).parameters) == PARAMETERS[name]
         return hasattr(self._module, name)
 
     def model(self) -> nn.Module:

@@ -3,8 +3,6 @@
 Shapes: P parts, R rows of a part, N rows of all parts, C columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any

@@ -3,8 +3,6 @@
 Shapes: N samples, C colour channels, T characters.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """The questions that tasks put to the founder of a swarm."""
 
-from __future__ import annotations
-
 import csv
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Tasks on public data sets, for studies: `digits-mlp`, `mnist-mlp`, and `dataset` for CIFAR, FEMNIST and others."""
 
-from __future__ import annotations
-
 import gzip
 import importlib.util
 from abc import ABC, abstractmethod

@@ -9,8 +9,6 @@ There are two kinds of batch:
 Functions import torch themselves, because the daemon imports this file. Shapes: N samples in a batch, C classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Describes in one line why a trainer or a team's code has failed. Imports no torch."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sysconfig

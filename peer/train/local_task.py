@@ -11,8 +11,6 @@ Import torch inside methods, because the daemon imports tasks and must not load 
 Shapes: N samples in a batch, C classes, D exchanged parameters.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from abc import ABC, abstractmethod
@@ -105,7 +103,7 @@ class LocalConfig(Parameters, frozen=True, kw_only=True):
 class RunningMetric(Protocol):
     """A metric that accumulates batches, like those of torchmetrics."""
 
-    def update(self, outputs: Tensor, targets: Tensor) -> None:
+    def update(self, outputs: "Tensor", targets: "Tensor") -> None:
         """Add a batch."""
 
     def compute(self) -> Any:
@@ -150,10 +148,10 @@ class ColumnSummary(NamedTuple):
 class SoloModel(Protocol):
     """The best model that a site has trained alone, with its answers to some test samples."""
 
-    def compare(self, answers: NDArray[Any]) -> Gain | None:
+    def compare(self, answers: "NDArray[Any]") -> "Gain | None":
         """Compare with the swarm's `answers`: probabilities [N, C] or amounts [N]. None if the samples cannot tell."""
 
-    def gain(self, answers: NDArray[Any], data: str) -> GainStatus | None:
+    def gain(self, answers: "NDArray[Any]", data: str) -> "GainStatus | None":
         """Return the comparison as the status has it. `data` names the samples."""
 
 
@@ -280,10 +278,10 @@ class LocalTask(ABC):
         return {}
 
     @abstractmethod
-    def model(self) -> nn.Module:
+    def model(self) -> "nn.Module":
         """Return a new model. Its random weights are the same on every device, because all use the same seed."""
 
-    def initial_model(self) -> nn.Module:
+    def initial_model(self) -> "nn.Module":
         """Return `model()` with the weights from the `start` file, if the swarm has one."""
         return started(self.model(), self.config.start, self.config.start_sha256)
 
@@ -303,11 +301,11 @@ class LocalTask(ABC):
         """Return samples for prediction. Unlike in `data`, the targets may be missing."""
         return self.data(path)
 
-    def unlabelled_batches(self, path: str) -> Iterable[Tensor] | None:  # noqa: ARG002  the interface
+    def unlabelled_batches(self, path: str) -> "Iterable[Tensor] | None":  # noqa: ARG002  the interface
         """Return the samples of `unlabelled` as batches in order, if that is faster and needs no growing memory."""
         return None
 
-    def unlike(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[tuple[Topic, str] | str]:  # noqa: ARG002  the interface
+    def unlike(self, model: "nn.Module", batches: Iterable[Any]) -> Iterable[tuple[Topic, str] | str]:  # noqa: ARG002  the interface
         """Return a notice, or a line "name: detail", for each difference from the data that trained `model`."""
         return ()
 
@@ -364,7 +362,7 @@ class LocalTask(ABC):
             samples = [{key: _as_tensor(value) for key, value in sample.items()} for sample in samples]
         return default_collate(samples)
 
-    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+    def loss(self, model: "nn.Module", batch: Any) -> "Tensor":
         """Return the mean loss of a batch as a differentiable scalar."""
         if isinstance(batch, Mapping):
             loss: Tensor = model(**batch).loss
@@ -390,10 +388,10 @@ class LocalTask(ABC):
         """Whether `fit` needs held-out local samples, even if `data.test` provides a test set."""
         return False
 
-    def fit(self, model: nn.Module, batches: Iterable[Any]) -> None:  # noqa: B027  optional
+    def fit(self, model: "nn.Module", batches: Iterable[Any]) -> None:  # noqa: B027  optional
         """Fit buffers of the mixed model to held-out samples. This runs before the local steps of each round."""
 
-    def statistics(self, model: nn.Module, batches: Iterable[Any], num_samples: int) -> LocalStatistics | None:  # noqa: ARG002
+    def statistics(self, model: "nn.Module", batches: Iterable[Any], num_samples: int) -> LocalStatistics | None:  # noqa: ARG002
         """Return the statistics of the training set, if the model uses any. `batches` has some of its samples."""
         return None
 
@@ -406,14 +404,14 @@ class LocalTask(ABC):
         """The batch size without gradients, for tiny samples whose batches may stay in memory. 0: as in training."""
         return 0
 
-    def sorted_places(self, written: Mapping[str, Any], space: ParamSpace) -> Tensor | None:  # noqa: ARG002
+    def sorted_places(self, written: Mapping[str, Any], space: "ParamSpace") -> "Tensor | None":  # noqa: ARG002
         """Return the permutation, int64 [D], that converts a model from before version 0.3.0. None: it needs none.
 
         Those versions used the task's parameters in the order `written`, and later ones sort them.
         """
         return None
 
-    def answers(self, model: nn.Module, batch: Any) -> Answers:
+    def answers(self, model: "nn.Module", batch: Any) -> Answers:
         """Return the model's outputs for a batch. Class scores are logits."""
         output, targets = output_of(model, batch), targets_of(batch)
         if self.outputs == "amounts":
@@ -440,15 +438,15 @@ class LocalTask(ABC):
         first = int(self.labels == "from 1")
         return (*self.classes, *(str(first + number) for number in range(len(self.classes), count)))
 
-    def gives_answers(self, model: nn.Module, batch: Any) -> bool:  # noqa: ARG002  the interface
+    def gives_answers(self, model: "nn.Module", batch: Any) -> bool:  # noqa: ARG002  the interface
         """Return whether `answers` suits this model. If not, only its loss is measured."""
         return not ((self.outputs == "amounts" or self.labels == "other") and has_labels(batch))
 
-    def predictions(self, model: nn.Module, batch: Any) -> list[dict[str, str | float]] | None:  # noqa: ARG002
+    def predictions(self, model: "nn.Module", batch: Any) -> list[dict[str, str | float]] | None:  # noqa: ARG002
         """Return a row of `murmuration predict` for each sample. None: the command derives it from `answers`."""
         return None
 
-    def compared(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
+    def compared(self, model: "nn.Module", batch: Any) -> "tuple[Tensor, Tensor]":
         """Return the model's outputs and the targets on the CPU, as arguments for `running_metric`."""
         targets = targets_of(batch)
         if targets is None:
@@ -457,7 +455,7 @@ class LocalTask(ABC):
             )
         return without_column(output_of(model, batch)).cpu(), without_column(targets).cpu()
 
-    def metric(self, model: nn.Module, batch: Any) -> Score | Sums:
+    def metric(self, model: "nn.Module", batch: Any) -> Score | Sums:
         """Score the model on a batch: by accuracy for one label a sample, by R² for one amount, else by the loss.
 
         An override gets the whole test set as one batch, up to the limits in `peer.train.evaluation.measuring`.
@@ -482,7 +480,7 @@ def note(line: str) -> None:
 
 
 @contextmanager
-def as_in_training(model: nn.Module) -> Iterator[None]:
+def as_in_training(model: "nn.Module") -> Iterator[None]:
     """Compute in training mode and with gradients, as a detector's loss must. The model learns nothing."""
     import torch
 
@@ -525,7 +523,7 @@ def check_hash(path: Path, found: str, agreed: str) -> None:
         )
 
 
-def started(model: nn.Module, start: str, sha256: str) -> nn.Module:
+def started(model: "nn.Module", start: str, sha256: str) -> "nn.Module":
     """Load the initial weights from the file `start` into `model`, unless `start` is empty. Return the model."""
     if start:
         from peer.train.tensors import take_values

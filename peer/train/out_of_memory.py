@@ -1,7 +1,5 @@
 """Recognises a lack of memory, and names the remedies. Imports no torch."""
 
-from __future__ import annotations
-
 import re
 
 GPU_IS_FULL = "the GPU is out of memory"

@@ -5,8 +5,6 @@ exception, because each member reads them when its script joins. Other threshold
 `method.script_fit`. Imports no torch.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Mapping

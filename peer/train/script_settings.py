@@ -1,7 +1,5 @@
 """Resolves `method.script_fit = "automatic"`. The results depend only on the model's size, so all members agree."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from peer.config.components import allows_codec

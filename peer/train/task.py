@@ -5,8 +5,6 @@ tasks in the entry point group `murmuration.tasks`. **Import torch inside the me
 because the daemon imports tasks to check their parameters and must not load torch.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from peer.errors import ConfigError
@@ -21,8 +19,8 @@ if TYPE_CHECKING:
 class Data(NamedTuple):
     """N samples on the CPU: `inputs` [N, ...] for the model, and `targets` [N, ...] for the loss."""
 
-    inputs: Tensor
-    targets: Tensor
+    inputs: "Tensor"
+    targets: "Tensor"
 
 
 class Task(Protocol):
@@ -31,7 +29,7 @@ class Task(Protocol):
     metric_name: str
     """The display name of `metric`, such as "accuracy"."""
 
-    def model(self) -> nn.Module:
+    def model(self) -> "nn.Module":
         """Return a new model. Its random weights are the same on every device, because all use the same seed."""
 
     def train_data(self) -> Data:
@@ -40,10 +38,10 @@ class Task(Protocol):
     def test_data(self) -> Data:
         """Return the common test set."""
 
-    def loss(self, output: Tensor, target: Tensor) -> Tensor:
+    def loss(self, output: "Tensor", target: "Tensor") -> "Tensor":
         """Return the mean loss of a batch as a differentiable scalar."""
 
-    def metric(self, output: Tensor, target: Tensor) -> float:
+    def metric(self, output: "Tensor", target: "Tensor") -> float:
         """Return the metric; larger is better. Any metric but "accuracy" gets up to 10,000 samples at once."""
 
 

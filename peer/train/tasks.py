@@ -1,7 +1,5 @@
 """Opens a model from `Device.model` that a user has pickled before release 0.10.0. The tasks are in `peer.tasks`."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from types import ModuleType

@@ -3,8 +3,6 @@
 Shapes: D exchanged parameters, W entries of a message, K slots, C columns of a piece, N bytes.
 """
 
-from __future__ import annotations
-
 import copy
 import ctypes
 import errno

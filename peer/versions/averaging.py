@@ -1,7 +1,5 @@
 """Fetches the models that members have offered, and merges them. Its memory does not grow with their number."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 

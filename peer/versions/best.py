@@ -1,7 +1,5 @@
 """Watches the rounds of one learning loop: reports their loss, keeps the best model, and adds models to the history."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Set
 

@@ -8,8 +8,6 @@
 A member's `RunState` outlasts its daemon. So the last site does not wait for those that have left with the version.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Evaluates candidates and versions on this site's held-out rows, and signs the results."""
 
-from __future__ import annotations
-
 import msgspec
 
 from peer.config.disclosure import Disclosure

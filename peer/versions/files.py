@@ -10,8 +10,6 @@ pin "set aside"         the versions of the last branch that this device has giv
 no pin                  older versions and the history; the store evicts them when it needs room
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from pathlib import Path

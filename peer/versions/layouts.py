@@ -4,8 +4,6 @@ The member asks the sites of the version first, and then its linked members. The
 names and shapes of the tensors. The rest of a layout, such as a configuration of transformers, is that member's word.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Final

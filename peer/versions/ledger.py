@@ -1,7 +1,5 @@
 """The ledger: a device's copy of the version log in its state folder. Commands read it without a daemon."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Tells a site that other members leave its models out, or that the current version has not learned from it."""
 
-from __future__ import annotations
-
 from peer.core.marks import mark_of
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import WeightLossCause

@@ -5,8 +5,6 @@
 A script starts again for each later version, so that its last lines get that model too.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 import structlog

@@ -1,7 +1,5 @@
 """Records joins, outages and new data in the ledger, for the report's learning curve and for versions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

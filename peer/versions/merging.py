@@ -3,8 +3,6 @@
 `peer.core.versions.planning` describes the steps. Only the leader computes the merge, so all get the same bytes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Measures each version once at this site, and keeps the metrics of all members in the ledger."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import structlog

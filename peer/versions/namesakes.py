@@ -3,8 +3,6 @@
 Only a founder can know that such a device is lost, because any newcomer can choose any name.
 """
 
-from __future__ import annotations
-
 from peer.core.messages import PeerId
 from peer.core.versions.survey import Survey
 from peer.quoting import escape_unprintable, listed, short_id

@@ -3,8 +3,6 @@
 Both are handed on. So a command has no secrets here, and no folders of absolute paths.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from typing import Any

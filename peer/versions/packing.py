@@ -3,8 +3,6 @@
 The loss that chooses the version is beside these figures, so their form changes only the report and the status.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 

@@ -3,8 +3,6 @@
 A post is MessagePack in base64, under a key "version/..." of the map `admitted`. Older releases forward and ignore it.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any

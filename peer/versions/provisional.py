@@ -1,7 +1,5 @@
 """Makes and adopts provisional versions, while no majority of the voters is online."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Repeats the steps of versions, and reports one that keeps failing."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import structlog

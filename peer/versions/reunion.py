@@ -1,7 +1,5 @@
 """Replaces the local log by a branch that wins against it (`peer.core.versions.branches`), and tells all members."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import structlog

@@ -3,8 +3,6 @@
 An *objection* changes the site's data stamp. So all members see news, also those with version 0.4.0.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from peer.core.versions.log import Version, is_clearly_worse

@@ -1,7 +1,5 @@
 """Publishes how this device's run has ended, withdraws a failing script, and shows the failures of all members."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 

@@ -6,8 +6,6 @@
 Until `rounds.versions` is on, it only reports failed scripts.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

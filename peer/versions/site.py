@@ -1,7 +1,5 @@
 """Publishes the state of this site's training: its data, its loss curve, and whether it wants a version."""
 
-from __future__ import annotations
-
 import hmac
 import math
 

@@ -7,8 +7,6 @@ If scripts send changes, the file has half precision. The other members post whi
 its author then rounds the same ones. So all have the same random tensors, and those that all have loaded stay exact.
 """
 
-from __future__ import annotations
-
 import structlog
 import trio
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 A stint is saved with its first steps. So a version keeps its command, even if another script runs when it arrives.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

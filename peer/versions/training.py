@@ -6,8 +6,6 @@ No protocol runs during the rest. After a version, the caller builds a new loop,
 model from before a rollback is left in an exchange.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Waits for the end of a run with `--until-done`: the shell of `peer.versions.completion`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

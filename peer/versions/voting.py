@@ -3,8 +3,6 @@
 It needs no trainer, so a paused device and a relay follow the log too.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

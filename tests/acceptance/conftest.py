@@ -1,7 +1,5 @@
 """The `figures` fixture, and the page that is written of them with `--figures`."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 
 import pytest

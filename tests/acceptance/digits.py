@@ -3,8 +3,6 @@
 # B nodes, D entries of the model, S samples of the largest shard, N samples of a batch, F inputs, C classes
 # M models per node that are judged, T test samples
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache

@@ -32,8 +32,6 @@
 Run: `pytest -m slow tests/acceptance/test_x.py`; all, with the page: `make slow`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -2,8 +2,6 @@
 
 # B nodes, K slots
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from aggregation.algorithms import registry as algorithms

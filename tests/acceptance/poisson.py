@@ -7,8 +7,6 @@ see what a daemon's see, a node's time since its own last event included.
 
 # B nodes, D entries of the model
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 

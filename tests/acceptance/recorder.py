@@ -4,8 +4,6 @@
 *Accepted* is the range in which a test passes. A row without a range is a measurement. ″ repeats a row's setting.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Peers that learn low-rank adapters of one layer, each from initial factors of its own or all from the same."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """Twenty peers, six of them attackers, four of ten classes each; only the output layer is learned and sent."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

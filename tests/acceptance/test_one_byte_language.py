@@ -4,8 +4,6 @@ The model is a tiny GPT-2 that has learned sentences about food and sport. Four 
 money, and train LoRA adapters, one step in each round; every one hears all others.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ Each device lacks kinds that the others have; all are measured on all kinds. The
 every one mixes with all others. Models come from Hugging Face.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Clients that take part at unknown rates, .05 to .9: the more often they do, the farther right their optimum lies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

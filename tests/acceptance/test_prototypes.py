@@ -1,7 +1,5 @@
 """A classifier without training: class means of what random or pretrained layers make of everybody's samples."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

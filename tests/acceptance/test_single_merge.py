@@ -14,8 +14,6 @@ Peers that are done more than a deadline after the first are left out of the exc
 less than the mean of all.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -5,8 +5,6 @@ Here that holds for the mean of all models. A single peer's model is worse with 
 its local steps fit only 22 samples.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Peers that start from initialisations of their own: averaging alone loses the weights, the correction keeps them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

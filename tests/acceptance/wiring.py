@@ -2,8 +2,6 @@
 
 # B nodes, K slots
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ the world's. `harness` says how experiments are written on it.
 
 # B nodes, K slots, W width of a channel, D entries of the model, F attackers, R receivers of an attacker
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 

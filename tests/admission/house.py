@@ -1,8 +1,6 @@
 """Members of a private swarm with real keys and a memory network. Their documents lie on one table, which a test can
 divide: then nobody reads what the other half has written since."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from types import SimpleNamespace

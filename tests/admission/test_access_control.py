@@ -1,7 +1,5 @@
 """A device leaves its swarm."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

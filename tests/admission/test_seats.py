@@ -1,7 +1,5 @@
 """A full swarm rejects newcomers without using their ticket, and a founder can change its limit."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

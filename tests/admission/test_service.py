@@ -1,7 +1,5 @@
 """The admission service: joining, bans and founders."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Settings that founders change while the swarm runs: all who have read the same go by the same."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

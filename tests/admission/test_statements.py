@@ -1,7 +1,5 @@
 """How much a member's document holds of whom it let in and threw out; and when nobody needs it any more."""
 
-from __future__ import annotations
-
 from peer.admission import statements
 from peer.core.messages import Grant, PeerId
 from peer.state.documents import MAX_DOCUMENT_BYTES, DocumentStore, document_bytes

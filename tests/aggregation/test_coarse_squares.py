@@ -14,7 +14,7 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.sites import Weighting
 from aggregation.store import MessageLayout, Store
-from peer.stored.records import recognised
+from peer.inference.records import recognised
 from peer.system.atomic import atomic_write
 from peer.system.native import MIXING
 from peer.train.oracles.gradient_watch import GradientWatch

@@ -1,7 +1,5 @@
 """Encoded models where only the newest message counts."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A team's own file and data, and a swarm that was founded with them."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

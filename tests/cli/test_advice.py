@@ -1,7 +1,5 @@
 """The commands that messages advise are valid, and name the device's folder."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

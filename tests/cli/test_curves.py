@@ -1,7 +1,5 @@
 """`murmuration curves` with the real trackers. They work in local folders, and their telemetry is off."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

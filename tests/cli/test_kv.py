@@ -1,7 +1,5 @@
 """`kv` and `peers` through the control socket of a small daemon, with the words that people read."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

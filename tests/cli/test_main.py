@@ -1,7 +1,5 @@
 """The command line as a whole: what it imports, how it complains, how other packages join."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

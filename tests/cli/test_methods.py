@@ -1,7 +1,5 @@
 """`murmuration methods`: what is listed, how it is found, and what a piece of another package looks like."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

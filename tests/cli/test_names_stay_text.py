@@ -1,7 +1,5 @@
 """Names with control codes or tags reach neither a terminal, nor a model card, nor the file of a service."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One command at each site: `swarm new --run`, scripts after `--`, `invite`, `stop` and short names."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

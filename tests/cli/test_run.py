@@ -1,7 +1,5 @@
 """The commands `run`, `pause`, `resume` and `service`."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

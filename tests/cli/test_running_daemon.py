@@ -1,7 +1,5 @@
 """Verbs that use the trained model while a daemon trains it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

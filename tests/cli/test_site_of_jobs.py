@@ -1,7 +1,5 @@
 """The commands for one device, on a site of jobs whose daemon does not run."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

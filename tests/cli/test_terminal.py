@@ -1,7 +1,5 @@
 """Consent to a swarm's code, and the sources of a passphrase."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

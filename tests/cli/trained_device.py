@@ -1,7 +1,5 @@
 """Devices whose trainer has been at work, without a daemon: settings and checkpoints as they are on the disk."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

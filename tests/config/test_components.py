@@ -1,7 +1,5 @@
 """Rules for privacy, scripts and wrappers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every mistake in a settings file costs one line that names the file, the setting and the remedy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A method by its name: one line in the file, the same swarm as with all its pieces written out."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The swarm's id depends on what the file says, and on nothing else."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

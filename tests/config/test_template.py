@@ -1,7 +1,5 @@
 """The files that `murmuration init` writes explain every setting and mean what they say."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A status document to test with."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The jobs of a site in each state, with words that are markup."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from peer.status.jobs import JobRow

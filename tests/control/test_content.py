@@ -1,7 +1,5 @@
 """The daemon's routes. Those for content run over a real unix socket, with a fake network and the real store."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """The daemon's HTTP servers and their sockets."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The figures that the daemon reports in its status."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Cores back to back over a network that a test controls message by message."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What can happen to messages in a `LossyWorld`, for hypothesis to choose from."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

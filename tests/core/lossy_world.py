@@ -4,8 +4,6 @@ A shell keeps what must be durable in `disk`, which is replaced whole. `handle` 
 with `crash` it dies before it writes: what was done is forgotten, and what was to be sent is not sent.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The hybrid logical clock, and the vote on the time."""
 
-from __future__ import annotations
-
 from itertools import combinations, pairwise
 
 import msgspec

@@ -1,7 +1,5 @@
 """What worker threads decode was prepared before they start."""
 
-from __future__ import annotations
-
 import gc
 
 import msgspec

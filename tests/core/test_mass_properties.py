@@ -1,7 +1,5 @@
 """The mass core under loss, duplication, reordering and crashes, in every order hypothesis finds."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, precondition, rule

@@ -1,7 +1,5 @@
 """Backoff, and the heap of timers."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

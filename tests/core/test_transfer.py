@@ -1,7 +1,5 @@
 """Downloads from several providers, the uplink, and upload slots."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from dataclasses import dataclass, field

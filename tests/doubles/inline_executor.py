@@ -1,7 +1,5 @@
 """Runs a trainer in the test's own process, so that virtual time works."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

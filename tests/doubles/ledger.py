@@ -4,8 +4,6 @@ For experiments on who hears whom, and to try the protocol at full speed: no ten
 peers to the newest round of theirs that is mixed in; mixing takes the newest of each. Maps are shared, never changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Sequence

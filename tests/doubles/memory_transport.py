@@ -4,8 +4,6 @@ Peers find each other by name in a `MemoryNetwork`. Its owner can cut links, dro
 windows are bounded as in the real transport, so back-pressure works here too.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 

@@ -6,8 +6,6 @@ done at once.
 
 # N peers, D numbers
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Sequence

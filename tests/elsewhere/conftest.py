@@ -1,7 +1,5 @@
 """A system that is not Linux, as far as Python's modules tell."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.elsewhere import missing_names

@@ -4,8 +4,6 @@
 Run as a program's `sitecustomize`, this file takes the names away before anything else is imported.
 """
 
-from __future__ import annotations
-
 import fcntl
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Files where the system has fewer calls than Linux: macOS, and file systems that refuse some."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

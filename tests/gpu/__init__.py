@@ -19,8 +19,6 @@ Such a test and its arguments are pickled, so its fixtures run outside and must 
 works. Inside, `import pretend_gpu` gives `used`, `peak` and `limit` (bytes, in `.value`), `counts` and `waits`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import importlib.metadata

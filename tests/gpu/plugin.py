@@ -1,7 +1,5 @@
 """The fixtures `gpu` and `add_gpu`. `tests/gpu/__init__.py` describes their use."""
 
-from __future__ import annotations
-
 import inspect
 import multiprocessing
 import os

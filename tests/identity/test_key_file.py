@@ -1,7 +1,5 @@
 """The file on disk: what is wrong with it is said in one line, and a key is never overwritten or half written."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Descriptions of jobs, without any site."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from peer.config.swarm_file import MembershipSettings, canonical

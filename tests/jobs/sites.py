@@ -3,8 +3,6 @@
 A job's command is `python train.py EPOCHS [BEHAVIOUR [SITE]]`. Its model counts the steps of each site.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

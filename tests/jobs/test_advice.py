@@ -1,7 +1,5 @@
 """The wording of advice for a job."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """What other members learn of a failure, and what a job lacks at a site."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

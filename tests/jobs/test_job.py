@@ -1,7 +1,5 @@
 """What an approval covers, and which descriptions and files a site accepts."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -6,8 +6,6 @@ Invariants: each job that can run ends as done, with one model at all its member
 approval there. A job that never gets an approval keeps waiting.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

@@ -1,7 +1,5 @@
 """What `[when]` says, judged on made-up devices."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

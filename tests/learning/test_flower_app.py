@@ -1,7 +1,5 @@
 """The wait of a Flower app for its nodes, with a real `AppServer` at each end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """What exchanges in pairs go by of the graph follows the graph of live members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The shell of the last exchange: what a member that holds one ballot after the other can cost, and the disk."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

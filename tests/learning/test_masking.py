@@ -1,7 +1,5 @@
 """Keys and masks of a secret merge, also with members that lie."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

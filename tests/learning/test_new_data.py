@@ -1,7 +1,5 @@
 """A running device loads changed data, but never half-written files. Held-out samples stay held out."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

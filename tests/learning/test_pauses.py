@@ -1,7 +1,5 @@
 """A device that must not train: others wait for nobody, nothing is lost, and it comes back where they are."""
 
-from __future__ import annotations
-
 import random
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shares of secrets, beside those of pycryptodome."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The parts that all shells share: transfers of models, and messages that wait for the disk."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """When a device begins that has not trained yet."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

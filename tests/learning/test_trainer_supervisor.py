@@ -1,7 +1,5 @@
 """The trainer's supervisor: pauses, restarts, turns, and the progress that it reports."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from functools import partial

@@ -3,8 +3,6 @@
 Their trainers never start. Learning is a figure that grows slowly, and is looked at as rounds look at it.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from pathlib import Path

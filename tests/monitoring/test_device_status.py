@@ -1,7 +1,5 @@
 """A daemon's notices, and its status after a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """IPv6 all the way: listened on, published, dialed, linked, and models over it; on loopback."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Links: which peers are linked, the owner's events, rejections, and a small mesh over the real transport."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from contextlib import AsyncExitStack

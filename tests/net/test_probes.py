@@ -1,7 +1,5 @@
 """Pings between peers without a link: dialed when needed, answered on the same stream, bounded, closed when quiet."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

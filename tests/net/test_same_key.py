@@ -1,7 +1,5 @@
 """Two devices with one key, in virtual time: who goes on, who hears of it, and who is never taken for a copy."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

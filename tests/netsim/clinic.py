@@ -1,7 +1,5 @@
 """A team's own file and data, as a scenario names them: a model with running statistics and dropout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A ring of six peers with one slow peer. Two partitions leave it behind: with one mate, and then with three."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any

@@ -8,8 +8,6 @@ fails prints its seed, the scenario as TOML, and the one command that plays it a
     python -m tests.netsim.soak --seed 17       that one
 """
 
-from __future__ import annotations
-
 import sys
 import time
 import traceback

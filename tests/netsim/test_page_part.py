@@ -1,7 +1,5 @@
 """What a command writes into a page, and what it leaves alone."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The gradient is constant: the large site raises one parameter, and all small sites raise the other.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 TASK = """

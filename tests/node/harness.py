@@ -4,8 +4,6 @@ The 'model' of a peer is one number in a file of four bytes; training adds one t
 virtual (`autojump_clock`), so files are read in the calling task.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import random

@@ -1,7 +1,5 @@
 """A node as the daemon has it, with what tests of all kinds agree on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from peer.core.membership.view import MembershipCore

@@ -12,8 +12,6 @@ Invariants:
 - in the end, all sites have the same metrics. Those of the measuring site are external, and in no mean.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import random

@@ -13,8 +13,6 @@ After a first version, sites fail or are cut off while others get new rows. When
 
 # ruff: noqa: T201  it is also a command
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random
@@ -34,8 +32,8 @@ from peer.admission.keyring import MembershipCard, write_card
 from peer.cli.swarm.new import new
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.reading import read_swarm_file
-from peer.stored.loading import GivenSnapshot
-from peer.stored.model import evaluate_set, load_model
+from peer.inference.loading import GivenSnapshot
+from peer.inference.model import evaluate_set, load_model
 from peer.train.data.splits import split_data
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import version_worlds, worlds

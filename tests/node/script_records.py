@@ -8,8 +8,6 @@ The even seeds are those of `script_worlds.drawn`. Most odd ones have two events
 trio's ready tasks run in the order of their start here, so a further task does not shuffle all others.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import defaultdict

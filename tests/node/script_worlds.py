@@ -13,8 +13,6 @@ Invariants:
 - a version that a fifth of the rows has missed at the end says so.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A device that is alone continues at once, but does not run ahead of a member that is offline for a moment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a daemon does with content: fetch, provide, point, and begin with the newest; in virtual time."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Whole peers in memory that end with the mean of all models, though some of them were alone before."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A dial that fails late says nothing about a link that has opened meanwhile."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A swarm at a plateau rests, all of it in step, and wakes when a member comes."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What a device tells all members of its model before a secret merge."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

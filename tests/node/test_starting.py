@@ -1,7 +1,5 @@
 """A member that is still starting stops no member that trains already. Members that start together wait as usual."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import msgspec

@@ -1,7 +1,5 @@
 """A daemon that is stopped during its start ends, at whatever moment that is."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

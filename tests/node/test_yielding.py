@@ -1,7 +1,5 @@
 """A device whose key is in use, in virtual time: when it goes on."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

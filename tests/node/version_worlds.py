@@ -12,8 +12,6 @@ Invariants:
 - after a last rollback, which one device misses, all trainers have the model of that version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import random

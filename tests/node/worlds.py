@@ -14,8 +14,6 @@ Invariants:
 - no crash damages a checkpoint, a record or a file of the content store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """A swarm to look at, with members whose names are markup."""
 
-from __future__ import annotations
-
 import math
 
 from peer.status.device import CommonStatus, Finding, GainStatus, NeighbourRow, Status

@@ -1,7 +1,5 @@
 """A headless Chromium, spoken to over its pipe (DevTools protocol): pages of 127.0.0.1 in a window of any size."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Who may see the page: its rules, without a socket; and that it is served when `murmuration open` asks."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.error

@@ -1,7 +1,5 @@
 """The view and the history that the page and `top` show."""
 
-from __future__ import annotations
-
 import datetime
 import io
 import itertools

@@ -1,7 +1,5 @@
 """`swarm new` fits a recipe to the task and the swarm, or rejects it with a remedy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

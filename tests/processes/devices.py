@@ -1,7 +1,5 @@
 """Devices in folders, driven by the command line as a user drives them."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

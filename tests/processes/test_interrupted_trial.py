@@ -1,7 +1,5 @@
 """Ctrl-C while a task is tried: it reaches all processes of the terminal's group."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

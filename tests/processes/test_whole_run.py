@@ -1,7 +1,5 @@
 """Waiting for real daemons ends as soon as one of them has failed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

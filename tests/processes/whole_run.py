@@ -1,7 +1,5 @@
 """A swarm of real daemons from its start until all have done all rounds."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """`murmuration.Device` without a daemon: keywords, data frames and the progress bar."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import SimpleNamespace

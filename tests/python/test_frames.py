@@ -1,7 +1,5 @@
 """Rows and columns of a data frame that are no data."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Authors whose entries the tests write by hand."""
 
-from __future__ import annotations
-
 import msgspec
 
 from peer.core.replication.chains import START, Envelope

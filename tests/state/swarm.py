@@ -1,7 +1,5 @@
 """Daemons without learning: node, links, membership and shared state, over a memory network in virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

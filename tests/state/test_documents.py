@@ -1,7 +1,5 @@
 """Documents: which updates they accept, and what changes when they do."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Nothing acknowledged is lost and no number is used twice: kill -9 at any time, power lost at any byte, damage."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

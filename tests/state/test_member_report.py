@@ -1,7 +1,5 @@
 """The facts that a daemon publishes about itself, and the sums over held-out rows."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The key-value store that all documents form together."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from peer.core.hybrid_clock import LOGICAL_BITS

@@ -1,7 +1,5 @@
 """The metrics, and the Grafana dashboard that uses them."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

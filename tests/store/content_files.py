@@ -1,7 +1,5 @@
 """Content to put into a store, and what disks do to it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -1,7 +1,5 @@
 """A disk whose power fails: it remembers, after every system call, what would be found after the next start."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

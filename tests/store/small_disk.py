@@ -1,7 +1,5 @@
 """A real file system that is really full after 1 MiB; for `conftest.py` to import."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Files and folders are replaced whole or not at all."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

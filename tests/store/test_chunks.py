@@ -1,7 +1,5 @@
 """Reading and receiving files chunk by chunk."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

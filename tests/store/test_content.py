@@ -1,7 +1,5 @@
 """The content store: adding files, and making room for them."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """Each file of the content store damaged in each way, alone: what was promised to stay is there, and no byte wrong."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Root blocks, CIDs and DAG-CBOR: each value has one encoding, and all others are rejected."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 

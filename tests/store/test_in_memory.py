@@ -1,7 +1,5 @@
 """Small models of a few rounds lie in memory, and nothing else does."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

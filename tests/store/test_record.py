@@ -1,7 +1,5 @@
 """Record files and checksums in JSON files: damage is repaired or noticed."""
 
-from __future__ import annotations
-
 import random
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The folder of snapshots: newest sound one first, bounded, and whole after whatever happens to the disk."""
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import Callable

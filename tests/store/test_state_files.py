@@ -1,7 +1,5 @@
 """The small files of the state folder: address book, incarnation, lock and owner."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Safetensors files: writing them, checking received ones, and listing their tensors."""
 
-from __future__ import annotations
-
 import json
 import struct
 from pathlib import Path

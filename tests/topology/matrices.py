@@ -1,7 +1,5 @@
 """Gossip matrices and eigenvalues that only tests need."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

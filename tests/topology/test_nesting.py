@@ -1,7 +1,5 @@
 """Deeply nested TOML and JSON is rejected by name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

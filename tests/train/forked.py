@@ -5,8 +5,6 @@ ways. Only the start of a new Python is left out: that takes two seconds, and `t
 `tests/system/daemons/test_local_swarm.py` have it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import os

@@ -3,8 +3,6 @@
 Nothing in them is from the sets whose forms they have.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The simulator's models of all peers, trained by the trainers of the daemon: what there is to compare those with."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 The libraries are imported where they are used: all processes of the suite import this file, and few use it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from pathlib import Path

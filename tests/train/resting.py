@@ -1,7 +1,5 @@
 """A clock that only the rests of a paced trainer move."""
 
-from __future__ import annotations
-
 import pytest
 
 from peer.train.trainer import pace

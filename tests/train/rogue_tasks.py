@@ -1,8 +1,6 @@
 # ruff: noqa: T201  printing is what a team's code does
 """A plug-in with one task that breaks in every way that a team's code may break. Run by the trainer, not imported."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

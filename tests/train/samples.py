@@ -1,7 +1,5 @@
 """Configurations and manifests for tests of the trainer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

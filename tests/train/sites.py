@@ -1,7 +1,5 @@
 """Several devices that learn from data of their own, in one process: every one mixes with all others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A team's own file as a task, and the trainer that learns it on data of its own."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 

@@ -5,8 +5,8 @@ import pytest
 
 from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
-from peer.stored.model import StoredModel, evaluate_set
-from peer.stored.predictions import answers_to
+from peer.inference.model import StoredModel, evaluate_set
+from peer.inference.predictions import answers_to
 from peer.train.models.modes import in_evaluation
 from peer.train.task import tasks
 from peer.train.trainer.trial_worker import TrialTrainer

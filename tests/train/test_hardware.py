@@ -1,7 +1,5 @@
 """The choice of device and precision, on a machine without a GPU."""
 
-from __future__ import annotations
-
 import platform
 import re
 from functools import partial

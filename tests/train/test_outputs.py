@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from peer.errors import TrainerError
+from peer.inference.model import evaluate_set
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
-from peer.stored.model import evaluate_set
 from peer.train.client.notices import Topic
 from peer.train.conventions.recognition import recognise
 from peer.train.task import tasks

@@ -1,7 +1,5 @@
 """Models as teams write them: wrappers, frozen layers, odd buffers and master weights."""
 
-from __future__ import annotations
-
 import copy
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tensors in files, and the precision of computations."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

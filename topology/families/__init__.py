@@ -6,8 +6,6 @@ so a join or a leave moves no other member. This keeps graphs stable under churn
 processes. Hashed parts carry their type and length, so 1 and "1" are different names.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from topology.families.base import Family

@@ -1,7 +1,5 @@
 """The interface of graph families, and the places of nodes in a plane."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, ClassVar, Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """Contact traces: a line `time a b` for each interval in which two nodes were in reach, as SocioPatterns has them."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ Edge lists come from many programs, so their separator and columns are detected.
 hint, because a wrongly parsed graph would look as plausible as the right one.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """The graph family that reads its graph from a file."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

@@ -3,8 +3,6 @@
 A reader raises `BadParameterError` with the name, or the error of the library that it uses.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from io import BytesIO

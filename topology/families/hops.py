@@ -1,7 +1,5 @@
 """The graph on which all members get their exact mean in about log₂ n hops."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Adjacency and mixing matrices: how they are told from edge lists, and the edges and weights that they contain."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import unicodedata

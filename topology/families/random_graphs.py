@@ -1,7 +1,5 @@
 """Random graph families: Erdős–Rényi, Barabási–Albert, Watts–Strogatz, stochastic block model and geometric graph."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import combinations, product

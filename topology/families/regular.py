@@ -1,7 +1,5 @@
 """Regular and fixed shapes: ring, star, complete graph, torus, hypercube, exponential and random regular graphs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import combinations, pairwise

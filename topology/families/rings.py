@@ -5,8 +5,6 @@ clash is repaired locally, by swapping one member with the nearest later one tha
 changes three edges per ring, and sometimes a few more near a repair.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Container, Iterable, Sequence
 from typing import Protocol

@@ -8,8 +8,6 @@ if `adam` or `sgd` misses the gallery's limit, or if an outage costs a variant m
 A miss that the manual documents has its own limit.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """The disturbed cases. The main ones get all disturbances, and their variants only the outage."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from benchmarks.gallery.cases import Case

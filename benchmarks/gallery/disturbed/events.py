@@ -1,7 +1,5 @@
 """The disturbances, as timelines of a scenario. They hit the last site, or all."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 EPOCHS = 30

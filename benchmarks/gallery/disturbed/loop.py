@@ -1,7 +1,5 @@
 """The guide's loop, which the disturbed scripts share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -6,8 +6,6 @@ Each run is compared with the undisturbed one of its case and seed, and gets a r
 run fails, or if the export or a script's last model loses more than two points. The further cases may lose three.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import shutil

@@ -1,7 +1,5 @@
 """FedAvg with a server, of which the last site misses some epochs."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

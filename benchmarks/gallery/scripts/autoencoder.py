@@ -1,7 +1,5 @@
 """An autoencoder with AdamW at a low rate, so its loss still falls steadily at the end."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The script `one_cycle`, which saves a moving average of its weights."""
 
-from __future__ import annotations
-
 import torch
 from torch.optim.lr_scheduler import OneCycleLR
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn

@@ -1,7 +1,5 @@
 """A convolutional network with Adam, which keeps its most accurate checkpoint."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -1,7 +1,5 @@
 """A perceptron with SGD and momentum, and a cosine schedule that follows epochs."""
 
-from __future__ import annotations
-
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR
 

@@ -1,7 +1,5 @@
 """A perceptron with dropout and AdamW that overfits its few rows. Each site stops by its validation loss."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A GAN for small images of digits, with an optimizer for each of its two networks. It keeps no checkpoint."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import softplus

@@ -1,7 +1,5 @@
 """A transformer that predicts the next letter, with AdamW, a warm-up, a cosine schedule and clipped gradients."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """LoRA adapters in the first two layers of MiniLM, with AdamW and a linear schedule. `width` is their rank."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

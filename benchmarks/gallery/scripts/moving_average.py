@@ -1,7 +1,5 @@
 """A perceptron with plain SGD. The script validates and saves a moving average of its weights."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

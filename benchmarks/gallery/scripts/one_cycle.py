@@ -1,7 +1,5 @@
 """A perceptron with Adam, and a schedule that follows steps and raises an error after its end."""
 
-from __future__ import annotations
-
 import torch
 from torch.optim.lr_scheduler import OneCycleLR
 

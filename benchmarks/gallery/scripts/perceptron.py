@@ -1,7 +1,5 @@
 """A perceptron with Adam, which keeps its checkpoint with the lowest validation loss."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A residual network with BatchNorm, SGD and a cosine schedule."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -1,7 +1,5 @@
 """The transformer of `language` in a loop that can resume and skip."""
 
-from __future__ import annotations
-
 import torch
 from torch.optim.lr_scheduler import OneCycleLR
 

@@ -1,7 +1,5 @@
 """A U-Net with Adam, which marks the pixels of shoes and bags among other clothes."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

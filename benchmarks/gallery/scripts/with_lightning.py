@@ -1,7 +1,5 @@
 """The script `one_cycle` with Lightning."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A perceptron with the Trainer of transformers, which has AdamW and a linear schedule."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

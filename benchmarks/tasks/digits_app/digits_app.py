@@ -1,7 +1,5 @@
 """A Flower app in the form of Flower's `quickstart-pytorch`. The node config `data` names a site's file."""
 
-from __future__ import annotations
-
 import torch
 from digits_task import accuracy, epoch, network, read
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict

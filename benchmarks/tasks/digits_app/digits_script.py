@@ -1,7 +1,5 @@
 """The Flower app's job as a plain script. Its arguments are the site's file, the width, the rate and the epochs."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

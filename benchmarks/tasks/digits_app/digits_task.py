@@ -1,7 +1,5 @@
 """The model, the data and the local work that the Flower app and the script of `benchmarks.jobs` share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

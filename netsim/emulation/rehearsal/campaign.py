@@ -1,7 +1,5 @@
 """The work of `murmuration emulate SCENARIO -- COMMAND`: all runs in turn, their table and their report."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator, Sequence

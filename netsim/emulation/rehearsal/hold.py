@@ -4,8 +4,6 @@ A restart or a reconnection takes longer than many epochs of a small script. Wit
 epoch would last for the rest of the run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

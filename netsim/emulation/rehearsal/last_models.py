@@ -3,8 +3,6 @@
 A script waits for these files when its daemon no longer needs it. To the daemon, its last lines only take longer.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads a scenario for a script. `swarm new` decides each setting of the swarm that the scenario leaves out."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The sites of a rehearsal as real devices, with keys and settings files."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 A script waits at the point of the next event. So the event hits the same epoch on a machine of any speed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The report of a rehearsal: its table, and each site's score and epoch over time. It is one self-contained page."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """The content of a rehearsal's results.json, and its table. Times are seconds since a run's first step."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

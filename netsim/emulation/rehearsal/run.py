@@ -3,8 +3,6 @@
 start the sites ─▶ the first step starts the clock ─▶ events ─▶ all scripts and daemons rest ─▶ stop and export
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Sequence

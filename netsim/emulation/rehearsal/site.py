@@ -1,7 +1,5 @@
 """One site during a run: its daemon, its script's loop, and its figures over time."""
 
-from __future__ import annotations
-
 import math
 
 from netsim.demo.script_site import ScriptSite

@@ -1,7 +1,5 @@
 """The events of a rehearsal, applied to its sites, and the outages that they cause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """`python -m netsim.experiments.findings`: run the experiments and write their tables and plots."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Experiments on failures: the loss of hubs (on digits and on MNIST), a partition, and a thousand peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 The same results always give the same page.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import shlex

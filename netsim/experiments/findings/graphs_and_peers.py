@@ -1,7 +1,5 @@
 """Experiments on the graph and on unusual peers: topologies, stragglers, and a Byzantine minority."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """One small experiment each for DFedSAM-MGS, variance correction, DADAO and the single merge."""
 
-from __future__ import annotations
-
 from netsim.experiments.findings.experiment import (
     Claim,
     Experiment,

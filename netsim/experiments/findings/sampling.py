@@ -1,7 +1,5 @@
 """Experiments on the choice of partners and on traffic: MoDeST, bytes until MNIST is learnt, epidemic learning."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 

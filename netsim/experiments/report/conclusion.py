@@ -1,7 +1,5 @@
 """The result of a comparison in words, for the report and the terminal."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -8,8 +8,6 @@ keeps its last value.
 Shapes: I instants, R runs, G points of a grid.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The plots of a disaster: the graph above the curves, the gap to the twins, and what the peers forget."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 

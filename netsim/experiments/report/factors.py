@@ -3,8 +3,6 @@
 A factor may span many settings. A component has a name and parameters, and a recipe sets several components.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """The scenario's table `figure`: the metric that a report leads with, and its values in runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

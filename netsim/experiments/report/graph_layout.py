@@ -3,8 +3,6 @@
 Shapes: E edges.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Sequence
 

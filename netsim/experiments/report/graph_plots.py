@@ -3,8 +3,6 @@
 Shapes: N peers.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

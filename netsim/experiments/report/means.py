@@ -1,7 +1,5 @@
 """Draws the mean over a pool's runs with its confidence band, and marks the events of such curves."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 

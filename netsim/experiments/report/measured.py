@@ -1,7 +1,5 @@
 """The measurements of one run as arrays."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Plots are embedded as data URIs, because the element ids of several inline SVGs could collide.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ A plot is drawn once, in black on white. Its neutral colours then become CSS var
 both screens. The darkest blue gets lighter too. Other colours stay, so a colour scale means the same on both.
 """
 
-from __future__ import annotations
-
 import re
 
 from netsim.experiments.report.style import FAINT, GRID, INK, PALETTE

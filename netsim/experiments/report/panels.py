@@ -1,7 +1,5 @@
 """The axes of a figure that compares pools, and the look of each pool's curve."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import batched
 from typing import TYPE_CHECKING, Any, NamedTuple

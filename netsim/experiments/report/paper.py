@@ -1,7 +1,5 @@
 """Material for a paper: figures as PDF and SVG in column width, and tables with paired tests as LaTeX and CSV."""
 
-from __future__ import annotations
-
 import importlib.util
 import io
 import math

@@ -1,7 +1,5 @@
 """The plots that compare pools of runs: means with 95 % confidence bands, in one panel or in small multiples."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """The plots of one run: curves with bands over its peers, and its graph."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -5,8 +5,6 @@ Sizes in the code are those on the HTML page (`PAGE`). Within `using_style(look)
 are flat.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import functools

@@ -3,8 +3,6 @@
 Shapes: B rows, C classes, D entries of a model, N samples.
 """
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Builds the cohort of a scenario: loads the task, splits the data among the peers, and picks the implementation."""
 
-from __future__ import annotations
-
 import io
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

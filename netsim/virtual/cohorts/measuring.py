@@ -3,8 +3,6 @@
 The choice follows from counts of samples and never from a clock, so a run stays repeatable.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ Frozen parameters are stored once.
 Shapes: B rows, M models for each row, C classes, D entries of a model.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import pickle
 import sys

@@ -3,10 +3,9 @@
 Shapes: B rows, D entries of a model.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -43,7 +42,7 @@ def functions_in(path: str, model: nn.Module) -> Functions:
         raise ConfigError(f"{KEY}: {path} has no function; write one such as `def f1(model, batch)`")
     for name, function in functions.items():
         try:
-            inspect.signature(function).bind("model", "batch")
+            inspect.signature(function, annotation_format=Format.FORWARDREF).bind("model", "batch")
         except TypeError:
             raise ConfigError(f"{KEY}: {name}() must take (model, batch); call a helper _{name}()") from None
     return functions

@@ -1,7 +1,5 @@
 """The base classes that the simulator's shells of `pushes` and `pairs` share."""
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from functools import partial

@@ -4,8 +4,6 @@ The hops always follow the members that a peer knows, as in a daemon. So `topolo
 Each peer measures its speeds, and all peers know the published ones at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cached_property, partial

@@ -4,8 +4,6 @@ As in `peer/learning/protocols/merge.py`, messages need no link, and models are 
 member. The journal and the models count as saved on disk, so they survive a crash.
 """
 
-from __future__ import annotations
-
 import hashlib
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ Training takes its modelled time, and averaging takes none. As in the daemon (`p
 header announces a model, and the receiver fetches the model if it needs it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The protocol `rounds` without hops, in which slow peers do fewer and longer steps (`peer.core.rounds.pace`)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from netsim.virtual.exchanges.rounds import RoundPeer, RoundProtocol

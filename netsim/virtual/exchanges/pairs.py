@@ -4,8 +4,6 @@ Peers run their local steps without a pause, and exchange at random times. Each 
 When it ticks, the peer with the smaller number proposes an exchange if it is free. Vectors are sent as transfers.
 """
 
-from __future__ import annotations
-
 import math
 from typing import cast
 

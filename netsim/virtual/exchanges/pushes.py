@@ -5,8 +5,6 @@
 A peer never waits. After its last round it continues without local steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

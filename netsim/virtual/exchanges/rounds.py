@@ -6,8 +6,6 @@ Checking and mixing take no time. A peer that crashes loses its core and keeps i
 the start of its round. As in the daemon, snapshots that arrive during local steps are checked afterwards.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter, deque
 from collections.abc import Set

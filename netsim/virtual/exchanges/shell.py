@@ -7,8 +7,6 @@ A shell runs a core of the daemon in virtual time and decides nothing, like the 
 protocol needs a core, a `Peer` with its `do`, a `Peers`, and a case in `play` of this package.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections import Counter

@@ -3,8 +3,6 @@
 Shapes: N peers, W width of a channel.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A daemon names its base by a hash of the values. The simulator needs the size of
 it names each model by the names of the models that it was mixed from.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count

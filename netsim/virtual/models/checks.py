@@ -3,8 +3,6 @@
 Shapes: R rows, D entries of a model, W entries of a message.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

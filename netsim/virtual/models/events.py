@@ -7,8 +7,6 @@ is in mean durations of a round of local steps.
 Shapes: B peers of a batch, K shares, W width of a channel, D entries of a model.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What the simulator must know about pieces before it has any values (`aggregation.stages.pieces`)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from aggregation.stages.pieces import Piece, Turns

@@ -9,8 +9,6 @@ has just trained is much worse. So the models report to a `ModelProbe` whenever 
 Shapes: B peers of a batch, D entries of a model.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

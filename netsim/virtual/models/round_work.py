@@ -3,8 +3,6 @@
 Shapes: B peers of a batch, K slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

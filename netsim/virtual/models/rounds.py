@@ -6,8 +6,6 @@ rows. A *bare* snapshot leaves out the shared squares, so it can share the model
 Shapes: B peers of a batch, K slots, D entries of a model.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ Results do not depend on that time, because batches keep the order of planning a
 Shapes: S rows, B measured models, C classes, D entries of a model.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 Shapes: B rows, D entries of a model, S steps, N samples of a mini-batch.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Which perceptrons `player.c` can compute, and how it stores them."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -6,8 +6,6 @@ Each operation becomes an entry of a plan (`netsim.virtual.native`), which runs 
 Shapes: R rows, D entries of a model.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 from array import array

@@ -1,7 +1,5 @@
 """The C library, and the plans that it exchanges with Python."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ cannot run.
     time of the queue's next event ──▶ C runs its earlier events ──▶ plan ──▶ models
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections import Counter

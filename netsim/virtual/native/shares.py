@@ -3,8 +3,6 @@
 Peer i's model stays in row i. A share is a row with the model x and the weight p, so its mass is p x.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Shapes: B rows, D entries of a model, N samples of a mini-batch, P samples that all rows share, C classes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Iterator

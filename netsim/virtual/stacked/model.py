@@ -9,8 +9,6 @@ not trained, and keep their values from the call of `stacked_model`.
 Shapes: B rows, D entries of a model, N samples of a mini-batch, P samples that all rows share, C outputs, S steps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import deque

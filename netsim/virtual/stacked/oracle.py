@@ -4,8 +4,6 @@ Shapes: B rows, S steps, N samples of a mini-batch, D entries of a model, M mode
 evaluation, C classes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -11,8 +11,6 @@ Shapes: B rows, D entries of a model, N samples of a mini-batch, S steps, I inpu
 outputs of the last layer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The local steps of many rows at once."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The commands that move a device or end its membership: `backup`, `restore`, `leave` and `move`."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

@@ -1,7 +1,5 @@
 """The command `doctor`: collects facts about a device, and prints the findings of `peer.monitoring.diagnostics`."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The findings of `doctor` about the GPU. Its functions load torch."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 from collections.abc import Iterator

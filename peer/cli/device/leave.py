@@ -1,7 +1,5 @@
 """The commands that end a device's membership: `leave` and `move`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

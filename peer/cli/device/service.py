@@ -1,7 +1,5 @@
 """The command `service`: runs a device under systemd or launchd."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A hidden command for daemons. It checks an approved job's task against the site, as `join` does for a swarm."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

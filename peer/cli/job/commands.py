@@ -1,7 +1,5 @@
 """The commands of `job` for jobs that exist. `submit.py` makes new ones."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path

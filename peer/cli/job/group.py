@@ -1,7 +1,5 @@
 """The group `job`."""
 
-from __future__ import annotations
-
 import click
 
 from peer.cli.lazy_group import LazyGroup

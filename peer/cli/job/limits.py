@@ -1,7 +1,5 @@
 """Checks that `job submit` itself sends no secret, and nothing that the site's limit forbids. Raises `ConfigError`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

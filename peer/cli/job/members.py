@@ -1,7 +1,5 @@
 """Chooses the sites of a new job among the members."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

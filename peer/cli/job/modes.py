@@ -1,7 +1,5 @@
 """Checks the options `--alone` and `--measure` of `job submit`. Functions raise `ConfigError` or `UsageError`."""
 
-from __future__ import annotations
-
 import click
 
 from peer.cli.swarm.drafting import Invocation

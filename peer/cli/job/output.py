@@ -1,7 +1,5 @@
 """The option `--json` of the commands that also print text while they work."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

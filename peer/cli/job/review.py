@@ -1,7 +1,5 @@
 """Shows an operator all that an approval covers. The facts come from the job's description, and no code of it runs."""
 
-from __future__ import annotations
-
 import difflib
 import shlex
 from collections.abc import Iterable, Iterator

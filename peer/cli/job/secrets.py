@@ -1,7 +1,5 @@
 """Finds evident tokens and passwords: those with a known form, and literal values under a name such as `password`."""
 
-from __future__ import annotations
-
 import codecs
 import itertools
 import re

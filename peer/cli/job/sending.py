@@ -1,7 +1,5 @@
 """Chooses the files that a job sends. Only code travels, unless the user includes more."""
 
-from __future__ import annotations
-
 import fnmatch
 import glob
 import os

@@ -1,7 +1,5 @@
 """Finds a site's jobs by their names, in the records that its daemon writes."""
 
-from __future__ import annotations
-
 import difflib
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command `job submit`: plans a job as `swarm new` plans a swarm, and gives it to the site's daemon."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import time

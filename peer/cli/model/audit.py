@@ -1,7 +1,5 @@
 """The command `audit`: lists what a device shares, and shows how much of its data an attack can reconstruct."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import shutil
@@ -32,7 +30,7 @@ from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
 from peer.train.client.settings import TrainConfig
 
 if TYPE_CHECKING:
-    from peer.stored.audit import Reconstructions
+    from peer.inference.audit import Reconstructions
 
 PICTURE = "audit.png"
 ONLY_SCRIPT = "only the training script can read the data"
@@ -55,8 +53,8 @@ def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> N
     """
     device = device_in(folder, None, None)
     with running_user_code(), tempfile.TemporaryDirectory(prefix="murmuration-") as empty:
-        from peer.stored.audit import NoAttackError
-        from peer.stored.shared_figures import shared_figures
+        from peer.inference.audit import NoAttackError
+        from peer.inference.shared_figures import shared_figures
 
         config = _config(device, Path(empty))
         with contextlib.redirect_stderr(io.StringIO()):  # the attack prints the same notes on the data
@@ -85,8 +83,8 @@ def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> N
 
 
 def _attack(config: TrainConfig, seconds: float) -> tuple[AuditResult, Reconstructions | None]:
-    from peer.stored.audit import MAX_SAMPLES, AuditedModel, DryRun
-    from peer.stored.audit import audit as attack
+    from peer.inference.audit import MAX_SAMPLES, AuditedModel, DryRun
+    from peer.inference.audit import audit as attack
 
     with progress(is_shown=sys.stderr.isatty()) as on_step:
         dry_run = DryRun(config, on_progress=lambda stage, *_: on_step(stage, 0.0))
@@ -98,8 +96,8 @@ def _attack(config: TrainConfig, seconds: float) -> tuple[AuditResult, Reconstru
 
 def _search_records(device: ModelSource, seconds: float) -> RecordTest:
     from peer.config.sites import site_rule
+    from peer.inference.dry_rounds import search_messages
     from peer.store.privacy_ledger import open_ledger
-    from peer.stored.dry_rounds import search_messages
 
     if device.swarm.task.name == SCRIPT_TASK:
         return RecordTest(why_not=ONLY_SCRIPT)

@@ -1,7 +1,5 @@
 """The output of `audit` for people: its progress, tables, verdicts and picture."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,7 +14,7 @@ from peer.evaluation.audits import AuditResult, RecordTest, SharedFigure
 from peer.quoting import escape_unprintable
 
 if TYPE_CHECKING:
-    from peer.stored.audit import Reconstructions
+    from peer.inference.audit import Reconstructions
 
 SHOWN_IMAGES, SHOWN_ROWS = 16, 5
 CLOSE, FAINT = 0.9, 0.3
@@ -120,7 +118,7 @@ def _search_meaning(test: RecordTest) -> str:
 
 def _print_rows(pairs: Reconstructions, params: Mapping[str, Any]) -> None:
     """Print the best reconstructed rows of a table, each below its original."""
-    from peer.stored.audit import readable
+    from peer.inference.audit import readable
 
     names, truth, found = readable(pairs, params, SHOWN_ROWS)
     rows: list[tuple[str, ...]] = []
@@ -139,7 +137,7 @@ def write_picture(path: Path, pairs: Reconstructions) -> bool:
         return False
     from matplotlib.figure import Figure  # without pyplot, which looks for a screen
 
-    from peer.stored.audit import as_images
+    from peer.inference.audit import as_images
 
     truth, found = as_images(pairs.truth[:SHOWN_IMAGES]), as_images(pairs.found[:SHOWN_IMAGES])
     assert truth is not None

@@ -1,7 +1,5 @@
 """The commands that apply the trained model to data: `evaluate` and `predict`."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import shutil
@@ -33,7 +31,7 @@ from peer.quoting import escape_unprintable
 from peer.system.file_changes import split_part
 
 if TYPE_CHECKING:
-    from peer.stored.model import StoredModel
+    from peer.inference.model import StoredModel
 
 
 def _existing(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
@@ -59,7 +57,7 @@ def evaluated(
     device: ModelSource, data: str | None, folder: Path, *, with_alone: bool = False
 ) -> tuple[StoredModel, list[EvaluationResult]]:
     """Return the model, and its results on `data` or else on the usual sets. This runs the team's code."""
-    from peer.stored.model import evaluate_set
+    from peer.inference.model import evaluate_set
 
     stored = device.load_fitted().moved_to(device.peer.train.device)
     sets = list(device.usual_sets(stored)) if data is None else [(data, stored.task.data(data))]
@@ -169,7 +167,7 @@ def predict(
     device = device_in(folder, *choice)
     out = sys.stdout
     with _given(data, device.peer.data.path) as path, running_user_code():
-        from peer.stored.predictions import answers_to, with_ids
+        from peer.inference.predictions import answers_to, with_ids
 
         stored = device.load_fitted().moved_to(device.peer.train.device)
         with counter("answered", is_shown=sys.stderr.isatty() and not out.isatty()) as count:

@@ -4,8 +4,6 @@ Both ways return the same structs (`peer.status.content`) and raise `Murmuration
 daemon's lock, so that no daemon can start meanwhile.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

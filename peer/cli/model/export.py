@@ -1,7 +1,5 @@
 """The command `export`: writes the trained model as a file or a folder, and replaces only earlier exports."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys
@@ -39,8 +37,8 @@ if TYPE_CHECKING:
     from peer.export.card import Provenance
     from peer.export.script_folder import ScriptExport
     from peer.export.writing import PreparedExport
-    from peer.stored.model import StoredModel
-    from peer.stored.script_model import StoredScript
+    from peer.inference.model import StoredModel
+    from peer.inference.script_model import StoredScript
     from peer.versions.origin import Origin
 
 
@@ -66,7 +64,7 @@ def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite:
     A swarm that trains with a script exports the weights. A folder also gets its pooled scales and categories, and the
     configuration of a transformers model. `--as huggingface` writes such a model as `save_pretrained` does.
     """
-    from peer.stored.script_model import StoredScript
+    from peer.inference.script_model import StoredScript
 
     form = _form_of(output, form)
     _check_output(output, overwrite=overwrite)

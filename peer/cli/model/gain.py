@@ -1,7 +1,5 @@
 """The part of `evaluate` that shows a site alone beside the swarm's model."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,7 +15,7 @@ from peer.train.failures import describe_error
 from peer.train.task import task_traits
 
 if TYPE_CHECKING:
-    from peer.stored.model import StoredModel
+    from peer.inference.model import StoredModel
 
 
 def with_gain(
@@ -30,7 +28,7 @@ def with_gain(
     if swarm.privacy.epsilon:  # its guarantee would not cover the figure of the model alone
         return result
     try:
-        from peer.stored.gain import gain_on
+        from peer.inference.gain import gain_on
 
         gain = gain_on(stored, samples, peer)
     except Exception as error:  # the model must be usable even if the data or their reader are gone

@@ -1,7 +1,5 @@
 """Chooses and loads the model that a command uses, after checking that the swarm's code may run on this device."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -37,9 +35,9 @@ from peer.train.team.task_files import MIN_PREFIX, TaskFile, check_file, check_p
 
 if TYPE_CHECKING:
     from peer.core.versions.log import Version
-    from peer.stored.loading import GivenSnapshot
-    from peer.stored.model import StoredModel
-    from peer.stored.script_model import StoredScript
+    from peer.inference.loading import GivenSnapshot
+    from peer.inference.model import StoredModel
+    from peer.inference.script_model import StoredScript
 
 type Loader = Callable[[PeerFile, SwarmFile, GivenSnapshot | None], StoredModel | StoredScript]
 
@@ -58,18 +56,18 @@ class ModelSource(NamedTuple):
 
     def load(self) -> StoredModel:
         """Return the model that all members share, on the CPU."""
-        from peer.stored.model import load_model
+        from peer.inference.model import load_model
 
         return cast("StoredModel", self._load(load_model))
 
     def load_script(self) -> StoredScript:
         """Do the same for the weights of a script, without torch."""
-        from peer.stored.script_model import load_script
+        from peer.inference.script_model import load_script
 
         return cast("StoredScript", self._load(load_script))
 
     def _load(self, load: Loader) -> StoredModel | StoredScript:
-        from peer.stored.loading import GivenSnapshot
+        from peer.inference.loading import GivenSnapshot
         from peer.versions.ledger import SavedVersions
 
         if self.snapshot or self.version == "newest":
@@ -117,7 +115,7 @@ class ModelSource(NamedTuple):
 
     def usual_sets(self, stored: StoredModel) -> Iterator[tuple[str, Any]]:
         """Yield the common test set and the samples that the trainer holds out, with their names."""
-        from peer.stored.model import usual_sets
+        from peer.inference.model import usual_sets
 
         data = DataSettings() if self.swarm.privacy.epsilon else self.peer.data  # no records are held out then
         return usual_sets(stored, data, self.peer.store.folder / "snapshots")
@@ -127,7 +125,7 @@ class ModelSource(NamedTuple):
 
         If the data cannot be read, the averages of all members are kept.
         """
-        from peer.stored.model import in_order
+        from peer.inference.model import in_order
         from peer.train.data.splits import split_data
         from peer.train.oracles.batch_norm import NUM_SAMPLES, averaged_layers, calibration_subset, fit_statistics
 
@@ -163,8 +161,8 @@ class ModelSource(NamedTuple):
         return min(self.swarm.method.batch_size, self.peer.train.micro_batch or self.swarm.method.batch_size)
 
     def _given(self) -> GivenSnapshot | None:
+        from peer.inference.loading import GivenSnapshot
         from peer.store.content_index import EXCHANGE, newest_for
-        from peer.stored.loading import GivenSnapshot
 
         if self.snapshot is not None:
             return GivenSnapshot(self.snapshot)

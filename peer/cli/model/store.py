@@ -1,7 +1,5 @@
 """The commands for data that members share: `kv` for keys; `models`, `fetch`, `provide` and `store` for files."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterable, Sequence

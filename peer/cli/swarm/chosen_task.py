@@ -1,7 +1,5 @@
 """The task in `swarm new`: parses its parameters, and shows what it reads and what all members will get."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Matches a joining site's columns and values to the swarm's, and asks about those that are unclear."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The command `swarm`: tickets, members, founders, bans and settings. `swarm new` is in `peer.cli.swarm.new`."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -1,7 +1,5 @@
 """Tells the user of `swarm new` and `join` what leaves a site besides its model."""
 
-from __future__ import annotations
-
 import click
 
 from peer.config.components import PRETRAINED_TASKS, has_flower_app, shares_app_metrics

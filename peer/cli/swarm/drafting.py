@@ -3,8 +3,6 @@
 `peer.planning.plan` makes the decisions.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The option `--flower` of `swarm new` and `join`: tries the app, and saves this device's part of it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes the device of a new swarm's founder: its key, its settings, its card and the task's files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The guarantee of `--epsilon` in `swarm new` and `join`: its options, its wording, and what the founder declares."""
 
-from __future__ import annotations
-
 import math
 
 import click

@@ -1,7 +1,5 @@
 """The command `join`: uses a ticket, matches local data to the swarm's columns, and starts the device."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import TYPE_CHECKING

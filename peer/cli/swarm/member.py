@@ -1,7 +1,5 @@
 """Checks and writes the folder of a device that joins: its key, its settings, its card and the task's files."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import chain, repeat

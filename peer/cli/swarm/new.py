@@ -1,7 +1,5 @@
 """The command `swarm new`: writes the founder's device, and prints the next steps."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The options of a site of jobs, in `swarm new --jobs` and `join`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple, get_args

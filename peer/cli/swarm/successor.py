@@ -1,7 +1,5 @@
 """`swarm new --from`: reads the task, the model and the current settings of an old swarm from its devices."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
@@ -86,7 +84,7 @@ def _write_mean_model(
     """Write the mean of the devices' trained parameters to a file in `folder`."""
     old, *others = devices
     with running_user_code():
-        from peer.stored.model import load_moments
+        from peer.inference.model import load_moments
         from peer.train.tensors import learned_values
         from peer.train.trainer.optimizer_state import mean_moments
 

@@ -1,7 +1,5 @@
 """Tries a task on local data, and shows the measured size and speed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING

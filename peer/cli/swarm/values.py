@@ -1,7 +1,5 @@
 """Reads the values of settings, as `swarm set` and `swarm new --set` get them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

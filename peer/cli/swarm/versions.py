@@ -1,7 +1,5 @@
 """The commands for versions: `swarm finish`, `swarm rollback`, and `report` for a device's folder."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The secret keys under which the members of a private swarm find each other. A ban replaces the current key."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Computes the founders: those that the swarm file and other founders name, and those that the members elect."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from heapq import heappop, heappush

@@ -16,8 +16,6 @@ A newcomer gets its chain with a `Ticket`, in one request on `/murmuration/join/
 Without an invitation the answer is `not_invited`, even if the peer knows the swarm id.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass

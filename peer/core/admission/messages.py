@@ -1,7 +1,5 @@
 """The request of a device that wants to join, and the possible answers."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

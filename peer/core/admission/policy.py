@@ -16,8 +16,6 @@ ticket with limited uses, and must not depend on a member that a founder banned.
 an open swarm, a member bans only for itself, and founders ban for all.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The reasons for which a member rejects a device, and their explanations for people."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from typing import Final

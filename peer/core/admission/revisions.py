@@ -10,8 +10,6 @@ The swarm id does not change. Two devices may use different settings for a while
 can be revised (`peer.config.template`).
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Any, NamedTuple

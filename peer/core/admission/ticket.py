@@ -1,7 +1,5 @@
 """A ticket: the text that invites a device, and tells it where the members are."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -9,8 +9,6 @@ The stage in a `JobPost` is also the member's saved state of that job:
         └─▶ declined    └──────┴─▶ stopped, if the job has ended without this site
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

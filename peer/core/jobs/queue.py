@@ -15,8 +15,6 @@ A *solo* site runs a job without the others, whenever it is free. If other sites
 result. A job's end waits for a solo site only if that can run soon, or if too few sites are done without it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

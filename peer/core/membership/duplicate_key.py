@@ -1,7 +1,5 @@
 """Detects that another device uses this device's key, and decides which of the two gives way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

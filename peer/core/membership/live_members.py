@@ -1,7 +1,5 @@
 """The live members of a swarm, in the orders that a device needs. A join or a leave sorts nothing again."""
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Mapping

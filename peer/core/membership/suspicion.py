@@ -16,8 +16,6 @@ Each accuser has an allowance, and a refuted suspicion costs extra. So a malicio
 a while.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence

@@ -16,8 +16,6 @@ Helpers are linked peers. For an unlinked target its neighbours in the graph are
 strict NAT is not declared dead. A target that answers neither directly nor through a helper has `failed`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field

@@ -18,8 +18,6 @@ vanishes without a goodbye stays in `lost` for `forget_s`, so that the shell kee
 are forwarded at a limited rate, so a flood affects only its direct links.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

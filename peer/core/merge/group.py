@@ -31,8 +31,6 @@ Source: single-decree synod [Lamport 1998, The Part-Time Parliament], used for a
 2006, Consensus on Transaction Commit].
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

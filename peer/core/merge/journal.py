@@ -1,7 +1,5 @@
 """The state of a merge that a device saves before it sends a message."""
 
-from __future__ import annotations
-
 import msgspec
 
 from peer.core.merge.messages import (

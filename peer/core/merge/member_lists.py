@@ -12,8 +12,6 @@ among themselves. A device that gives up a result brings the online members of i
 keep the earlier result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

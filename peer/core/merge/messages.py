@@ -1,7 +1,5 @@
 """The messages of a merge, and their limits. `group.py` describes the protocol."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Annotated

@@ -36,8 +36,6 @@ Sources: [Bonawitz, Ivanov, Kreuter, Marcedone, McMahan, Patel, Ramage, Segal & 
 for Privacy-Preserving Machine Learning], the variant against active servers; [Shamir 1979, How to Share a Secret].
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final

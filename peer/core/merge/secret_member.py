@@ -13,8 +13,6 @@
 Any answer can also be StillWorking or MergeResult. A member's *place* is its index in the group.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

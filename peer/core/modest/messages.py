@@ -9,8 +9,6 @@ ViewRequest -> <- ViewDelta     the whole view, in several parts
 ResultWanted -> <- ModelHeader  the final model
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from dataclasses import dataclass

@@ -40,8 +40,6 @@ Source: [de Vos et al. 2023, MoDeST, arXiv 2302.13837, §3]. Completion by T_agg
 Watchdog, suspicion, hedging and shrunken samples are ours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

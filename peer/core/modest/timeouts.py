@@ -10,8 +10,6 @@ With `ModestConfig.adaptive`, the configured timeouts are only upper limits:
 A short T_agg or T_w only makes a device ask sooner. Members that report work are awaited as long as before.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from peer.core.messages import PeerId

@@ -33,8 +33,6 @@ including the local one. No other member can change the local entry.
 Source: [de Vos et al. 2023, arXiv 2302.13837, §3.2]. The order of statuses, deltas and refutation are ours.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import itertools

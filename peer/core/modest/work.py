@@ -6,8 +6,6 @@
   leaves.
 """
 
-from __future__ import annotations
-
 import enum
 import statistics
 from collections import Counter, OrderedDict

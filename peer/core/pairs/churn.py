@@ -1,7 +1,5 @@
 """Decides when a change of the members makes an algorithm repair its state (`Algorithm.on_churn`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from peer.core.messages import PeerId

@@ -5,8 +5,6 @@
 Every message carries the initiator's nonce. Vectors are sent by name, and the receiver fetches them.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple

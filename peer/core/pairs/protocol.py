@@ -41,8 +41,6 @@ is constant.
 Source: two-phase commit [Gray 1978, Notes on Data Base Operating Systems].
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable

@@ -12,8 +12,6 @@ People can still cause two lists, if they replace or restore the founder while a
 `PoolView.rivals` finds that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The post in which a member names its pooled results, and its script's open call."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -6,8 +6,6 @@ pooled_categories   a sorted list         the sorted union
 pooled_mean_std     `PooledMoments`       the same for all rows
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Mapping, Sequence

@@ -15,8 +15,6 @@ hash of the body, so the two headers suffice as proof. They take 400 bytes.
     proof:      Fork ->
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Sequence

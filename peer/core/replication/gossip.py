@@ -1,7 +1,5 @@
 """Helpers of the replica (`replica.py`): rate limits per author, requests for missing entries, and gossip."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass

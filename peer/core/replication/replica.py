@@ -23,8 +23,6 @@ Invariants (tests/core/replication/): Connected replicas end with equal heads. A
 another with the same number. No message causes an exception. Memory is bounded by members and links.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -18,8 +18,6 @@ Links come up one by one, so a device announces its side to each stranger (`Side
 number it has taken, so that its mates decide alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Set
 from statistics import median_low
 from typing import NamedTuple

@@ -14,8 +14,6 @@ Invariants (tests/core/rounds/test_exchange_properties.py):
 - At most `max_requests` requests are open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from heapq import heappop
 from operator import attrgetter

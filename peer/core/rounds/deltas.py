@@ -6,8 +6,6 @@ Both files give the same values. The receiver fetches the change if it has the s
 So a member that joins, restarts or misses a round needs no message of its own. A lost `ChangeOffer` costs only time.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from peer.core.messages import Count, Digest, Message, PeerId

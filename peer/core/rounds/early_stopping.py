@@ -1,7 +1,5 @@
 """When a device trains less or stops: because it is alone, or because the model no longer improves."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -22,8 +22,6 @@ The simulator has a C version of this core, `netsim/virtual/native/exchange.c`. 
 The C version knows no `max_wait_s`, `counts_rows` or `weighs_sides`, and no simulated peer is ever starting.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Callable, Iterable, Set

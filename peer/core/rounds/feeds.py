@@ -16,8 +16,6 @@ If an offer is requested at once, the `FileRequest` also acknowledges it. Every 
 `OfferAck`. If the `FileRequest` is lost, the author repeats the offer and gets `OfferAck`.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import OrderedDict
 from collections.abc import Callable, Set

@@ -8,8 +8,6 @@ A later hop asks both sources of the other half, and fetches the first sum on of
 means. A higher quorum needs all models of a group, so the mean is exact.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

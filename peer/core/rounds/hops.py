@@ -25,8 +25,6 @@ The leaf serves only one of the two, so the model counts once, even if the host 
 transfers of `ExchangeCore`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Protocol

@@ -5,8 +5,6 @@ out* if it has got less than half of that, in at least `MIN_ROUNDS` mixes. The d
 it gives up its own model whenever it catches up. An absent member has *returned* after half as many mixes in a row.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Remembers whose models have looked broken in recent mixes (`aggregation.stages.bound`)."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from statistics import median_low

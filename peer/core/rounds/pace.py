@@ -9,8 +9,6 @@ All members compute the same steps and leaves from the same speeds. A new time o
 later, so that all change their plan in the same round. Speeds never enter a weight, so a false one costs only time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

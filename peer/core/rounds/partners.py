@@ -1,7 +1,5 @@
 """Partners beyond a fixed graph: `PartnerSelector` draws them for each round, and `EdgeClocks` times random pairs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Where the time of a round goes, as one device sees it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

@@ -6,8 +6,6 @@
 - `Offers` announces the local snapshots to the receivers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass

@@ -23,8 +23,6 @@ together wait for each other.
 A check of the quorum costs O(neighbours).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence, Set
 

@@ -20,8 +20,6 @@ Invariant (tests/core/rounds/test_stream_properties.py): Despite loss, duplicate
 always matches its hash. A receiver that keeps getting offers reaches the newest state.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Collection
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The serving side of hops: keeps the local sums, and answers the requests for them."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from peer.core.messages import Digest, Manifest, NoSum, PeerId, SumOffer, SumRequest

@@ -3,8 +3,6 @@
 Keys are free but addresses are not, so limits apply per *place* (`address_group`). New keys cannot evade such a limit.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections import Counter

@@ -10,8 +10,6 @@ Candidates come from these sources:
     address_book   the records of members from the last run
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Decisions of hole punching, which replaces a relayed connection by a direct one (libp2p specs, relay/DCUtR.md)."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ The *position* of a key is its SHA-256, read as a 256-bit number. A peer's key i
 [Maymounkov & Mazières 2002; libp2p specs, kad-dht/README.md, "Distance"].
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 from collections import Counter, OrderedDict

@@ -13,8 +13,6 @@ Defences against lying peers:
 Distrusting peers whose contacts fail does not help, because all invented contacts are queried before the first fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -9,8 +9,6 @@ displace a record, an attacker must find nearer keys for every peer that has it.
 Times are Unix seconds, because expiry times are signed on other devices.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping

@@ -3,8 +3,6 @@
 A proxy's URL may contain a password. No error and no `repr` in this file shows it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Mapping

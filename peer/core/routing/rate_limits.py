@@ -1,7 +1,5 @@
 """Limits on how often one peer or subnet may ask for something."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@
 A *network* here is a /24 (IPv4) or a /48 (IPv6).
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

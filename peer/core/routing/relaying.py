@@ -7,8 +7,6 @@
 `now` is in seconds of any monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

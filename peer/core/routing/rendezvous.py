@@ -1,7 +1,5 @@
 """The registrations that a rendezvous point keeps (libp2p specs, rendezvous/README.md)."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Iterator

@@ -11,8 +11,6 @@ one without any steps. Each judges their agreement slightly differently, and a f
 If the model is sent in pieces, each piece needs these rounds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence, Set
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The records about a script's run that members publish: calls to an earlier position, repeats and outages."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -6,8 +6,6 @@ The swarm follows the newest call that is *backed*. Without one, it follows the 
 - or if the swarm repeats epochs, its sites have a fifth of all rows, and the sites that cannot go back have fewer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field

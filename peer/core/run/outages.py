@@ -1,7 +1,5 @@
 """Records the epochs in which a script's model has lacked other sites, and judges them for a version."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 

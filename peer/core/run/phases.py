@@ -9,8 +9,6 @@ The phase is the first row of `PHASES` whose facts all hold in the `Situation`. 
 training until its rounds are over, and is then released.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from enum import Enum, Flag, auto
 from typing import NamedTuple

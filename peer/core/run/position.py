@@ -3,8 +3,6 @@
 A post describes a line: the steps at one round, and those that each further round adds. So it rarely changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum
 from typing import Annotated, NamedTuple

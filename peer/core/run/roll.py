@@ -10,8 +10,6 @@ One call before each mix updates it. All else is a query:
 A column lists two kinds of rounds for each site, alternately: when the site has entered it, and when it has left.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping, Set

@@ -1,7 +1,5 @@
 """`Run`: all that one device decides about one attempt of its script, from the posts, the reports and the time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Set
 

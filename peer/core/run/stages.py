@@ -4,8 +4,6 @@ PostedLoops.stage_of   by the member's posts, which are rare, but reach all memb
 StepCounts.trains      by the steps in its manifests, which come with each mix, but reach only its neighbours
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Set
 from dataclasses import dataclass

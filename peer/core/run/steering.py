@@ -9,8 +9,6 @@ After a call, each site does one round, and then waits until all others have ans
 *settled*. They do not wait for a site that is offline. So a site compares itself again whenever it has skipped rounds.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace as changed
 from typing import NamedTuple

@@ -6,8 +6,6 @@ If the member has taught every version, training continues from the current one.
 A ban that keeps the model gets no entry.
 """
 
-from __future__ import annotations
-
 from peer.core.messages import PeerId
 from peer.core.versions.log import Coverage, LogEntry, RollbackOrder, Version
 from peer.core.versions.survey import Survey

@@ -7,8 +7,6 @@ The branch that stays without a forced entry for longer has the majority's votes
 The order of two logs depends only on their entries. So all members choose the same one, without a further vote.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from itertools import pairwise

@@ -3,8 +3,6 @@
 A buffer may hold records, so members see only a checksum of two bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Annotated, NamedTuple

@@ -1,7 +1,5 @@
 """Chooses the model of the next version, and builds its entry. Sites count as they do in the mix."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Collection, Iterable, Sequence

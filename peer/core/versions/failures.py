@@ -6,8 +6,6 @@
 A trial lets a mended script repeat its lost steps with the others. Trials become rare, so the others get their version.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

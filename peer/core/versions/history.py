@@ -1,7 +1,5 @@
 """Decides which of its old models a device keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 HISTORY_GROWTH = 1.5  # the history gets a model when the round has grown by this factor,

@@ -5,8 +5,6 @@ site reconnects, it evaluates them too, and the next version is the best one for
 evaluations still count, because those scripts may have ended.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Set
 

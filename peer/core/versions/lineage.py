@@ -6,8 +6,6 @@ Version 3 has the steps before version 1, and those since the rollback. A versio
 no steps of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from peer.core.versions.log import Version, VersionLog

@@ -12,8 +12,6 @@ Members without a majority make *provisional* versions. These have no number, an
 them. Commands use the *default* version: the newest one, unless it lacks sites that the previous default has served.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """A site's further metrics of a version. They are measured after the agreement, so they decide nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Literal
 

@@ -19,8 +19,6 @@ checks.
 Source: [Lamport 1998, The Part-Time Parliament]; votes in registers as in [Gafni & Lamport 2003, Disk Paxos].
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Annotated, NamedTuple

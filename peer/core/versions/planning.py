@@ -12,8 +12,6 @@ The agreement does not depend on held-out rows. A member that must not use them 
 evaluations without figures. The newest models then win.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

@@ -3,8 +3,6 @@
 Fields are added only at the end of a struct, where version 0.4.0 ignores them.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec

@@ -3,8 +3,6 @@
 Beside a site with samples, it has no weight, so it only measures. If no site has samples, as with streams, all train.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from peer.core.messages import PeerId

@@ -9,8 +9,6 @@ The sites' scripts have different arguments, so no hash can name a run. A script
 Only an answer counts, because posts outlast their daemon. A member that has just started may have a changed script too.
 """
 
-from __future__ import annotations
-
 from peer.core.messages import PeerId
 from peer.core.versions.log import Version
 from peer.core.versions.posts import MemberPosts, ScriptRun

@@ -4,8 +4,6 @@ If no majority of the voters is training, the online members take the same steps
 provisional version.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass

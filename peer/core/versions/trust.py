@@ -6,8 +6,6 @@ approval of a quorum. All voters judge an entry by the same posts, so they never
 This is no Byzantine agreement. `docs/training/security.md` lists what a hostile member can still do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from peer.core.messages import PeerId

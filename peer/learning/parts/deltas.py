@@ -1,7 +1,5 @@
 """Fetches only the change of a snapshot if this device has its base (`peer.core.rounds.deltas`)."""
 
-from __future__ import annotations
-
 import trio
 
 from peer.core.messages import Digest, FileRequest, Message, Offer, PeerId, SumOffer

@@ -1,7 +1,5 @@
 """The endings of the rounds: a device offers its final model, and may merge it with those of all members."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NoReturn

@@ -7,8 +7,6 @@ not reached the turn in time gives an empty report, and stays with that. If a me
 result counts. So all ServerApps get the same reports, also if a site fails in between or joins later.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """A model of the swarm replaces the local one: at the start of a new device, and after a merge."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 

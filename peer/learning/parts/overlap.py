@@ -1,7 +1,5 @@
 """Starts the next local steps while models are still being transferred: `protocol.overlap` and `method.pieces`."""
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 

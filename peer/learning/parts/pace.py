@@ -1,7 +1,5 @@
 """Rounds that follow the members' speeds: connects `peer.core.rounds.pace` to the shared state and to the shell."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import trio

@@ -1,7 +1,5 @@
 """Extends the shell of the protocol `rounds` for samplers, which draw other partners in each gossip step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

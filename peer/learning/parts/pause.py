@@ -1,7 +1,5 @@
 """The pause between two rounds, which grows while the model does not improve."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 

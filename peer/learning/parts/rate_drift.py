@@ -1,7 +1,5 @@
 """Names the sites whose scripts train at another learning rate, as under a plateau scheduler with a local score."""
 
-from __future__ import annotations
-
 from peer.core.messages import PeerId
 from peer.identity import public_key_of
 from peer.learning.protocols.round_exchange import RoundExchange

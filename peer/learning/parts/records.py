@@ -1,7 +1,5 @@
 """The observers that record each gossip step: the members' weights, and the log."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

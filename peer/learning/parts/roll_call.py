@@ -1,7 +1,5 @@
 """Enters the sites of each mix into the roll (`peer.core.run.roll`)."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from peer.core.messages import PeerId

@@ -1,7 +1,5 @@
 """Sends the scores of a script's `evaluate`, and gives the script their mean (`peer.core.scores`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 
 import trio

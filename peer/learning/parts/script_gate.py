@@ -1,7 +1,5 @@
 """Starts each round when the phase of the run allows it (`peer.core.run.phases`, `closing`)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

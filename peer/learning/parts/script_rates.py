@@ -1,7 +1,5 @@
 """Reports a script's learning rate to the other sites, and pauses their momentum after its return."""
 
-from __future__ import annotations
-
 from peer.core.messages import LocalRate
 from peer.core.rounds.snapshots import RoundReady
 from peer.learning.protocols.round_exchange import RoundExchange

@@ -3,8 +3,6 @@
 ExchangeCore ──FileRequest──▶ StreamCore picks a way ──▶ differences, or the whole copy ──▶ trainer updates the copy
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial

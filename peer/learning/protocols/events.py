@@ -8,8 +8,6 @@ An exchange must survive a crash (see `peer.core.pairs.protocol`). So the daemon
 sends its messages (`WriteAheadSender`), and has the trainer apply the change (`TrainerChanges`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

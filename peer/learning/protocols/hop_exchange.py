@@ -1,7 +1,5 @@
 """Extends the shell of the protocol `rounds` for rounds with several hops."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from peer.core.messages import Manifest, Message, PeerId, SumMessage, SumRequest, Working

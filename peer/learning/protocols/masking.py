@@ -19,8 +19,6 @@ ten secrets among 256 members. This file computes them once for each set of hold
 Source: [Shamir 1979, How to Share a Secret].
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence

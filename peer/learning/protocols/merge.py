@@ -10,8 +10,6 @@ Messages reach all members, with or without a link. They leave only after the co
 model is a *part*. Parts are fetched from their owner or another member, and stay in the content store across restarts.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence

@@ -13,8 +13,6 @@ The trainer does one thing at a time. It interrupts local steps to check models 
 the steps if it rejects them. A dishonest peer can cause this once, and is then disconnected.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence, Set

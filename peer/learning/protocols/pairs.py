@@ -5,8 +5,6 @@ too far behind, because it would diverge (`peer.core.rounds.partners`). After it
 so that the models converge.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence

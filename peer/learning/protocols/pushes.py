@@ -5,8 +5,6 @@
 After its last round a device continues without local steps, so that the models converge.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Records which members took part in a device's last rounds. Each protocol's loop notes the roles that it knows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 import structlog

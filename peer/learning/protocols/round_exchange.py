@@ -9,8 +9,6 @@
 `hop_exchange.py` extends this shell. So do some parts, which override only its public methods.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence, Set

@@ -1,7 +1,5 @@
 """The neighbours of a device, if they change from round to round."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import structlog

@@ -6,8 +6,6 @@
 A feature that changes with whom or how models are exchanged extends `RoundExchange` or `SnapshotFiles` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NoReturn, Protocol

@@ -18,8 +18,6 @@ A device that is alone skips the deadline while its model improves. Then it wait
 overfit the model that later members start from.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping

@@ -9,8 +9,6 @@ The keys are derived from a seed in the journal, which only the device's owner c
 is a result.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import deque

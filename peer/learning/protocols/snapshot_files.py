@@ -3,8 +3,6 @@
 Snapshots are files in the content store, named by the digest of their root block (`peer.node.snapshot_cache`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Offers this device's models, and fetches those of others, for the protocols without rounds."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter, deque
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Sends a core's messages only after its journal is on the disk."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

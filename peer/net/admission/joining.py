@@ -1,7 +1,5 @@
 """Entering a private swarm: the greeting between its members, and the client of `/murmuration/join/1`."""
 
-from __future__ import annotations
-
 import hmac
 import math
 import os

@@ -4,8 +4,6 @@ Strangers may use this protocol, so its cost is bounded. The server limits concu
 or /48) and the time per request. Only an admitted newcomer gets the task's files, which follow the `JoinAccepted`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 

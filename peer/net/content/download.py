@@ -13,8 +13,6 @@ slower than the network, the tasks stop reading, and the stream windows slow the
 Stored chunks survive a failed or cancelled download. The next download, even by a later process, fetches the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import NamedTuple

@@ -14,8 +14,6 @@ The client (`peer.net.content.download`) checks the root block against the reque
 root block. So it need not trust the server. It requests only the chunks that it lacks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ A peer is a client until it is known to be reachable (`set_mode`), as in go-libp
 unreachable peers would make lookups slow. Clients look up and publish like servers, but store no records.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The DHT's contact with other peers: requests (`DhtClient`), the routing table (`KnownPeers`) and the `DhtServer`."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Lookups and publishing in the DHT: the I/O around the Kademlia cores in `peer.core.routing`."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Sequence
 

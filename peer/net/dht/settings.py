@@ -1,7 +1,5 @@
 """Settings of the DHT."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from peer.core.routing.kademlia import RoutingTableConfig

@@ -8,8 +8,6 @@ its addresses, and with CAN_CONNECT if it is a server. This saves a round trip f
 learn which peers are servers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum

@@ -16,8 +16,6 @@ daemon logs one line and continues. It retries periodically, because interfaces 
 unbounded cache of strangers' records.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import socket

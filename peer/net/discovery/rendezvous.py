@@ -9,8 +9,6 @@ information. The specification and all other implementations use a signed peer r
 0002), so that a meeting point cannot forge addresses.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ connection. So it reports a peer behind a NAT as public, and a peer that listens
 `UdpProbing` learns the public address of the QUIC socket.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@
 - `watch_router` receives the announcements of a router that has restarted and may have lost its mappings.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import math

@@ -21,8 +21,6 @@ dials 0.0.0.0, gives both ends the same role if their routers differ, and cannot
 single read as a whole message, without a length prefix.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -13,8 +13,6 @@ An earlier dial may have opened our router already. The remote's SYN then reache
 apply, because two servers would both wait for the other to start the handshake.
 """
 
-from __future__ import annotations
-
 import fcntl
 import ipaddress
 import socket

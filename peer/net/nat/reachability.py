@@ -9,8 +9,6 @@
 input wakes one task, which recomputes the whole situation and calls `listener` if the published facts have changed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

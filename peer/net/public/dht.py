@@ -4,8 +4,6 @@ It has a separate transport that does not listen, with a new key at each start. 
 peer id nor its port. It serves nothing, sends no request by itself, and closes its connections after a quiet minute.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import socket

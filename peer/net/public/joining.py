@@ -1,7 +1,5 @@
 """A newcomer's request to join from behind a router: at the ticket's addresses, and through the public network."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Awaitable, Callable, Sequence

@@ -9,8 +9,6 @@ Public nodes are run by volunteers, so every activity has a budget:
 Public circuits appear only in notes. Members that have not agreed to the public network never learn of them.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Collection, Iterable

@@ -10,8 +10,6 @@ The record is an IPNS record with a signature of version 2 (https://specs.ipfs.t
 public nodes store that kind. Its value is a CID that contains the encrypted bytes. Times are Unix seconds.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import os

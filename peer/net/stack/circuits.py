@@ -6,8 +6,6 @@
   dials make a new reservation each time and bypass the swarm.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence

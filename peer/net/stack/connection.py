@@ -7,8 +7,6 @@ exception in a stream handler ends the whole swarm, closing sleeps 100 ms twice,
 nor report why they ended. Yamux and QUIC implement them, and `tests/system/contract` checks their common behaviour.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable

@@ -9,8 +9,6 @@ They have these problems:
 - 0.0.0.0 is published as an address, and the agent name is always py-libp2p.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial

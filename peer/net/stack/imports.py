@@ -7,8 +7,6 @@ only the packages of the used parts. `tests/net/stack/test_libp2p_imports.py` fa
 The hook changes imports in the whole process. `peer.net` installs it, because libp2p cannot be imported otherwise.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import sys

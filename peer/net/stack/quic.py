@@ -6,8 +6,6 @@ so the NAT mapping of the listening port is never used. Its listener also ends a
 There is one endpoint per listening address, one per address family without a listener, and one per fresh dial.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -12,8 +12,6 @@ A remote may open `max_streams_per_peer` streams, each with one window that grow
 total, but each stream may use `SEND_BUFFER_LEAST`. Silence for twice `keepalive_s` ends the connection.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import TYPE_CHECKING

@@ -14,8 +14,6 @@ and a reset ends both directions.
 - Its send buffer is unbounded. `unacknowledged` lets the writer wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -13,8 +13,6 @@ py-libp2p perform it. So our certificate is valid at any date. We ignore the dat
 of py-libp2p start only an hour before its clock.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

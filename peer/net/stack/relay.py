@@ -8,8 +8,6 @@ So it buffers one piece, and stops reading while the receiver's window is full. 
 broken stream ends the whole circuit, and so do the limits of data and duration, which both ends know.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

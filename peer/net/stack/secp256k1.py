@@ -3,8 +3,6 @@
 Replaces the class in `libp2p/crypto/secp256k1.py`, which needs the package coincurve.
 """
 
-from __future__ import annotations
-
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256

@@ -11,8 +11,6 @@ Replaces the connection handling in `libp2p/network/swarm.py`, which has these p
 The library's interface stays (`connections`, `peerstore`, notifees, tags), because its other classes use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol

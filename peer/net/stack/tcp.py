@@ -20,8 +20,6 @@ Address Translators", §4.1]. This has three side effects:
 - A dial to ourselves connects the socket to itself, and is rejected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -13,8 +13,6 @@ Noise is the only security protocol. The library's TLS writes each connection's 
 certificate checks in OpenSSL by ctypes. Plaintext and secio are never offered.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable, Collection, Sequence

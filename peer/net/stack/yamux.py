@@ -13,8 +13,6 @@ A remote may open `max_streams_per_peer` streams, each with one window. All wind
 or reads nothing for `write_stall_s`.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 

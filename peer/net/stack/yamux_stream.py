@@ -5,8 +5,6 @@ after 5 s. A remote that ignores the window fills the memory. Every read sends a
 stays until the remote finishes it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Binary messages form one stream of bytes, so their boundaries have no meaning.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import logging

@@ -11,8 +11,6 @@ The step that fails shows the cause:
 A proxy that opens TLS accepts every CONNECT, and reports its refusal only in the last step.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from collections.abc import AsyncIterator, Sequence

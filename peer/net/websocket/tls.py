@@ -4,8 +4,6 @@
 pass the layers in smaller pieces, which stay in the processor's cache.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import functools

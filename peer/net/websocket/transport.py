@@ -6,8 +6,6 @@ The first open WebSocket wins.
 `connection` and `dialing` are imported at the first WebSocket, because most devices never use one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Splits the text of a CSV file into blocks of whole rows, which have only samples."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 pyarrow is imported only when it is needed, because an exported program contains these functions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The facts that a file states about its columns, besides the cells."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds the tables in a path, and detects the format of each from its content."""
 
-from __future__ import annotations
-
 import re
 import urllib.parse
 import zipfile

@@ -1,7 +1,5 @@
 """Reads the rows of JSON lines, and of the JSON documents that pandas, R and web services write."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Iterable, Iterator

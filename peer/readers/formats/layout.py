@@ -3,8 +3,6 @@
 Titles above the table are skipped. Without a header, the columns are called `column 1`, `column 2` and so on.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Removes the rows of a CSV file that are no samples: repeated headers, totals and footers. Each is logged."""
 
-from __future__ import annotations
-
 import csv
 import math
 import re

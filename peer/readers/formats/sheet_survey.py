@@ -1,7 +1,5 @@
 """Finds the facts about a sheet that its reader does not give: its extent before it is loaded, and percent formats."""
 
-from __future__ import annotations
-
 import functools
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Converts a sheet of Excel or LibreOffice to CSV, so that titles, headers and totals are found as in that format."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import datetime

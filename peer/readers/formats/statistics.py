@@ -1,7 +1,5 @@
 """Converts files of SPSS, Stata and SAS to CSV, with their value labels and without their missing values."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import re

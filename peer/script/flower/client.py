@@ -5,8 +5,6 @@ examples before its first round, and only `fit` returns it. So the first `fit` r
 is used if the swarm then starts from the same parameters.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import traceback

@@ -4,8 +4,6 @@ A round of training keeps most of a random start, and two random starts are near
 a model on this site's start shows whether it has the same one. Shapes: D exchanged parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

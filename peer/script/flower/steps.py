@@ -1,7 +1,5 @@
 """The trainer of a client or an app of Flower, whose round is one step. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple, cast

@@ -1,7 +1,5 @@
 """Observes the batches of a script's loop, and leaves nothing of ours on its objects. Imports torch."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Applies `statistics="frozen"` in one process of a script: it holds the layers, and clips the steps. Imports torch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Observes a script's signals, variables and end. It replaces none of Python's functions, or the script's handlers."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

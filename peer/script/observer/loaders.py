@@ -3,8 +3,6 @@
 A sampler of the script is never asked for its length, which may fail, take long or draw random numbers.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import weakref

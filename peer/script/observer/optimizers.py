@@ -3,8 +3,6 @@
 Master weights are needed before the first step, so `join` also searches the heap once.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import weakref

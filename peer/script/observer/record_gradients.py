@@ -9,9 +9,8 @@ Opacus's own hooks forbid changing a layer's output in place, as `ReLU(inplace=T
 the output, and the script gets a copy of that.
 """
 
-from __future__ import annotations
-
 import inspect
+from annotationlib import Format
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
@@ -188,7 +187,7 @@ class RecordGradients:
 
 def _has_one_argument(layer: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> bool:
     """Opacus calls a layer of an unknown class again with only its first argument, so the others must be defaults."""
-    signature = inspect.signature(layer.forward)
+    signature = inspect.signature(layer.forward, annotation_format=Format.FORWARDREF)
     _, *others = signature.bind(*inputs, **named).arguments.items()
     defaults = {name: one.default for name, one in signature.parameters.items()}
     return all(one is None or (isinstance(one, int | float | str) and one == defaults[name]) for name, one in others)

@@ -4,8 +4,6 @@ A script may read that number only to print it. So the number must reach the sta
 or skips an outermost loop. It may pass through arithmetic, variables and the functions of the same file.
 """
 
-from __future__ import annotations
-
 import ast
 import linecache
 import sys

@@ -4,8 +4,6 @@ Some have effects before the first step. A wrapper for torch.distributed.checkpo
 state, and a wrapper of a loader begins its pass.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

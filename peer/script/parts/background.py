@@ -1,7 +1,5 @@
 """Answers the daemon's requests in a second thread, while the script trains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any

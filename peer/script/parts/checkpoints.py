@@ -8,8 +8,6 @@ two. Sites with similar disks choose the same one, and a slower site's rounds ar
 With pieces, cycles take the place of rounds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shutil

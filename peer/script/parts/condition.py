@@ -1,7 +1,5 @@
 """A notice that lasts as long as its cause."""
 
-from __future__ import annotations
-
 from peer.train.client.notices import NoticeHook, Topic
 
 

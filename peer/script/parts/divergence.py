@@ -3,8 +3,6 @@
 Each mix shrinks a diverged model. When it first passes the cap of the norm, it would still ruin the others' models.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -15,8 +15,6 @@ In hops, a site meets only a few others. With `method.pairs_from`, a sum therefo
 So each site knows whether any script still trains, which also decides when its own last lines may run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

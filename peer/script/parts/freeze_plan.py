@@ -1,7 +1,5 @@
 """Decides when a script with `statistics="frozen"` freezes, and saves its norms with the model. Imports torch."""
 
-from __future__ import annotations
-
 import torch
 
 from peer.core.run.position import MAX_NORMS, UsualNorm

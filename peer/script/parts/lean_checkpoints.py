@@ -9,8 +9,6 @@ has the others' model again. The last mean stays in the last two rounds, and wit
 the difference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 Shapes: D exchanged parameters, M models with the local one first.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -4,8 +4,6 @@ The trainer works inside `swarm.step`, so it waits for the script's next one, an
 A stop lets the script run until then.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from torch import Tensor

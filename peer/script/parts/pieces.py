@@ -6,8 +6,6 @@ Otherwise each round reads one piece of it, and corrects another. A checkpoint l
 Shapes: D entries of the model, C entries of a piece.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

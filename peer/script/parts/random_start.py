@@ -3,8 +3,6 @@
 Shapes: D exchanged parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import reduce

@@ -4,8 +4,6 @@ The unit of a script's score is unknown. So a difference is compared with the sc
 the first weights. A site with few classes always scores higher alone, which is no flaw unless the gap is large.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from itertools import pairwise

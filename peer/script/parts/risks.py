@@ -1,7 +1,5 @@
 """Warns if a swarm lacks the layout or the limit of rounds that `swarm new` writes, and that can harm this script."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from peer.quoting import listed

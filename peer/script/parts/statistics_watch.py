@@ -1,7 +1,5 @@
 """Saves a site's own statistics of batch normalisation, and reports those that can spoil the export. Imports torch."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import torch

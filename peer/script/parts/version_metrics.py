@@ -1,7 +1,5 @@
 """Measures an agreed version with a script's `evaluate` and `test`. Imports torch. Each model is a vector [D]."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import cast
 

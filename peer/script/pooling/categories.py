@@ -1,7 +1,5 @@
 """Implements `murmuration.pooled_categories`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -2,8 +2,6 @@
 
 # N values of a column, C columns
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import reduce

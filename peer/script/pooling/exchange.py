@@ -1,7 +1,5 @@
 """Gets the result of a call for this process: from its daemon, through rank 0, or from the local value alone."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import warnings

@@ -1,7 +1,5 @@
 """Implements `murmuration.pooled_mean_std`."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Implements `murmuration.all_gather`. Arrays and tensors are extensions of MessagePack, so nothing is unpickled."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

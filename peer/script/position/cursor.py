@@ -3,8 +3,6 @@
 A *turn* is one epoch, batch or number that the loop gets from here. A *phase* is one call of `epochs` or `range`.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Gives a loop that has no step left one more turn, because the lines after it may read `loss`. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from torch import nn

@@ -4,8 +4,6 @@ A restarted script skips some of these lines, and runs others twice. So a record
 at which it was made.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 

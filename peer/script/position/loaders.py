@@ -1,7 +1,5 @@
 """The loaders of a script, and the iterator that stands in for one. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any

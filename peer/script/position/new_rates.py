@@ -4,8 +4,6 @@ A *stretch* is a run of lines without a step: from `join` to the loop, or betwee
 again, and then undoes their changes. But a change is *new* if the same stretch has made another one before.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

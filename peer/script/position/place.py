@@ -1,7 +1,5 @@
 """The place of a script in its loop, and what its processes know about the swarm's."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A loop that skips epochs cannot replay this scheduler, because it lacks their sc
 each exchange, and all take the one with the most steps. Undisturbed sites have the same state, and take nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial

@@ -1,12 +1,11 @@
 """Moves the schedulers in a script's `keep` to another point of its loop. Imports torch."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import inspect
 import os
 import warnings
+from annotationlib import Format
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -173,6 +172,6 @@ def _schedulers_in(part: object) -> Iterator[LRScheduler]:
 def _only_counts(scheduler: LRScheduler) -> bool:
     """Return whether it has a counter, and its step needs no argument such as a score."""
     with Attempt():
-        inspect.signature(scheduler.step).bind()
+        inspect.signature(scheduler.step, annotation_format=Format.FORWARDREF).bind()
         return isinstance(scheduler.last_epoch, int)
     return False

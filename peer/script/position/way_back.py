@@ -7,8 +7,6 @@
 So a script that never reaches that turn only has to end.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn

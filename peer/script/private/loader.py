@@ -1,7 +1,5 @@
 """The batches of a private script. No member can predict them, even if it knows the script's seed. Imports torch."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator

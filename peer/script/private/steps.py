@@ -5,8 +5,6 @@
 n is the noisy count. Opacus computes each g_i in the backward pass.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 The call `model(inputs)` is a guess, so its failure means nothing. Each real step has the same check.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Iterator, Mapping

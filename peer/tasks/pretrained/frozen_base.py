@@ -3,8 +3,6 @@
 Imports torch and transformers. The CPU quantizes on every device, so all members get the same frozen weights.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import importlib.util

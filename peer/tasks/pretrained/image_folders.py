@@ -1,7 +1,5 @@
 """The images of the task `images`: their classes, their parts, and a description of what was read."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

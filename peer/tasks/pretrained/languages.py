@@ -1,7 +1,5 @@
 """Guesses whether texts are in another language than English, and measures how much of them a tokenizer knows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Shapes: N samples, F features, T tokens, E embedding size.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The tasks `images`, `language` and `text`, which start from a pretrained model of the transformers library."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import cached_property, partial
 from pathlib import Path

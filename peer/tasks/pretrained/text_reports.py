@@ -1,7 +1,5 @@
 """Describes what the tasks `text` and `language` read: the classes, and whether the model knows the language."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

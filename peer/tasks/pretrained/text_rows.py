@@ -1,7 +1,5 @@
 """Reads labelled texts from a table. Imports pyarrow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 Shapes: N rows, K columns with numbers or dates, J knots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

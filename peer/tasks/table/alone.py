@@ -6,8 +6,6 @@ test rows, and never leave the device.
 Shapes: N rows, K columns, C classes.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterable
 from functools import partial

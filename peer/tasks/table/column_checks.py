@@ -3,8 +3,6 @@
 Shapes: K columns with numbers.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from peer.tasks.table.config import TableTaskConfig

@@ -1,7 +1,5 @@
 """The parameters of the task `table`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Chooses the model of a new table swarm, and computes its constants from the founder's rows. Imports pyarrow."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

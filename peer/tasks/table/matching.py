@@ -3,8 +3,6 @@
 A match is made without a question only if two spellings differ, and if no other name or value competes for it.
 """
 
-from __future__ import annotations
-
 import difflib
 import itertools
 from collections import Counter

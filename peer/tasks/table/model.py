@@ -3,8 +3,6 @@
 Shapes: N rows, K columns, P parts of a model, C outputs, D exchanged parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property

@@ -10,8 +10,6 @@ Shapes: N rows, K columns, J knots, F frequencies, E entries of a column's vecto
 Source: [Gorishniy, Rubachev & Babenko 2022, On Embeddings for Numerical Features in Tabular Deep Learning].
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 from collections.abc import Sequence

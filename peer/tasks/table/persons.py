@@ -1,7 +1,5 @@
 """Finds the facts in a founder's table that describe too few persons to appear in swarm.toml. Imports pyarrow."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from hashlib import blake2b

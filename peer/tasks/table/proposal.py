@@ -1,7 +1,5 @@
 """Proposes the target and the input columns of a new swarm from the founder's table. Imports pyarrow."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Records the meaning of the founder's columns for a new swarm: labels, units and time zones. Imports pyarrow."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import shlex

@@ -7,8 +7,6 @@ They count only as far as the held-out rows of all sites favour them.
 Shapes: N rows, K columns with numbers or dates, F features, R regressions, C outputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -10,8 +10,6 @@ the bound ½ replaces the curvature of cross-entropy. XᵀX is not sent.
 Shapes: N rows, F features that the site has, U those that it fits, E singular values, R regressions, C outputs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Imports pyarrow. Shapes: N rows, K columns, D distinct values.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

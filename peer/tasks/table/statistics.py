@@ -3,8 +3,6 @@
 Shapes: N rows, K columns with numbers or dates, J knots, P persons.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from itertools import pairwise

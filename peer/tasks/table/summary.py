@@ -1,7 +1,5 @@
 """Describes what was read from a table, so that a user can check it against the file. Imports pyarrow."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

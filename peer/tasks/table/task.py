@@ -1,7 +1,5 @@
 """The task `table`, which predicts one column of a CSV, Parquet or JSON table from the others."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial

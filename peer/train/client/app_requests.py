@@ -1,7 +1,5 @@
 """The request that advances a Flower app between two rounds. Imports no torch."""
 
-from __future__ import annotations
-
 import msgspec
 
 from peer.core.app_turns import Report, Turn

@@ -1,7 +1,5 @@
 """The requests about the local data. They fit between any two other requests. Imports no torch."""
 
-from __future__ import annotations
-
 import msgspec
 
 from peer.status.device import DataStatus

@@ -13,8 +13,6 @@ confirmation. Changes are numbered, and each checkpoint records the last one tha
 exactly once, even if the daemon or the trainer crashes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Tells a trainer that hangs from one that works slowly. Imports no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

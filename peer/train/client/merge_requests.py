@@ -3,8 +3,6 @@
 Mask ─▶ (all members get all masked models) ─▶ Unmask
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """The notices that a trainer sends, each with its remedy. Imports no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """How a training script has ended. Imports no torch."""
 
-from __future__ import annotations
-
 from enum import IntEnum, auto
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Passes a trainer's output to the log, at a bounded rate. Imports no torch."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

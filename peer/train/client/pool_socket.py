@@ -5,8 +5,6 @@ belongs to one process. Child processes keep `POOL_VARIABLE`, so a loader's work
 the same results.
 """
 
-from __future__ import annotations
-
 import struct
 
 import msgspec

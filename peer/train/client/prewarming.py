@@ -7,8 +7,6 @@ A spare first reads its standard input, which has one trial or nothing (`peer.tr
 daemon. It ends with its command, also if that is killed, because the socket between them then closes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

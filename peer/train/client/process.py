@@ -8,8 +8,6 @@ After any failure, the next `open` starts a new process, which resumes from the 
 decides when to retry (`peer.core.timers`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 

@@ -10,8 +10,6 @@ Messages name model files and never contain models. The worker runs a team's cod
 those from the network: it limits their size and checks their types.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ trainer remains usable after that. The daemon imports this module, so it must no
 name, because a script's process may have another release than its daemon.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol, get_args

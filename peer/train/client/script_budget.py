@@ -1,7 +1,5 @@
 """Tells a script where its device keeps the privacy budget, because it needs that before `join`. Imports no torch."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -7,8 +7,6 @@
 A script without `with` runs its last lines first. It then answers under `script_runner`, or else in an exit handler.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ Launchers such as `srun` pass on the environment, but no descriptors. So a varia
 The script may use that path hours later, so it is in the state folder: a logout may empty /dev/shm and $TMPDIR.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

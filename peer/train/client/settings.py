@@ -1,7 +1,5 @@
 """The settings of a trainer, in one struct that the daemon sends to the trainer process. Imports no torch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Final
 

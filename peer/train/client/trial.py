@@ -6,8 +6,6 @@ The trial runs in a separate process (`peer.train.client.prewarming`), because i
 output goes to the terminal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

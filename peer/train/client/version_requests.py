@@ -5,8 +5,6 @@
 Their files have the plain model, whatever snapshots have. `Measure` and `CompareWithAlone` find a site's gain.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """One trainer process, with its socket and its output. Imports no torch."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Warns in a trial of the conventions that a team's task breaks, and that only its author can mend."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

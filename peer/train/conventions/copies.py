@@ -1,7 +1,5 @@
 """Copies the samples of a trial, because a task's `collate` or `loss` may change them. Imports torch."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The graph depends on the code, and not on the weights. So an untrained and a tra
 An operation that is not listed here proves nothing. No walk follows each path, because a loop has exponentially many.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

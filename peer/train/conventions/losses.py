@@ -3,8 +3,6 @@
 Shapes: N samples, C classes.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple

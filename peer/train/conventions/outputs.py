@@ -7,8 +7,6 @@
 Without evidence, scores count as logits, and a doubt names the remedy. Shapes: N samples, C outputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

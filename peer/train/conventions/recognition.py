@@ -1,7 +1,5 @@
 """Tells a task the layout of its batches and the meaning of its outputs, before they are used."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections import Counter

@@ -4,8 +4,6 @@ A missing last line break is no proof, because RFC 4180 and JSON lines allow it.
 table cannot be proved.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import csv

@@ -1,7 +1,5 @@
 """Hashes the content of a device's data, so that files that are only written again do not count as new data."""
 
-from __future__ import annotations
-
 import glob
 import hashlib
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ different records. These are held out in proportion. All other rows with equal i
 Shapes: N rows, G groups of rows with equal inputs, D different rows, T different targets.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Hashes and sketches of the samples in any kind of set, by which a device recognises them later. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache, partial
 from hashlib import blake2b

@@ -7,8 +7,6 @@ series measures that chance.
 Shapes: N samples, L steps of a series.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Loads a set in batches. Imports torch."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import pickle

@@ -5,8 +5,6 @@ Every sample is in exactly one share. With `split`, the sizes of the shares diff
 Shapes: N samples, P shares, C labels, G groups.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import numpy as np

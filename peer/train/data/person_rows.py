@@ -1,7 +1,5 @@
 """The interface of samples that know their persons, as the rows of a table do. Imports torch. Shapes: N rows."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads lists of sample indices."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

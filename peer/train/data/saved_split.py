@@ -10,8 +10,6 @@ that a model has trained on it. The doubt never ends, because each version conti
 Shapes: N present samples, K known samples.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Seeds the global generators that a team's code may draw from: those of torch, `random` and `numpy.random`."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

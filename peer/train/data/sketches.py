@@ -13,8 +13,6 @@ Sources: [Fellegi, Sunter 1969, "A Theory for Record Linkage"]; [Broder 1997, "O
 Documents"]. Shapes: N new samples, K earlier samples, S cells, W words or columns.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

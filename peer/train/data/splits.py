@@ -5,8 +5,6 @@ result, because each batch has a separate seed for augmentation. A stream has at
 would yield the whole stream.
 """
 
-from __future__ import annotations
-
 import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import compress, count

@@ -1,7 +1,5 @@
 """Compares the real trainer on a GPU with the same trainer on the CPU. Imports torch."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The task that `murmuration doctor --gpu` trains: a small network with the most common layers, and no dropout."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset

@@ -7,8 +7,6 @@ batches.
 Shapes: N samples, C classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Computes a batch in pieces if it does not fit into memory. Imports torch."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Iterator, Mapping

@@ -7,8 +7,6 @@ unlike sites, so the usual rate stays unless another is clearly better:
     higher   only while the loss falls slowly, and the next higher rate would be better still
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import cache

@@ -3,8 +3,6 @@
 Shapes: N samples, C classes, B bins.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -3,8 +3,6 @@
 Only the input changes, and each layer passes the format on. So the parameters keep their order in the flat vector.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

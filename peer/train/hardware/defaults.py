@@ -1,7 +1,5 @@
 """Keeps a script's defaults of torch away from the trainer, which runs in the same process. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Chooses the torch device, and tries it. Imports torch."""
 
-from __future__ import annotations
-
 import torch
 
 from peer.errors import TrainerError

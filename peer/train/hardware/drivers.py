@@ -3,8 +3,6 @@
 `deploy/install.py` imports this file before any package is installed, so it may use only the standard library.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import platform

@@ -3,8 +3,6 @@
 Parameters, losses and metrics stay float32. So a team's functions get the same types on all hardware.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Iterator, Mapping

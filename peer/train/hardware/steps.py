@@ -5,8 +5,6 @@ neighbours, public copies or checkpoints, and no float64. It gets the model and 
 local step, and returns them after the last one. In between, the module's parameters are views of that vector.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -4,8 +4,6 @@ Members agree on the names and shapes of the exchanged tensors at the start. So 
 before that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import chain
 

@@ -5,8 +5,6 @@ all sites normalise by the averaged statistics (FixBN, Zhong et al. 2023). Such 
 each site then clips its gradient to the usual norm from before.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

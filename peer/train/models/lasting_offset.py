@@ -6,8 +6,6 @@ its sign between rounds, but unlike data do not. So the product of two rounds' o
 Shapes: D exchanged parameters, C channels of all layers.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

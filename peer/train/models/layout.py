@@ -4,8 +4,6 @@ A wrapper, such as `DataParallel` or `torch.compile`, adds a part to the names o
 these parts. With `method.layout = "canonical"`, selectors and members see only canonical names.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

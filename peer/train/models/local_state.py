@@ -8,8 +8,6 @@ Frozen parameters that never change are not saved, because the hash of the layou
 constant buffers of a loss, because a restarted script may compute them from new data. Imports torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 from collections.abc import Iterable, Iterator, Mapping

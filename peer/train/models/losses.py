@@ -1,7 +1,5 @@
 """Finds the buffers of a loss inside a model, such as class weights. They describe one site's data. Imports torch."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

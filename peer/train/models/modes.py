@@ -7,9 +7,8 @@ A model may also override `eval`. torch calls it only on the outermost module, b
 team's model must not hide it.
 """
 
-from __future__ import annotations
-
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -125,7 +124,7 @@ def _overrides(layer: nn.Module, name: str) -> bool:
 
 def _takes(method: Callable[..., object], *arguments: object) -> bool:
     try:
-        inspect.signature(method).bind(*arguments)
+        inspect.signature(method, annotation_format=Format.FORWARDREF).bind(*arguments)
     except TypeError, ValueError:
         return False
     return True

@@ -5,8 +5,6 @@ Adam if the swarm's steps ignore the gradient's scale, and otherwise SGD. It sta
 needs only the weights, and a resumed run repeats an uninterrupted one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ A mask is a buffer of floats, so a mix averages it. Sites prune by their local w
 would only scale the disputed weights, and torch's next pruning would skip each entry that is not exactly 1.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from aggregation.param_space import ParamSpace

@@ -5,8 +5,6 @@ Ranges and scales are floats, so mixes average them. Zero points and flags are i
 Quantizers are known by their attributes, because torchao has its own copies of torch's classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from typing import TYPE_CHECKING, Any
 

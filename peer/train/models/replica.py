@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001  torch's public methods skip empty and tied entries, and run the hooks of registration
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import cast
 

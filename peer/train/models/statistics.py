@@ -4,8 +4,6 @@ They follow the size and the units of a site's data, so their distance to the lo
 A client of Flower sends them among its weights, often without names.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

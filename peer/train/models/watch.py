@@ -6,8 +6,6 @@
 Both read only a few entries of each tensor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 import torch

@@ -5,8 +5,6 @@
 Shapes: B nodes, M models, D exchanged parameters, N samples, P public samples, C classes.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -6,8 +6,6 @@ like `torch.optim.swa_utils.update_bn`. It keeps the averages if they give a low
 training nor the exchanged vector.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Loads a vector into a module before each local step, and skips the work that the last step has done already."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 from aggregation.param_space import LARGE_ENTRIES, ParamSpace

@@ -3,8 +3,6 @@
 The trainer saves a `DataSummary`, so a start makes the same checks as a reload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares the swarm's table model with the best one that a site could train alone. Imports torch."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from concurrent import futures

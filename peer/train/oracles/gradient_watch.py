@@ -1,7 +1,5 @@
 """Watches the local gradients for signs of a mistake in this site's data. Imports torch."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -9,8 +9,6 @@ A batch may be computed in micro-batches (`train.micro_batch`). They shrink auto
 Shapes: D exchanged parameters, M models, P batches for judging, C classes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial

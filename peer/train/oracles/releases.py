@@ -11,8 +11,6 @@ Training always uses all current rows. Without a column for persons, each sample
 Shapes: N samples, P persons, K known persons, B bins.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property

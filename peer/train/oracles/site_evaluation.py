@@ -3,8 +3,6 @@
 Shapes: N samples, C classes, P pairs of an answer and its target, D exchanged parameters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import platform

@@ -4,8 +4,6 @@ A script's inputs pass through its model in every step, so its layers have the s
 That is also true of a layer with frozen parameters, unless the script keeps it in evaluation mode.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import cast

@@ -6,8 +6,6 @@ The steps' parameters depend on the noisy count. They keep (ε_steps, δ) for ev
 [Dwork & Roth 2014, Theorem B.1]. Opacus computes ε_steps by Rényi differential privacy.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import math

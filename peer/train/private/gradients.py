@@ -7,8 +7,6 @@ the model one at a time.
 Shapes: N records, U records or persons, D exchanged parameters.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 from typing import Any

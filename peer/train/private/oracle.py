@@ -11,8 +11,6 @@ secret. It shortens the steps of a site whose sum is mostly noise, and of one wh
 Shapes: N records, U records or persons, D exchanged parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Any

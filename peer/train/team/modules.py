@@ -3,8 +3,6 @@
 A module's *name* in a task is its path from the folder of the task's file, such as `nets/unet.py`.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import re

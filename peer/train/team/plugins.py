@@ -1,7 +1,5 @@
 """Runs the files with a team's own components."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path

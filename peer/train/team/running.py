@@ -4,13 +4,12 @@ The file's folder is not added to `sys.path`, so no other file there can be impo
 same bytes from their parent, and run them when a pickle names their module.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.abc
 import inspect
 import linecache
 import sys
+from annotationlib import Format
 from collections.abc import Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from pathlib import Path, PurePosixPath
@@ -158,7 +157,7 @@ def task_module(file: UserFile, needed: Sequence[str], params: Mapping[str, Any]
         if not callable(getattr(module, name, None)):
             raise TrainerError(f"{file.path}: has no function {name}(); a task needs {' and '.join(needed)}")
     try:
-        inspect.signature(module.model).bind(**params)
+        inspect.signature(module.model, annotation_format=Format.FORWARDREF).bind(**params)
     except TypeError as error:
         raise TrainerError(f"{file.path}: model() and task.params: {error}") from None
     return module

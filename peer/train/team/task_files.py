@@ -5,8 +5,6 @@ receives them with its admission. The founder chose their names, so `check_name`
 Python files are only parsed here, never run.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import importlib.metadata

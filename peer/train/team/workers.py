@@ -4,8 +4,6 @@ Unless such a worker is forked, it has none of its parent's modules. It imports 
 unpickles its `Process`: first the settings that all processes inherit, and then its target.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import multiprocessing.forkserver
 import os

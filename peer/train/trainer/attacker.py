@@ -1,7 +1,5 @@
 """Makes a device attack its swarm, for experiments. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

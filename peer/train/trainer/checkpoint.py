@@ -10,8 +10,6 @@ A checkpoint contains these tensors. Its header has the round and the steps (`pe
     trainer.sorted  the task's parameters were sorted by name; versions before 0.3.0 used the order in swarm.toml
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shutil

@@ -1,7 +1,5 @@
 """Composes a trainer from a source of local steps and the parts of its protocol. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

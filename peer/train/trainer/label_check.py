@@ -1,7 +1,5 @@
 """Finds wrong labels with the help of the neighbours' models. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

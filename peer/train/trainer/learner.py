@@ -3,8 +3,6 @@
 Shapes: D exchanged parameters, W entries of a message.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import weakref

@@ -1,7 +1,5 @@
 """Runs the local steps of the swarm's method on the task's model. Imports torch."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -4,8 +4,6 @@ In those versions the founder used the order in swarm.toml, and other members so
 either order, so the order with the lower loss on local samples wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """Gives received models to the method's mixing rule, and judges their authors. Imports torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -10,8 +10,6 @@ codecs, and the schedule of the learning rate.
 Source: [Lian et al. 2024, Universal Checkpointing], with its rule of averaged parameters for every tensor.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Limits the share of time in which a trainer computes."""
 
-from __future__ import annotations
-
 import time
 
 from peer.train.oracles.base import (

@@ -1,7 +1,5 @@
 """The two ways to extend a trainer: a part, and a source of local steps. Imports torch."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Adds noise to the update of each round under `[privacy]`, and counts those rounds. Imports torch."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

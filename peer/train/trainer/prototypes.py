@@ -1,7 +1,5 @@
 """The sums of features by class, for the algorithms that exchange prototypes. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -16,8 +16,6 @@ whose result it has already sent.
 Shapes: D exchanged parameters, W entries of a message.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

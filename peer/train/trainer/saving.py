@@ -3,8 +3,6 @@
 Both need a copy of the state at the start of a round. So one copy serves both, and its memory is reused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Builds what a trainer starts with: the task, the method, the model and the data. Imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ and is also read into memory.
 Shapes: K messages, D exchanged parameters, W entries of a message (`aggregation.store`).
 """
 
-from __future__ import annotations
-
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence

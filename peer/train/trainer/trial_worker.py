@@ -1,7 +1,5 @@
 """The work behind `peer.train.client.trial`: the real trainer runs a few steps. Imports torch."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import deque

@@ -7,8 +7,6 @@ torch is imported after the first command, when the number of threads is known. 
 imports it at once. It has a second argument: the descriptor for the output of a trial.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

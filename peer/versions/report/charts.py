@@ -1,7 +1,5 @@
 """Small charts as inline SVG, in the colours of the page. A device needs no plotting library for its report."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

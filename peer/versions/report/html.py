@@ -1,7 +1,5 @@
 """The frame and the tables of a self-contained HTML report."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from html import escape, unescape

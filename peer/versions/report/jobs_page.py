@@ -1,7 +1,5 @@
 """Builds the report that compares jobs: one figure with their scores and curves, and a table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from html import escape
 from itertools import cycle

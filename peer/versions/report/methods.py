@@ -1,7 +1,5 @@
 """Writes a short paragraph about a version, for the methods of a paper. It is plain text."""
 
-from __future__ import annotations
-
 from peer.config.components import SCRIPT_TASK, has_flower_app
 from peer.config.protocols import is_secret, traits_of
 from peer.config.swarm_file import SwarmFile, read_canonical

@@ -1,7 +1,5 @@
 """Builds the section of a report that has all metrics of each site."""
 
-from __future__ import annotations
-
 from html import escape
 
 from peer.status.metrics import NOT_FINITE, MetricsTable

@@ -1,7 +1,5 @@
 """The plots of a version: ROC, calibration and residuals from the sites' groups of rows, and the learning curve."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

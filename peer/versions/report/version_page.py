@@ -4,8 +4,6 @@ All figures about other sites come from their signed evaluations, so every membe
 learning curve and the record of the local training are this device's own view.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Publishes the checksums of a script's constant local buffers, and names those that differ at another site."""
 
-from __future__ import annotations
-
 from peer.core.sources import Source
 from peer.core.versions.buffers import BufferChecksums
 from peer.learning.shell import LearningLoop

@@ -1,7 +1,5 @@
 """Gives `peer.core.run.run` the members' posts and the reports of the local script."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Set
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Saves a script's roll, and keeps the models that `peer.core.versions.joint` needs. Only a gap writes one."""
 
-from __future__ import annotations
-
 import structlog
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Gives a changed script its run, and answers the other members: the shell of `peer.core.versions.runs`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

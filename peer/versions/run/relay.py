@@ -1,7 +1,5 @@
 """Publishes the position and the course of this device's script, and gives the script its directions."""
 
-from __future__ import annotations
-
 import trio
 
 from peer.config.swarm_file import SwarmFile

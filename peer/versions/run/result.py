@@ -3,8 +3,6 @@
 They need it if the protocol leaves the members apart, or if the last mix may have forgotten a site.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Names the sites whose scripts train other parameters than this one, as after a skipped `if epoch == 2`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Learning-rate schedules: their values, and their length in swarms and scenarios."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.optim import lr_scheduler

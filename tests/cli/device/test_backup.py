@@ -1,7 +1,5 @@
 """The commands `backup`, `restore` and `leave --delete`."""
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

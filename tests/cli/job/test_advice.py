@@ -1,7 +1,5 @@
 """The errors and warnings of commands have a job's advice. No daemon runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

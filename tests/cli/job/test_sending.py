@@ -1,7 +1,5 @@
 """Only code travels."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

@@ -69,7 +69,7 @@ def data(path):
 
 @pytest.fixture(autouse=True)
 def few_rounds(monkeypatch):
-    monkeypatch.setattr("peer.stored.dry_rounds.ROUNDS", 2)
+    monkeypatch.setattr("peer.inference.dry_rounds.ROUNDS", 2)
 
 
 @pytest.fixture
@@ -214,8 +214,8 @@ def test_the_table_model_of_new_swarms_is_audited_although_numbers_are_missing(s
 
 
 def test_the_network_of_a_table_is_audited(says, monkeypatch):
-    monkeypatch.setattr("peer.stored.audit.MIN_ITERATIONS", 1)
-    monkeypatch.setattr("peer.stored.audit.MAX_ITERATIONS", 2)
+    monkeypatch.setattr("peer.inference.audit.MIN_ITERATIONS", 1)
+    monkeypatch.setattr("peer.inference.audit.MAX_ITERATIONS", 2)
     Path("ill.csv").write_text("age,sex,ill\n" + "".join(f"{20 + i},m,{i % 2}\n" for i in range(200)))
     params = {"target": "ill", "classes": ["0", "1"], "numbers": ["age"], "categories": {"sex": ["f", "m"]}}
     task = ComponentSpec(
@@ -229,8 +229,8 @@ def test_the_network_of_a_table_is_audited(says, monkeypatch):
 
 
 def test_images_behind_a_convolution_are_searched_for(says, monkeypatch):
-    monkeypatch.setattr("peer.stored.audit.MIN_ITERATIONS", 1)
-    monkeypatch.setattr("peer.stored.audit.MAX_ITERATIONS", 5)
+    monkeypatch.setattr("peer.inference.audit.MIN_ITERATIONS", 1)
+    monkeypatch.setattr("peer.inference.audit.MAX_ITERATIONS", 5)
     task = file_task(Path("images"), IMAGES)
     Path("none").touch()
     make_device(Path("images"), task, data=Path("none").absolute(), method=ONE_SAMPLE)

@@ -1,7 +1,5 @@
 """`models`, `provide`, `fetch` and `store`: in the store itself, and through a daemon, with the same words."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """`murmuration export`: what is written gives the same outputs in programs that know nothing of us."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

@@ -1,7 +1,5 @@
 """`murmuration predict` and `evaluate`: with the newest model, on files of all sorts."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import io

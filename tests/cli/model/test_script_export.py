@@ -18,11 +18,11 @@ from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import canonical
 from peer.core.versions.log import LogEntry, Version
 from peer.errors import PACKAGES
+from peer.inference.raw_tensors import TORCH_TYPES, file_pieces, read_tensors
 from peer.script.files import PeftAdapter, ScriptFiles
 from peer.script.script import Script
 from peer.script.trainer import ScriptTrainer
 from peer.store.content import ContentStore
-from peer.stored.raw_tensors import TORCH_TYPES, file_pieces, read_tensors
 from peer.train.client.version_requests import WriteModel
 from peer.versions.ledger import SavedVersions
 from tests.cli.model.test_versions import FOLDER, STATE, change_ledger

@@ -1,7 +1,5 @@
 """The commands that read versions from a device's folder: `models`, `evaluate`, `export`, `report` and `backup`."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """`swarm new -y` keeps free text on the device, and shows the data that all members will see."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`--epsilon` in `swarm new`, and the commands that could spend a budget twice."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

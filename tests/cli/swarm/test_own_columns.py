@@ -1,7 +1,5 @@
 """A device's table and the columns of its swarm: what is taken, what is asked for, and what to type."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

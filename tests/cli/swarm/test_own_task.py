@@ -1,7 +1,5 @@
 """Founding a swarm with a team's own file: it is tried first, and what follows from that stands in the settings."""
 
-from __future__ import annotations
-
 import math
 import shlex
 import shutil

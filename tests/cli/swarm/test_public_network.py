@@ -1,7 +1,5 @@
 """Consent to the public network in `swarm new` and `join`, and the tickets that lead through it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """The command `swarm`: new swarms, tickets as people paste them, and elections."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import textwrap

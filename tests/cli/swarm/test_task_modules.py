@@ -1,7 +1,5 @@
 """A task with several files: the modules beside its file are listed, hashed, confirmed and copied with it."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

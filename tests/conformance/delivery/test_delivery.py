@@ -10,8 +10,6 @@ Here all kinds are held to their promise in the same way: in memory, and with ev
     GROUP   tests/core/merge/test_grouping_properties.py     tests/system/daemons/test_last_exchange.py
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ A world has messages in flight, which a test may deliver, repeat, reorder and dr
 for, `check` holds at every moment, `settle` lets everything through and then holds what was promised.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from abc import ABC, abstractmethod

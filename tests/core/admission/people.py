@@ -1,7 +1,5 @@
 """Keys with names, and the grants that they give each other."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Chains of grants, tickets, discovery keys, and the explanations of faults."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """All members judge alike once they have read the same, whatever happened in between."""
 
-from __future__ import annotations
-
 import itertools
 from itertools import permutations
 from typing import Any

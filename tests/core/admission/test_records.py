@@ -1,7 +1,5 @@
 """The membership knows only who belongs to the swarm, and blames nobody for knowing others still."""
 
-from __future__ import annotations
-
 import random
 
 from peer.core.membership.view import BadRecord, MembershipConfig, MembershipCore, MembershipEvent, ViewChanged

@@ -1,7 +1,5 @@
 """Changed settings that are tidied away are those that nobody will need again."""
 
-from __future__ import annotations
-
 from peer.core.admission.revisions import DatedRevision, Revision, in_force, superseded
 from peer.core.messages import PeerId
 

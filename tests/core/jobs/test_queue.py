@@ -1,7 +1,5 @@
 """The outcome of a job, and the choice of a site's next one."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

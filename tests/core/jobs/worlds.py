@@ -8,8 +8,6 @@ Invariants: no site runs a job without its approval, each job that can run ends 
 agree on the outcome and on the model, and a job that never gets its approval blocks no other one.
 """
 
-from __future__ import annotations
-
 import copy
 import random
 import sys

@@ -1,7 +1,5 @@
 """The daemon's failure detection in virtual time, without the rest of its gossip."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The table of live members, and the spare links that it chooses."""
 
-from __future__ import annotations
-
 import random
 
 from peer.core.membership.live_members import NUM_SPARES, LiveMembers

@@ -1,7 +1,5 @@
 """Members by themselves: who is pinged, when a suspect counts as gone, and what a single liar can do."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Membership: signed records spread over links; merging commutes; silence is noticed; the table is bounded."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Members of a group with a disk and a store of vectors, over the lossy world of the other cores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fractions import Fraction
 

@@ -6,8 +6,6 @@ computes afterwards which sums members can know that put their knowledge togethe
     python -m tests.core.merge.secret_world [NUMBER [FIRST_SEED]]     runs many random schedules and counts their ends
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random

@@ -1,7 +1,5 @@
 """The grouping core, one test per sentence of its theory of operation."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from fractions import Fraction

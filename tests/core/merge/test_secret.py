@@ -1,7 +1,5 @@
 """The core of secret merges, one test for each rule and each fault. `secret_world` has the random schedules."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

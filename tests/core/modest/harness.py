@@ -1,7 +1,5 @@
 """A swarm of MoDeST cores over a heap of virtual time: latencies, transfers, trainings, crashes. Nothing sleeps."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

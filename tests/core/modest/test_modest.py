@@ -1,7 +1,5 @@
 """One MoDeST core, driven by hand through each of its roles."""
 
-from __future__ import annotations
-
 import random
 import typing
 

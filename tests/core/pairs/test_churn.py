@@ -1,7 +1,5 @@
 """The changes of members after which DADAO lets its dual variables decay."""
 
-from __future__ import annotations
-
 import pytest
 
 from peer.core.messages import PeerId

@@ -1,7 +1,5 @@
 """The pairing core step by step: two ends, every message in its place."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The pairing core under loss, duplication, reordering and crashes, in every order hypothesis finds."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 from hypothesis import settings

@@ -1,7 +1,5 @@
 """Replicas with a disk and a document that is a list, over a network that a test controls message by message."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

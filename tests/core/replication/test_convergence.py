@@ -1,7 +1,5 @@
 """All replicas end with the same, whatever happens on the way: every order that hypothesis finds."""
 
-from __future__ import annotations
-
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule

@@ -1,7 +1,5 @@
 """Whatever a linked peer says: nothing raises, nothing of others changes, memory and work stay bounded."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

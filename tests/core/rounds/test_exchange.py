@@ -1,7 +1,5 @@
 """The exchange core, cores back to back: one test per sentence of its theory of operation."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

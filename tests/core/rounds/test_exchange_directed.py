@@ -1,7 +1,5 @@
 """Exchange along directed edges: who is told, whose is taken, and graphs that are another one in every round."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ directions, in every order hypothesis finds.
 Whatever the core keeps count of is counted anew after every step, from nothing but feeds, inbox and links.
 """
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule

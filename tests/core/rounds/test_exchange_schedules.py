@@ -1,7 +1,5 @@
 """Rounds without an exchange, rounds with several, and the merge at the end."""
 
-from __future__ import annotations
-
 import pytest
 
 from peer.core.messages import FileHeader, FileRequest, Offer, PeerId

@@ -1,7 +1,5 @@
 """Pauses between rounds, the detection of progress, and local steps that wait for exchanges."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -1,7 +1,5 @@
 """The clocks of pairwise meetings."""
 
-from __future__ import annotations
-
 import pytest
 
 from peer.core.messages import PeerId

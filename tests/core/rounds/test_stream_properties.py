@@ -1,7 +1,5 @@
 """Public copies under loss, duplication, reordering, crashes and neighbours that change, in every order."""
 
-from __future__ import annotations
-
 import hashlib
 
 from hypothesis import settings

@@ -1,7 +1,5 @@
 """In the daemon a `FileRequest` has a stream of its own: it must silence the offer there, too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

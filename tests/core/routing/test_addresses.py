@@ -1,7 +1,5 @@
 """Endpoints, scopes, and the limits on dials."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Dial-backs, observed addresses, and the addresses to publish."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The limits of a relay, the choice of relays, and hole punching."""
 
-from __future__ import annotations
-
 import ipaddress
 import random
 from dataclasses import replace

@@ -4,8 +4,6 @@ Each peer answers from its table after its own latency; who is dead never answer
 `GIVE_UP_S`. Liars answer what their `lie` says.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Who is no member of a private swarm learns nothing from its links, neither as a guest nor as a host."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Peers with content stores in a memory network, in virtual time; files of them are read in the calling task."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Downloads: which bytes arrive from which provider. In virtual time, and over TCP on loopback."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import closing
 

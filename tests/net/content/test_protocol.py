@@ -1,7 +1,5 @@
 """What a peer gives out, to whom, and how fast: in virtual time, over minutes of it."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """A few peers of one DHT in virtual time, over the network in memory."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A LAN without sockets: what one says, all hear; for tests in virtual time."""
 
-from __future__ import annotations
-
 import random
 
 import trio

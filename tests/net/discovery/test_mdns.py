@@ -1,7 +1,5 @@
 """mDNS in virtual time: devices of one swarm hear of each other, seldom, and survive a LAN that does not let them."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Meeting at a third peer, in virtual time over the network in memory."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

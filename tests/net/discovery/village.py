@@ -1,7 +1,5 @@
 """Whole peers that only find each other: links, membership, graph and discovery, over the network in memory."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from pathlib import Path

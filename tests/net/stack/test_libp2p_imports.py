@@ -1,7 +1,5 @@
 """A daemon loads only a part of libp2p, from our copy."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A wire in memory that looks like a secured connection to a muxer."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 from libp2p.connection_types import ConnectionType

@@ -8,8 +8,6 @@ A peer's transcript has a line per mixing event:
     round -> next round at time: author@round(age) ..., met quorum or deadline
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random

@@ -3,8 +3,6 @@
 A peer's transcript has a line per exchange that changes its model.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ A transcript has a line for each training and each average, with its time and th
     1.234567: p3 trains round 4: 0f3a...      1.734567: p1 averages 4 models: 77c0...
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Sequence

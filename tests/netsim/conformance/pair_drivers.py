@@ -3,8 +3,6 @@
 A peer's transcript has a line per exchange that it commits: when, with whom, and who began it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

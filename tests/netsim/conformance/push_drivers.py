@@ -3,8 +3,6 @@
 A peer's transcript has a line per share that it takes, or that comes back: when, from whom, and its number.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A mixing rule from outside the project, installed for one test."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

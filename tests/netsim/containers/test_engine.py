@@ -1,7 +1,5 @@
 """The caretaker and the daemons of containers, against a fake `docker`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

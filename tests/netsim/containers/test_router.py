@@ -1,7 +1,5 @@
 """Which packet the router passes on, and when, without a network."""
 
-from __future__ import annotations
-
 import runpy
 import socket
 from pathlib import Path

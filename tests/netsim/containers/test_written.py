@@ -1,7 +1,5 @@
 """The compose file that people get: all that the devices need is beside it, and nobody may do more than he must."""
 
-from __future__ import annotations
-
 import os
 from ipaddress import IPv4Network
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The demo around the daemons: folders, logs, results, plot, verdict. `tests/system/daemons/test_demo.py` runs it."""
 
-from __future__ import annotations
-
 import io
 import json
 import signal

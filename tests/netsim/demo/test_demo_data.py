@@ -1,7 +1,5 @@
 """The demo on the user's data: reading, splitting, comparing, and the last lines."""
 
-from __future__ import annotations
-
 import io
 import json
 import shlex

@@ -1,7 +1,5 @@
 """The demo of a script, without daemons. `tests/system/daemons/test_demo.py` runs it."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """A small scenario, as a file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.netsim.clinic import write_patients

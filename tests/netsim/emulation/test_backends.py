@@ -1,7 +1,5 @@
 """The lines of backends, and the scenarios that they reject."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The comparison of methods: variations, tables, and updates of the page."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Real daemons are the simulation's peers: the same samples, the same classes, hit by the same targets."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

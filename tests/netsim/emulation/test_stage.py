@@ -1,7 +1,5 @@
 """Events applied to daemons, and the CPU throttle."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A stage that plays nothing: it writes down which verb was called when, and with whom."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any

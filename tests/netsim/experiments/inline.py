@@ -1,7 +1,5 @@
 """Runs of campaigns in the test's own process: no spawning, no second import of torch."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from concurrent.futures import Executor, Future

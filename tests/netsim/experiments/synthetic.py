@@ -1,7 +1,5 @@
 """Runs that nobody ran: folders of results with the shape of a disaster study, of any size, seeded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any

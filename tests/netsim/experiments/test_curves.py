@@ -1,7 +1,5 @@
 """Curves on a common grid, statistics, and pools of runs."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Run folders that nobody ran, with figures that are easy to calculate with."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The framework of the experiments, on runs that nobody ran."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from pathlib import Path

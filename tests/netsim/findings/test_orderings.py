@@ -1,7 +1,5 @@
 """What the experiments find, with two seeds each: the order of things, not their figures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

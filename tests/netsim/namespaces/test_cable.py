@@ -1,7 +1,5 @@
 """A direction of a cable, without a clock: what it does to frames."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The matrix of NAT kinds: its tables and its part of the page."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Plans of networks, and the kinds of NAT."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Models that are mixed and never trained: a cohort whose members each begin with numbers of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Peers of a world that run out of charge, or that are frozen for a while."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Small worlds for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -3,8 +3,6 @@
 Deadlines are short, so that a stall is over in a fraction of a second; no test waits for a time, only for events.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Dial-backs: nobody can make a peer scan, flood or believe; whoever floods, an honest asker is still served."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from libp2p.host.autonat.pb.autonat_pb2 import Message

@@ -1,7 +1,5 @@
 """What those can do who lie to discovery, crowd the link table, or flood a meeting point: little, and not to others."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

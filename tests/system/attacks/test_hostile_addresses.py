@@ -1,7 +1,5 @@
 """A member may say anything of where it is, in a record that is signed and sound."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

@@ -3,8 +3,6 @@
 The attacker is that of `test_hostile_snapshots`; only what it sends is in the form of a codec.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 The attacker is that of `test_hostile_snapshots`; what it offers are differences, and what it asks for are whole copies.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Grants and statements that are signed and make no sense: whoever judges them must go on judging."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

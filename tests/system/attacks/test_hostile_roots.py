@@ -1,7 +1,5 @@
 """Root blocks from strangers: whatever the bytes, one kind of error, little work, and nothing written."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import tracemalloc

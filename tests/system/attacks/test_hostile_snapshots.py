@@ -4,8 +4,6 @@ The attacker has a valid key, the right swarm file and a sound link: everything 
 the connection, is counted once, and the victim goes on.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import AsyncIterator, Callable

@@ -5,8 +5,6 @@ and what that may raise. The bytes are changed at every place, one after the oth
 (`TROUBLES`), and at several places at once.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

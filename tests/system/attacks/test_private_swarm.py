@@ -4,8 +4,6 @@ It has the right swarm file, so it says everything right; what it lacks is an in
 say here what strangers hear on it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Hole punching turned against us or third parties: garbage, floods, addresses of others."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Attacks on a QUIC listener: noise, floods of handshakes, bad certificates, and connected peers that break rules."""
 
-from __future__ import annotations
-
 import random
 import socket
 

@@ -1,7 +1,5 @@
 """A relay, and peers behind it, under attack; honest circuits go on meanwhile."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from libp2p.peer.id import ID

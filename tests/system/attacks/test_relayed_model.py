@@ -1,7 +1,5 @@
 """Honest peers of the stage exchange a model through a relay."""
 
-from __future__ import annotations
-
 from peer.core.routing.relaying import RelayLimits
 from peer.net.content.protocol import TransferDeadlines
 from peer.net.transport import Limits

@@ -1,7 +1,5 @@
 """Somebody makes a thousand keys, writes a thousand documents, and tries to have honest members thrown out."""
 
-from __future__ import annotations
-
 from peer.core.messages import Grants
 from peer.identity import Identity
 from tests.core.admission.people import FOUNDER, Member, chain, granted, person, rules

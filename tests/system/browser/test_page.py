@@ -1,7 +1,5 @@
 """The page in a real browser: phone and desk, light and dark, with members whose names are markup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

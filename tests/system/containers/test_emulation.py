@@ -1,7 +1,5 @@
 """A scenario in real containers, on an engine of the test's own: what befalls them, and that nothing is left."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

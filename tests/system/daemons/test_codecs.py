@@ -1,7 +1,5 @@
 """Four daemons that send models in a byte an entry, and train while those travel."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Whatever ends the process or the machine, at any step: the store opens, and lists only whole and sound objects."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

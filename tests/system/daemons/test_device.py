@@ -1,7 +1,5 @@
 """`murmuration.Device` with real daemons: two sites, from data frames to one model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pandas as pd

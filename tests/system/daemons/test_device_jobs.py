@@ -1,7 +1,5 @@
 """`Device.jobs` with two real sites."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """Real daemons that lose the only address that they were told, and find each other again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

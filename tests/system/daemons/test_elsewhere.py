@@ -1,7 +1,5 @@
 """Real daemons whose Python lacks what only Linux has: they exchange models all the same."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A scenario with real daemons as processes: what befalls them, what is left, and what an interrupt leaves."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Flower's real `NumPyClient` in a swarm, against Flower's own FedAvg."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 

@@ -1,7 +1,5 @@
 """`--flower` from the first command to the export, against Flower's own result."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Five daemons on a ring that exchange three times a round, over real connections."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

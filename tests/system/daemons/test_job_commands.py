@@ -1,7 +1,5 @@
 """The commands of `murmuration job` at real sites: a founder without data, and two sites that train."""
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

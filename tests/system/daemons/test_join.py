@@ -1,7 +1,5 @@
 """A private swarm as its people make it: one founds it, others join with a ticket, and strangers stay outside."""
 
-from __future__ import annotations
-
 import base64
 import shutil
 import subprocess

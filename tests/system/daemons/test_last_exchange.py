@@ -1,7 +1,5 @@
 """Daemons take the mean of all their final models; one of them is killed in the middle of that, and comes back."""
 
-from __future__ import annotations
-
 import hashlib
 from itertools import combinations
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real daemons as real processes on loopback: they learn, are killed, come back, are stopped."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """MoDeST with real daemons: a sample trains in each round, and most of the swarm can be killed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

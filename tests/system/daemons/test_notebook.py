@@ -1,7 +1,5 @@
 """The example notebook in a real Jupyter kernel: three hospitals, from data frames to one model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psutil

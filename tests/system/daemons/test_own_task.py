@@ -1,7 +1,5 @@
 """A team's own file on the way from its founder to another device, where it runs only after consent."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -4,8 +4,6 @@ Once all have done their local steps, only exchanges move the models, and their 
 That shows an exchange that is lost or had twice while models differ; later on it is what the logs say that does.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Scripts with `make_private` at real sites."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

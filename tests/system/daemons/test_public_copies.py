@@ -1,7 +1,5 @@
 """Three daemons that fetch how the public copies of their neighbours moved; one is killed and comes back."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Daemons that give shares of their models away, one killed in the middle: no weight is lost, and all have learned."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

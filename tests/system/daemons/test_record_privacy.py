@@ -1,7 +1,5 @@
 """Two hospitals train with `--epsilon`. One demands a smaller ε, and is killed on the way."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

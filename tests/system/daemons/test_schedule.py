@@ -1,7 +1,5 @@
 """Five daemons on a ring that exchange in two rounds out of six, and bring their models together at the end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Real daemons that run the example scripts, the usual trainers and torchrun, each on other data."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

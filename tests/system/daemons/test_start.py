@@ -1,7 +1,5 @@
 """`join` starts the trainer's process before the daemon, and hands it over."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two real daemons whose scripts have a team's habits, or unchanged architectures of transformers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ Unlike a user, the reader listens only on loopback, so no device contacts the pu
 each simulation after a few rounds, installs no service, and starts no container. Pretrained models are downloaded.
 """
 
-from __future__ import annotations
-
 import csv
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Versions as users see them, with real daemons."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Files in the folder where somebody types a command are that person's own, whatever they are called."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each test runs the example's line of `benchmarks.real_data`, with the settings that `murmuration swarm new` writes.
 """
 
-from __future__ import annotations
-
 import shutil
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,8 +14,8 @@ import torch
 from sklearn.metrics import r2_score, roc_auc_score
 
 from peer.config.reading import read_swarm_file
-from peer.stored.model import StoredModel
-from peer.stored.predictions import answers_to
+from peer.inference.model import StoredModel
+from peer.inference.predictions import answers_to
 from peer.train.task import tasks
 from peer.train.team.running import run_user_file
 

@@ -1,7 +1,5 @@
 """`murmuration export` of models of transformers and peft: folders that those libraries load alone."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

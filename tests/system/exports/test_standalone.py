@@ -1,7 +1,5 @@
 """Each export works in an environment that has only the packages that its README names."""
 
-from __future__ import annotations
-
 import csv
 import importlib.metadata
 import importlib.util

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from peer.export.writing import prepare_export
-from peer.stored.model import evaluate_set
-from peer.stored.predictions import answers_to
+from peer.inference.model import evaluate_set
+from peer.inference.predictions import answers_to
 from tests.cli.trained_device import make_device, trained
 from tests.train.stored.test_stored_model import DIGITS, load, vector
 

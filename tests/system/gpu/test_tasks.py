@@ -11,7 +11,7 @@ import torch
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.export.writing import prepare_export
-from peer.stored.model import StoredModel
+from peer.inference.model import StoredModel
 from peer.train.task import tasks
 from peer.train.trainer.rounds import Trainer
 from tests.train import known_sets

@@ -1,7 +1,5 @@
 """Trainers on a GPU: what the CPU learns, whatever the protocol, also where there is no float64."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

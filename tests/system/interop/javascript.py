@@ -1,7 +1,5 @@
 """A js-libp2p peer as a child process: orders in, answers out, one JSON line each (`peer.mjs`)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

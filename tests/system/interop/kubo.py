@@ -4,8 +4,6 @@ kubo is the `ipfs` on PATH or beside the tests' Python (`make kubo`). Its defaul
 before its first start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

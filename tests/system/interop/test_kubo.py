@@ -5,8 +5,6 @@ docs/reference/connections.md.
 """
 # ruff: noqa: T201
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Sockets inside the namespaces of a lab, from this process: a socket stays where its thread was when it was made."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

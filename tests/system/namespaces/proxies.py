@@ -3,8 +3,6 @@
 Only the proxies can resolve the server's name. Each port of a proxy has another policy (`PORTS`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

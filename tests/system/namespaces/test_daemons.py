@@ -2,8 +2,6 @@
 networks. The whole matrix is `python -m netsim.namespaces.matrix`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

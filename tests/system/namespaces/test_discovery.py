@@ -1,7 +1,5 @@
 """Real daemons that are told no address at all find each other in a LAN, and those of another LAN do not hear them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

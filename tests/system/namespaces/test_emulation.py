@@ -1,7 +1,5 @@
 """Daemons behind routers of their own, in network namespaces: who reaches whom directly, and who through a relay."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What befalls a lab: cuts, partitions, new leases, restarts; and that nothing of it is left behind."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

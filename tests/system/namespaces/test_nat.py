@@ -1,7 +1,5 @@
 """The NATs are what they are called: which port they map to, and whom they let back in (RFC 4787, sections 4 and 5)."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 

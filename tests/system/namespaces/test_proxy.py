@@ -3,8 +3,6 @@
 Skipped, with the reason, without root, Squid or nginx.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor

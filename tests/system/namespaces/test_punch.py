@@ -1,7 +1,5 @@
 """Punches through real routers, in network namespaces; and on loopback, where nothing stands in between."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -3,8 +3,6 @@
 Needs root and network namespaces; skipped with the reason elsewhere. One network and one village for all tests.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

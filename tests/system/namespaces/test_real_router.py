@@ -4,8 +4,6 @@ Needs root, namespaces and the program (`apt install miniupnpd-nftables`, or its
 skipped with the reason elsewhere.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

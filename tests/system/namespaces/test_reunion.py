@@ -1,7 +1,5 @@
 """Real daemons drop and keep the same models after a partition as simulated peers do."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

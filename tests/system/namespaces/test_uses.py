@@ -1,7 +1,5 @@
 """The code that uses namespaces: cables, the backend of scenarios, the manual's example, and forked commands."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

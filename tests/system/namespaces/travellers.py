@@ -8,8 +8,6 @@ at first, and by which address it became direct (null: not within `PATIENCE_S`).
 importing takes longer than everything else.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -4,8 +4,6 @@ SWIM: [Das, Gupta, Motivala 2002, SWIM: Scalable Weakly-consistent Infection-sty
 Lifeguard: [Dadgar, Phillips, Currey 2018, Lifeguard: Local Health Awareness for More Accurate Failure Detection].
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from itertools import pairwise

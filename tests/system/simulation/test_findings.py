@@ -1,7 +1,5 @@
 """Every scenario that comes with murmuration can be run: as it is, by the checks, and small, in fact."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each recipe, as `swarm new` fits it, helps the four hospitals."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The report, its plots, and their independence of matplotlib settings."""
 
-from __future__ import annotations
-
 import base64
 import html.parser
 import math

@@ -1,7 +1,5 @@
 """Worker processes: when they are forked, and what they import."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Whole devices in one process, two or three of each protocol, which leave the files that daemons write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

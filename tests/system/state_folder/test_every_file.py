@@ -1,7 +1,5 @@
 """Each kind of file that daemons leave in a device's folder, damaged in each way: what must hold then."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

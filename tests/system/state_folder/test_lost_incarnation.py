@@ -1,7 +1,5 @@
 """A device that has forgotten how often it was started is trusted as before."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A year of a swarm: settings change each month, devices are lost, replaced, banned, updated and restored."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Daemons of a private swarm on the real transport: what one of them says of membership holds for all."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Whole devices whose founder changes a setting: all switch at one round, and who was away catches up."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

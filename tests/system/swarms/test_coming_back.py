@@ -1,7 +1,5 @@
 """Devices that were away during a ban know only older discovery keys, and no document tells of them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

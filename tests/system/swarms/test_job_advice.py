@@ -1,7 +1,5 @@
 """All readers of a job get advice that works for a job. The daemons run in virtual time."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

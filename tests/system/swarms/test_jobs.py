@@ -1,7 +1,5 @@
 """Jobs at whole daemons in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """Thirty that come at the same time with one address: how soon they agree, and what it costs each of them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

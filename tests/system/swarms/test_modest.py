@@ -1,7 +1,5 @@
 """MoDeST in whole peers over a memory network: a model is a number, training adds one to it."""
 
-from __future__ import annotations
-
 import math
 import random
 import struct

@@ -1,7 +1,5 @@
 """Exchanges in pairs between whole peers in memory, whose trainers die at the worst moments, or send nonsense."""
 
-from __future__ import annotations
-
 import math
 import random
 from pathlib import Path

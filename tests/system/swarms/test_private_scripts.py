@@ -1,7 +1,5 @@
 """Whole daemons with private scripts, in virtual time."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import os

@@ -3,8 +3,6 @@
 A model is a number, and training leaves it alone; what a trainer has not saved is gone when it dies.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Shares that are given away between whole peers in memory, some of whom lie about what a share weighs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Whole daemons in memory report the members of their last rounds, and a robust rule that cannot protect."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The rounds of devices whose scripts end by themselves, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whole peers in memory that merge in secret: what others can get of them, and who gives nonsense."""
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import AsyncIterator, Sequence

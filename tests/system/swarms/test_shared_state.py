@@ -1,7 +1,5 @@
 """Several daemons' shared state over a memory network in virtual time: partitions, restarts, lost and old files."""
 
-from __future__ import annotations
-
 import shutil
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Another member compares all that it gets from a site, with and without one person, apart from trained weights."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

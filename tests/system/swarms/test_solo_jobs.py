@@ -1,7 +1,5 @@
 """Jobs with `--alone`, `--measure` and external sites, at whole daemons in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """A swarm finds itself, and again after what befalls networks, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

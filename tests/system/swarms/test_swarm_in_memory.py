@@ -1,7 +1,5 @@
 """Several whole peers over a memory network in virtual time: discovery, rounds, churn, faults of the trainer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

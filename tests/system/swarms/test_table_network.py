@@ -11,9 +11,9 @@ import torch
 
 from aggregation.sites import SiteRule
 from peer.config.peer_file import DataSettings
+from peer.inference.audit import _NetworkParts
 from peer.planning.fitting import draft_settings
 from peer.planning.recipe_fits import needed_of_task
-from peer.stored.audit import _NetworkParts
 from peer.system.file_changes import stamps_of, version_of
 from peer.tasks.table.alone import LocalBaselines
 from peer.tasks.table.model import ColumnEncoder

@@ -1,7 +1,5 @@
 """Devices whose clocks are wrong: everybody reads what the others write, and is told what is wrong."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

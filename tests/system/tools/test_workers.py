@@ -1,7 +1,5 @@
 """The test runner isolates files, reports their leftovers, and loses no result if a test ends its process."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The callbacks for the trainers of transformers and Lightning. `test_scripts.py` runs the examples."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The check for wrong labels, and models under masks."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A new swarm gets a text model with good embeddings, unless its founder chooses otherwise."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ A case runs up to the point where the training would begin. With `trains`, a dev
 run too. Only the slow cases run the founder's trial.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

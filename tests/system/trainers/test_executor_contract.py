@@ -1,7 +1,5 @@
 """What every executor promises, whether the trainer runs in the calling task or in a process of its own."""
 
-from __future__ import annotations
-
 import os
 import signal
 import struct

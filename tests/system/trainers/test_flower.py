@@ -1,7 +1,5 @@
 """`murmuration.flower` as a trainer: rounds, figures, different starts and wrong results of a client."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Flower apps in trainers: Flower's own results, restarts, late sites, and apps that need a server."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

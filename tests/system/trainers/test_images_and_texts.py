@@ -1,7 +1,5 @@
 """`swarm new` and `join` show what they read from images and texts, and the swarm learns from just that."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

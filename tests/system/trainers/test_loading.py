@@ -1,7 +1,5 @@
 """Samples that are read by processes of their own."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

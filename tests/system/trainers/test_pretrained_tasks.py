@@ -1,7 +1,5 @@
 """Learn texts, images and a language with pretrained models: tiny ones here; real ones in `tests/acceptance`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import pickle

@@ -1,7 +1,5 @@
 """A process that starts early runs a trial, and then trains like a new one."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import aclosing

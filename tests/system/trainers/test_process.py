@@ -1,7 +1,5 @@
 """The daemon's side of a trainer that crashes, hangs, prints, forks or lies: real processes."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -1,7 +1,5 @@
 """`--epsilon` for the last layer of pretrained models."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A training script of a team as the trainer: `murmuration.join`, the local steps of its loop, and its life."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 
@@ -14,8 +12,8 @@ import murmuration
 from peer.config.peer_file import PeerFile, StoreSettings, TrainSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.errors import TrainerError
+from peer.inference.model import load_model
 from peer.script.process import as_one_module
-from peer.stored.model import load_model
 from peer.train.client.event_requests import BeginSteps, ContinueSteps, Evaluate, Evaluated, FinishSteps
 from peer.train.client.notices import LATER_JOIN, UNFITTED_SCRIPT, UNMIXED
 from peer.train.client.requests import AverageModels, Mix, SnapshotWritten, Train, TrainFrom, WriteSnapshot

@@ -1,7 +1,5 @@
 """Several processes of one device that train one model: torch's own DDP and FSDP inside, one peer outside."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

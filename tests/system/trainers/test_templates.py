@@ -1,7 +1,5 @@
 """The files that teams begin with are tasks that work, on small models in the place of the pretrained ones."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

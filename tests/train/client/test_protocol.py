@@ -1,7 +1,5 @@
 """Frames between daemon and trainer, and the descriptions of failures."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import struct

@@ -1,7 +1,5 @@
 """The limits on a trainer process, without a process: its output and its silences."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The trial of a task ends with the command that started it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Learning from a device's own data, whatever its shape: what a team's file may return, and what comes of it."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

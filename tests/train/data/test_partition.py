@@ -1,7 +1,5 @@
 """Shares of a data set: complete, disjoint, even, seeded, and skewed as the source says."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What `data(path)` may return, and which of it is trained on, measured on, or another device's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

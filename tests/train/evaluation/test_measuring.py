@@ -1,7 +1,5 @@
 """Metrics of whole sets, and micro-batches."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace

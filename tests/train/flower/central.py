@@ -1,7 +1,5 @@
 """Runs the test app with Flower's own strategy and one node for each site, without any code of Murmuration."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import runpy

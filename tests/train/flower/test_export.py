@@ -1,14 +1,12 @@
 """The arrays of a Flower app in an export."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch
 
 from peer.export.script_folder import prepare_script
+from peer.inference.script_model import ScriptWeights, StoredScript
 from peer.script.files import ScriptFiles, ScriptLayout
-from peer.stored.script_model import ScriptWeights, StoredScript
 
 
 def test_arrays_keep_their_names_types_and_order(tmp_path: Path) -> None:

@@ -1,7 +1,5 @@
 """Configs of a Flower app, and the state of a site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

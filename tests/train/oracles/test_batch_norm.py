@@ -1,7 +1,5 @@
 """Running statistics that fit the data of a device, though devices average them."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +17,7 @@ from peer.cli.terminal import peer_file_in
 from peer.config.column_map import ColumnMap
 from peer.config.reading import read_swarm_file
 from peer.errors import TrainerError
-from peer.stored.model import load_model
+from peer.inference.model import load_model
 from peer.tasks.table.model import ColumnEncoder, perceptron
 from peer.train.data.splits import StreamSplit
 from peer.train.local_task import LocalTask

@@ -1,7 +1,5 @@
 """Trainers of swarms from `swarm new --epsilon`, in this process."""
 
-from __future__ import annotations
-
 import itertools
 import warnings
 from collections.abc import Sequence

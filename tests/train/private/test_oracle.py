@@ -1,7 +1,5 @@
 """The premises of the guarantee: bounded sums, noise of the right size, and steps that are paid first."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from pathlib import Path

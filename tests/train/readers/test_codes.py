@@ -1,7 +1,5 @@
 """Sites that number their answers differently, write a number for a missing value, or have another population."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What a device's table writes otherwise than the swarm: names, units and words, as settings and by guess."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Skipped files, the limit of a cell, lists of sample indices, and the probe of the Hugging Face hub."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

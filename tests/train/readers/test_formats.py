@@ -1,7 +1,5 @@
 """One table gives the same task and the same inputs in every format, for the trainer and for an exported program."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import random

@@ -1,7 +1,5 @@
 """Images as sites have them: their contrast, their folders, and files that are not read."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import struct

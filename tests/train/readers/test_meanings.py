@@ -1,7 +1,5 @@
 """Labels, units, zones and sizes of columns: how they are read, and how a column that does not fit is named."""
 
-from __future__ import annotations
-
 import datetime
 import shlex
 import zipfile

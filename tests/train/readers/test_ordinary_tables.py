@@ -1,7 +1,5 @@
 """The habits of spreadsheets, laboratories and statistics programs lose no data, and do not change the task."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 

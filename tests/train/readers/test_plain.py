@@ -1,7 +1,5 @@
 """The reader of an exported `predict.py` gives the same rows and the same errors as the trainer's reader."""
 
-from __future__ import annotations
-
 import csv
 import datetime
 import gzip

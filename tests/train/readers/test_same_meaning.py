@@ -1,7 +1,5 @@
 """A random table means the same to a founder, a member and `predict.py`, whichever formats they have."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tables as people's programs save them are read alike, or refused in one line that names the cause."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 from typing import Any

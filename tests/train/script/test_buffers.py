@@ -10,11 +10,11 @@ from torch import nn
 from peer.config.disclosure import Disclosure
 from peer.core.versions.buffers import BufferChecksums
 from peer.core.versions.posts import MemberPosts
+from peer.inference.script_model import ScriptWeights
 from peer.script.files import FIRST_MODEL, ScriptFiles
 from peer.script.local_buffers import ConstantBuffers
 from peer.script.script import Script
 from peer.status.notices import Notices
-from peer.stored.script_model import ScriptWeights
 from peer.train.client.notices import SHARED_BUFFERS, SHARED_LOSS
 from peer.train.client.script_executor import ScriptExecutor
 from peer.train.client.version_requests import TakeHalfStart, TakeStart, WriteHalfStart, WriteModel

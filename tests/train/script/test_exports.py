@@ -9,11 +9,11 @@ from torch import nn
 from peer.config.peer_file import PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.export.script_folder import prepare_script
+from peer.inference.script_model import ScriptWeights, load_script
 from peer.script.files import ScriptFiles, read_layout
 from peer.script.resuming import SavedLoop
 from peer.script.script import Script
 from peer.script.trainer import ScriptTrainer
-from peer.stored.script_model import ScriptWeights, load_script
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.client.settings import TrainConfig
 from tests.train.script.sites import Site, new_swarm

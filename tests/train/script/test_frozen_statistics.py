@@ -8,10 +8,10 @@ import torch
 from torch import nn
 
 from peer.core.run.position import Directions, Position, UsualNorm
+from peer.inference.script_model import ScriptWeights
 from peer.script.observer.freezing import ScriptFreezer
 from peer.script.resuming import SavedLoop
 from peer.script.script import Script
-from peer.stored.script_model import ScriptWeights
 from peer.train.client.notices import NOT_FROZEN, UNLIKE_STATISTICS, UNMIXED_STATISTICS
 from peer.train.client.outcome import ScriptEndRecord
 from peer.train.models.frozen_statistics import FREE_ROUNDS

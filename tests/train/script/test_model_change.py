@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from torch import nn
 
 from peer.errors import ConfigError, TrainerError
+from peer.inference.script_model import ScriptWeights
 from peer.script.files import forget_script, read_layout
 from peer.script.resuming import SavedLoop
 from peer.script.script import Script
 from peer.script.trainer import ScriptTrainer
-from peer.stored.script_model import ScriptWeights
 from peer.train.client.outcome import ScriptEndRecord
 from peer.versions.until_done import UntilDone
 from tests.train.script.sites import Site, new_swarm, play

@@ -21,6 +21,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, SubsetRandomSamp
 import murmuration
 from peer.config.features import features_of
 from peer.errors import ConfigError, TrainerError
+from peer.inference.records import recognised
 from peer.planning.plan import SwarmRequest, plan_swarm
 from peer.script import joining, making_private
 from peer.script.flower.steps import ClientTrainer
@@ -30,7 +31,6 @@ from peer.script.script import Script
 from peer.script.state import LoopState
 from peer.script.watches import LoopWatch
 from peer.store.privacy_ledger import PrivacyLedger, close_ledger
-from peer.stored.records import recognised
 from peer.train.client.notices import EARLIER_SCHEDULER, NO_GUARANTEE, SCRIPT_FITTED, UNCOMPARED_BUFFERS
 from peer.train.client.requests import Mix, Train
 from peer.train.client.script_budget import BUDGET_VARIABLE, budget_variables

@@ -1,7 +1,5 @@
 """The trainer behind a script of the team's own, without its process (that is `test_script.py`)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

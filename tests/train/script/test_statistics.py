@@ -1,7 +1,5 @@
 """Counters and statistics never make an honest model look hostile, and have bounds of their own."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

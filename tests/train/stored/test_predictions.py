@@ -1,7 +1,5 @@
 """The function `predict` of a team's file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

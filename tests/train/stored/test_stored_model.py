@@ -1,7 +1,5 @@
 """Which of the files of a device is its newest model, and what is in it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
@@ -14,8 +12,8 @@ from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
-from peer.stored.loading import GivenSnapshot
-from peer.stored.model import StoredModel, load_model
+from peer.inference.loading import GivenSnapshot
+from peer.inference.model import StoredModel, load_model
 from peer.train.trainer.kinds import new_trainer
 from tests.cli.trained_device import make_device, trained
 from topology.registry import ComponentSpec

@@ -1,7 +1,5 @@
 """Public data sets: every form in which people have them, whose samples they are, and what learns from them."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The guess whether texts need a multilingual model."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 

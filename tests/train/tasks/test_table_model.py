@@ -1,7 +1,5 @@
 """The model of a table: the same on all devices whatever their files look like, and suited to few and many rows."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any
@@ -15,9 +13,9 @@ import torch
 from aggregation.param_space import ParamSpace
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.inference.model import load_model
 from peer.monitoring.notice_texts import note_report
 from peer.status.notices import Notices
-from peer.stored.model import load_model
 from peer.tasks.table.model import MIN_SHARE, Blend
 from peer.tasks.table.task import TableTask, columns_unlike
 from peer.train.client.notices import other_unit

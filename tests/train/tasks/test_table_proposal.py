@@ -1,7 +1,5 @@
 """The values of a column decide how a new swarm uses it, and the rows of one person are held out together."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

@@ -7,8 +7,8 @@ import torch
 from torch.nn import functional
 
 from peer.cli.model.audit_view import records_meaning
+from peer.inference.dry_rounds import search_messages
 from peer.planning.plan import SwarmRequest, plan_swarm
-from peer.stored.dry_rounds import search_messages
 from peer.tasks.prompts import for_other_classes
 from peer.tasks.table.ridge import Ridges
 from peer.tasks.table.ridge_step import RidgeStep

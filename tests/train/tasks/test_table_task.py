@@ -1,7 +1,5 @@
 """Learn from tables: the columns that are agreed on, what a device's file may hold, and what comes of it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

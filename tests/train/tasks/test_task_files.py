@@ -1,7 +1,5 @@
 """The files of a task, and the facts that are read from a Python file without running it."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

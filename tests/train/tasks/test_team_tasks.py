@@ -1,7 +1,5 @@
 """A task with its own loss trains, whatever its model takes and returns."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

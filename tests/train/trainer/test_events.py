@@ -1,7 +1,5 @@
 """The trainers for exchanges in pairs and for push-sum."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from pathlib import Path

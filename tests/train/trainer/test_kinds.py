@@ -1,7 +1,5 @@
 """The trainers for overlapping rounds and for public copies."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The optional parts of a learner: attacker, slowed steps and privacy noise."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from pathlib import Path

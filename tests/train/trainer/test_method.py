@@ -1,7 +1,5 @@
 """The trainer's method: pieces beyond averaging, and what it tells them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

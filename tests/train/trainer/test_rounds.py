@@ -1,7 +1,5 @@
 """The learning itself: seeds, buffers, interruption, admission, devices."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """Snapshots with a codec, and snapshots with several channels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Rounds with other numbers of local steps than usual, as one trainer sees them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

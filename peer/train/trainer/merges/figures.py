@@ -1,7 +1,5 @@
 """Measures a version at this site, and compares it with the site alone. Imports torch. Each model is a vector [D]."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

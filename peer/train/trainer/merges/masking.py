@@ -9,8 +9,6 @@ float32. Entries must be below 2^23, and a sum may have up to 256 models. For a 
 The keystreams are ChaCha20. Files are processed in pieces, so memory does not grow with the number of models.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 These files are exact, whichever codec the rounds use. Each model is a vector [D].
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The squares have one byte for each entry, which is nearly twice the change itself. A tensor has few different bytes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """Answers the requests about a device's data: it reloads the samples, hashes them and counts labels. Imports torch."""
 
-from __future__ import annotations
-
 import gc
 
 from peer.system.file_changes import stamps_of, version_of

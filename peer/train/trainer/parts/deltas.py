@@ -13,8 +13,6 @@ The change of a piece may have `s.zstd` in place of `s` (`compressed_squares`).
 Shapes: D entries of the model, P of them rounded, C entries of a chunk, W entries of a message.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import mmap

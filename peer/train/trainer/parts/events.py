@@ -5,8 +5,6 @@ Local steps run on a copy of the state, in time slices. Exchanges change the sta
 gives the same bits. Each round has one gossip step. W is the width of a channel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

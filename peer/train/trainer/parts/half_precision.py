@@ -1,7 +1,5 @@
 """The trainer's part that reports the values which the codec `half` cuts. Imports torch."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from torch import Tensor

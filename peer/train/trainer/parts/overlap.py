@@ -1,7 +1,5 @@
 """Runs local steps while the exchange of the previous round is under way. Imports torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The trainer's part for the protocol `pairs`. Imports torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A task's local steps while the model leaves in pieces (`aggregation.stages.pieces`). Imports torch."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

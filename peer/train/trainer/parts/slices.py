@@ -1,7 +1,5 @@
 """Runs local steps in slices, so that other requests fit in between. Imports torch."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The trainer's part for algorithms that send differences, and keep copies of the neighbours' models. Imports torch."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Advises frozen statistics for a Python file whose BatchNorm sees unlike data at the sites. Imports torch."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from peer.train.client.notices import Topic

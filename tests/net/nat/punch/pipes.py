@@ -1,7 +1,5 @@
 """Two ends of a stream with a delay, in virtual time: a circuit through a relay."""
 
-from __future__ import annotations
-
 import trio
 
 from peer.core.messages import PeerId

@@ -1,7 +1,5 @@
 """Punching without a network: a host that is connected as told, a volley that remembers, streams that are pipes."""
 
-from __future__ import annotations
-
 import random
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Hole punching in virtual time: who starts a punch and when, and the messages of DCUtR (relay/DCUtR.md)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

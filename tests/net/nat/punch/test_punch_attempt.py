@@ -1,7 +1,5 @@
 """A volley on loopback: what the client does when the server's SYN meets its listener instead of its own SYN."""
 
-from __future__ import annotations
-
 import random
 import socket
 

@@ -1,7 +1,5 @@
 """Dials use the listening port, unless that fails or would block a later punch."""
 
-from __future__ import annotations
-
 import random
 import socket
 

@@ -1,7 +1,5 @@
 """AutoNAT dial-backs and the probe of the QUIC socket's public address."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

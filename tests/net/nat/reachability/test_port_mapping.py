@@ -1,7 +1,5 @@
 """Port mapping: the mapper in virtual time, NAT-PMP and announcements on loopback, and UPnP without a router."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The reachability supervisor on loopback, and its view of the listening sockets."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 

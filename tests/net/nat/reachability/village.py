@@ -8,8 +8,6 @@ Reads one line of JSON: a list of peers
 A peer prints a line of JSON whenever its situation has changed. All end with the standard input.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

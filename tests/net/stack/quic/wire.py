@@ -1,7 +1,5 @@
 """Two QUIC connections and the network between them, without sockets and in virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

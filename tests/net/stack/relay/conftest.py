@@ -1,7 +1,5 @@
 """Peers that only meet at a relay: three real hosts on loopback."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import itertools

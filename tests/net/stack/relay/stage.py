@@ -1,7 +1,5 @@
 """A relay and its users in a memory network, for virtual time: streams instead of connections at both ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Models, tasks and data for tests of the batched training, and the daemon's way to do the same."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import torch

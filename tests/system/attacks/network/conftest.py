@@ -4,8 +4,6 @@ The victim is the real transport with everything on it; only sockets are replace
 cost nothing, and whatever an attacker tries, the friend can be seen to go on meanwhile.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Small requests that would make the victim do much: dial-backs, punches, answers."""
 
-from __future__ import annotations
-
 import trio
 from libp2p.host.autonat.pb.autonat_pb2 import Message
 from libp2p.utils.varint import encode_varint_prefixed

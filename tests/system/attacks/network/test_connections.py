@@ -1,7 +1,5 @@
 """Floods of connections: in all, of one peer, of one place, and of those that never finish their handshake."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from libp2p.exceptions import BaseLibp2pError

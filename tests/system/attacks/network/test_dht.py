@@ -1,7 +1,5 @@
 """The DHT as a disk for strangers and as a place to be surrounded in; honest lookups go on meanwhile."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Addresses of others, used against third parties or our own LAN: how often, and where to, we dial."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from libp2p.transport.exceptions import OpenConnectionError

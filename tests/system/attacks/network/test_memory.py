@@ -1,7 +1,5 @@
 """What all remotes together may leave unread in the victim's memory."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

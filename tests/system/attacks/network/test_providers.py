@@ -1,7 +1,5 @@
 """Providers of a model that lie, stall, flood or say what nobody asked, beside one that delivers."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """A relay used beyond its limits: data, time, rate, places, and circuits that lead in circles."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

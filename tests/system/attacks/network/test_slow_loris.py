@@ -4,8 +4,6 @@ A stream that is held costs the victim a task and a place; so a peer that opens 
 stalls at, and whether it is silent or drips a byte now and then.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

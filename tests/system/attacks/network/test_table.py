@@ -1,7 +1,5 @@
 """The table of limits in docs/reference/connections.md names tests that exist, and every file of this folder."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -4,8 +4,6 @@ So the whole stack of the real transport, handshakes and muxer included, runs in
 whatever address they like.
 """
 
-from __future__ import annotations
-
 import trio
 from libp2p.abc import IRawConnection
 from libp2p.connection_types import ConnectionType

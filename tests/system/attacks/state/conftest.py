@@ -1,7 +1,5 @@
 """A stage for attacks on the shared state, over the real transport: a victim, its friend, and attackers with links."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import AsyncIterator

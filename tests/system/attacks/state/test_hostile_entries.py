@@ -1,7 +1,5 @@
 """Whatever a peer sends as entries of the shared state costs it its connection, and changes nothing of others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

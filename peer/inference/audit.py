@@ -7,8 +7,6 @@ categories and the numbers.
 Shapes: N samples, D exchanged parameters, V words.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import time
@@ -28,7 +26,7 @@ from aggregation.stages import best_model
 from peer.config.editions import edition_of
 from peer.errors import TrainerError
 from peer.evaluation.audits import AttackResult, AuditResult
-from peer.stored.model import as_local
+from peer.inference.model import as_local
 from peer.tasks.table.model import Blend, ColumnEncoder
 from peer.tasks.table.network import NetworkBlend
 from peer.train.client.settings import TrainConfig

@@ -1,7 +1,5 @@
 """Lists the figures that a device shares, with the fewest persons behind each. Imports torch."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

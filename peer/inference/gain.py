@@ -1,14 +1,12 @@
 """Compares a stored table model with the best one that its site could train alone. Imports torch and scikit-learn."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch
 
 from peer.config.peer_file import PeerFile
 from peer.evaluation.gain import Gain
-from peer.stored.model import StoredModel, in_order
+from peer.inference.model import StoredModel, in_order
 from peer.train.data.splits import split_data
 from peer.train.oracles.gain import MAX_TESTED, as_array
 

@@ -5,8 +5,6 @@ later local steps. A device without a checkpoint has a snapshot of its first loc
 to reorder the inputs of a table model from before version 0.3.0.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -30,9 +28,9 @@ from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
 from peer.errors import IntegrityError, TrainerError
 from peer.evaluation.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
+from peer.inference.loading import TRIES, GivenSnapshot, Vector, VectorLoader
+from peer.inference.script_model import load_script
 from peer.store.snapshots import STORE, committed, verify_file
-from peer.stored.loading import TRIES, GivenSnapshot, Vector, VectorLoader
-from peer.stored.script_model import load_script
 from peer.tasks.table.task import TableTask
 from peer.train.batches import SQUASHED, Answers, Score
 from peer.train.conventions.recognition import layout_of, recognise

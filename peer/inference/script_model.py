@@ -1,7 +1,5 @@
 """Loads the weights of a script's model, whose code only the script has. Imports no torch."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import NamedTuple
@@ -14,12 +12,12 @@ from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
 from peer.errors import TrainerError
+from peer.inference.loading import GivenSnapshot, Vector, VectorLoader
+from peer.inference.raw_tensors import RawTensor, raw_tensor, read_tensors
 from peer.quoting import listed
 from peer.script.files import find_layout, read_layout
 from peer.store.content_folder import space_of_object
 from peer.store.snapshots import checkpoint_space
-from peer.stored.loading import GivenSnapshot, Vector, VectorLoader
-from peer.stored.raw_tensors import RawTensor, raw_tensor, read_tensors
 from peer.train.models.pruning import MAJORITY
 from peer.train.models.quantizers import COUNTER, INTEGERS
 
@@ -124,7 +122,7 @@ def _in_type(values: Vector, kind: str) -> RawTensor:
 
 
 class StoredScript(NamedTuple):
-    """The trained vector [D] of a script. `peer.stored.model.StoredModel` describes the other fields."""
+    """The trained vector [D] of a script. `peer.inference.model.StoredModel` describes the other fields."""
 
     weights: ScriptWeights
     x: Vector

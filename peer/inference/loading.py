@@ -1,7 +1,5 @@
 """Chooses the file with a device's model, checks it, and reads a snapshot. Only an encoded snapshot needs torch."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Shapes: D exchanged parameters.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Iterator
@@ -24,8 +22,8 @@ from peer.config.protocols import traits_of
 from peer.core.messages import Manifest
 from peer.core.sources import Source
 from peer.evaluation.audits import RecordTest
-from peer.stored.model import as_local
-from peer.stored.records import MIN_INPUTS, RecordSearch, Trace
+from peer.inference.model import as_local
+from peer.inference.records import MIN_INPUTS, RecordSearch, Trace
 from peer.tasks.table.model import Blend
 from peer.tasks.table.ridge_step import RidgeStep
 from peer.train.client.requests import Slot

@@ -9,8 +9,6 @@ The layer is the first trained linear one. Behind a convolution or an embedding,
 Shapes: N records, D exchanged parameters, U units of a layer, I its inputs.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

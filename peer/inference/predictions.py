@@ -3,8 +3,6 @@
 Shapes: N samples, C classes.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice
@@ -16,7 +14,7 @@ from torch import Tensor, nn
 
 from peer.errors import ConfigError, TrainerError
 from peer.evaluation.tables import Cells, by_column, share_column
-from peer.stored.model import StoredModel, in_order, recognise_outputs
+from peer.inference.model import StoredModel, in_order, recognise_outputs
 from peer.train.batches import Answers
 from peer.train.failures import describe_error
 from peer.train.local_task import LocalTask

@@ -1,7 +1,5 @@
 """Reads and writes safetensors without torch. Tensors stay bytes, because NumPy lacks types such as bfloat16."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
