@@ -12,6 +12,7 @@ from netsim.scenario.scenario_file import BEGIN_ATTACK, END_ATTACK
 ATTACK = "attack"  # the name of `begin-attack` in a record
 ENDINGS = ("return", "heal", END_ATTACK)
 """The events that end other events."""
+OUTLAST_A_RETURN = ("data-loss", "slow-down", "throttle")
 
 
 class Span(NamedTuple):
@@ -43,7 +44,10 @@ def _ends(later: EventRecord, event: EventRecord) -> bool:
         return later.name == "heal"
     if event.name == ATTACK:
         return later.name == END_ATTACK
-    return later.name == "return" and not set(event.peers).isdisjoint(later.peers)
+    if event.name == "freeze" and later.name == "return" and not later.peers:  # a return lists only offline peers
+        return True
+    has_returned = later.name == "return" and not set(event.peers).isdisjoint(later.peers)
+    return has_returned and event.name not in OUTLAST_A_RETURN
 
 
 def disturbances(record: RunRecord) -> list[EventRecord]:

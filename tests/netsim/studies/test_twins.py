@@ -12,6 +12,7 @@ from netsim.experiments.campaign import Shard, load_scenario, run_specs, with_tw
 from netsim.experiments.report.curves import pools_of
 from netsim.experiments.report.fairness import unequal_training
 from netsim.experiments.report.losses import loss_tables
+from netsim.results.disturbance import disturbances
 from netsim.results.run_folder import read_run
 from peer.errors import ConfigError
 from tests.netsim.experiments.inline import inline_executor
@@ -135,6 +136,18 @@ def test_a_crash_of_weak_peers_is_no_gain_and_a_lasting_loss_never_recovers(simu
     assert not run.comparison.curve.gap.any()
     runs = simulate(SMALL + CRASH.format(who=THREE, for_s=0.0))
     assert "never" in loss_tables(pools_of(list(runs)))[0].rows[0]
+
+
+def test_a_return_ends_a_freeze_but_no_loss_of_data(simulate):
+    (run,) = simulate(f"""{SMALL}twins = false
+timeline = [
+    {{ at_s = 1.0, event = {{ name = "data-loss", who = {THREE} }} }},
+    {{ at_s = 2.0, event = {{ name = "crash", who = {THREE} }} }},
+    {{ at_s = 3.0, event = {{ name = "return" }} }},
+    {{ at_s = 4.0, event = {{ name = "freeze", who = {THREE}, for_s = 10.0 }} }},
+    {{ at_s = 5.0, event = {{ name = "return" }} }},
+]""")
+    assert [event.ends_at_s for event in disturbances(run.record)] == [None, 3.0, 5.0]
 
 
 def test_runs_that_differ_only_in_their_events_share_a_twin_which_one_shard_runs(study):

@@ -112,6 +112,13 @@ def test_a_swarm_repeats_no_more_than_its_bound_and_then_names_the_outage(repeat
     assert NEW_RUN in result.status
 
 
+def test_the_guide_of_a_flower_app_repeats_no_epochs(monkeypatch):
+    monkeypatch.setattr("peer.versions.run.guide.has_flower_app", lambda _: True)
+    stayed, returned = played(plan_of(1, TWO, [Event("stop", (1,), 3, 10)])).sites
+    assert stayed.repeated_epochs == 0
+    assert returned.missed_epochs > 5
+
+
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("rows", "setting_s", "wait_s"),
