@@ -1,4 +1,4 @@
-"""What has disturbed a finished run: when it began and ended, and which peers and classes it hit."""
+"""The disturbances of a finished run: their times, and the peers and classes that they have hit."""
 
 import math
 from collections import Counter
@@ -16,7 +16,7 @@ OUTLAST_A_RETURN = ("data-loss", "slow-down", "throttle")
 
 
 class Span(NamedTuple):
-    """The start of the first disturbance, and the time from which the run may recover.
+    """The start of the first disturbance, and the earliest time of a recovery.
 
     `recovers_from_s` is the end of the last disturbance, or its start if it `lasts` until the run ends.
     """
@@ -74,7 +74,7 @@ def span_of(run: Run) -> Span:
 
 
 def victims_classes(record: RunRecord) -> list[int]:
-    """Return the labels of which the peers that events have hit had more than half of the training samples."""
+    """Return the labels that had more than half of their training samples at the peers that events have hit."""
     victims = {peer for event in disturbances(record) for peer in event.peers}
     of_all: Counter[int] = Counter()
     of_victims: Counter[int] = Counter()

@@ -24,7 +24,7 @@ def return_rows(record: RunRecord) -> list[tuple[str, ...]]:
 
 
 def pace_warnings(record: RunRecord) -> list[str]:
-    """Return a sentence for each way in which a real run fell behind its scenario. A simulation has none."""
+    """Return a sentence for each kind of delay in a real run. A simulation has none."""
     live = record.live
     if live is None:
         return []

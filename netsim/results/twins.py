@@ -70,7 +70,7 @@ class TwinComparison:
 
     @cached_property
     def groups(self) -> dict[str, Mask]:
-        """The peers that are online at the end, by what the measurements since the first disturbance show of them.
+        """The peers that are online at the end, grouped by the measurements since the first disturbance.
 
         returned: it was offline. isolated: it was always online, but outside the largest component. connected: neither.
         """
@@ -100,7 +100,7 @@ class TwinComparison:
         return found | _at(self.classes_curve, last_in_event, "victims_classes")
 
     def _recovery_s(self, margin: float) -> float:
-        """Return the time until the first measurement from which the gap stays within `margin`. Never is infinite."""
+        """Return the time until the gap stays within `margin`. It is infinite if that never happens."""
         is_later = self._times_T >= self.span.recovers_from_s
         later_s = self._times_T[is_later]
         is_beyond = ~(self.curve.gap[is_later] <= margin)  # also while no peer is online
@@ -221,17 +221,18 @@ FIGURE_DOCS: Mapping[str, str] = {
     ),
     "final_loss": "The gap at the end.",
     "recovery_s": (
-        "Seconds until the first measurement from which the gap stays at most `figure.margin`. They count from the end "
+        "Seconds until a measurement and all later ones have a gap of at most `figure.margin`. They count from the end "
         "of the last event, or from its start if it lasts. 0: no later gap is larger. Infinite: it never recovers."
     ),
     "GROUP_accuracy": "Accuracy of the group's peers at the end. Peers that are offline then belong to no group.",
     "GROUP_twin": "Accuracy of the same peers in the twin.",
     "GROUP_loss": "The gap between these two.",
     "victims_classes_accuracy": (
-        "Accuracy on the test samples of the classes of which the peers that events have hit had over half of the "
-        "training samples. It is that of the last measurement before the last event ends, or of the end if that lasts."
+        "Accuracy on the victims' classes. The victims are the peers that events have hit. A class is theirs if they "
+        "had over half of its training samples. The figure is the last measurement before the last event ends. If that "
+        "event lasts, it is the final measurement."
     ),
     "victims_classes_twin": "The same in the twin.",
-    "victims_classes_loss": "The gap between these two: what the peers have forgotten.",
+    "victims_classes_loss": "The gap between these two. It measures forgetting.",
 }
 """The figures of `TwinComparison.figures`, for docs/reference/results.md."""

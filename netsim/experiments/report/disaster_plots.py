@@ -1,4 +1,4 @@
-"""The plots of a disaster: the graph above the curves, the gap to the twins, and what the peers forget."""
+"""The plots of a disaster: the graph above the curves, the gap to the twins, and the forgotten classes."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -82,7 +82,7 @@ def _forgetting(pools: Sequence[Pool]) -> Plot | None:
     panels = Panels(pools, title, max_curves=1)
     entries, marked = _draw_beside_twins(panels, pools, _of_classes)
     panels.finish(_time_label(pools), "accuracy on these classes, %", entries)
-    caption = f"The classes of which the victims had over half of the samples. {band_caption(pools, 'Mean')}"
+    caption = f"The victims had over half of the samples of each of these classes. {band_caption(pools, 'Mean')}"
     return Plot(FORGETTING, title, caption + SAME_PEERS + marked, panels.figure)
 
 

@@ -1,4 +1,4 @@
-"""Names the algorithm that a variant has run, and what still differs in the local training of the variants."""
+"""Names the algorithm that a variant has run, and the differences in the local training of the variants."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -33,7 +33,7 @@ def methods_column(pools: Sequence[Pool]) -> list[str]:
 
 
 def unequal_training(pools: Sequence[Pool]) -> list[str]:
-    """Return a sentence for each part of the local training in which the variants of a comparison differ."""
+    """Return a sentence for each part of the local training that differs between the variants of a comparison."""
     found: dict[str, None] = {}
     for group in comparable(pools).values():
         scenarios = {pool.curve or pool.label: _settings(pool) for pool in _variants(group)}

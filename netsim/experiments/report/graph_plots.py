@@ -225,7 +225,7 @@ def _frame(axes: Axes, heading: str) -> None:
 
 
 class Pictures(NamedTuple):
-    """What a figure needs to know of the graphs that were drawn into it. `how` explains their layout."""
+    """The graphs that were drawn into a figure. `how` explains their layout."""
 
     legend: list[tuple[Any, str]]
     num_marks: int

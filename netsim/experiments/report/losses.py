@@ -1,4 +1,4 @@
-"""The tables of what a disaster has cost: the figures of `netsim.results.twins`, with intervals over the seeds."""
+"""The tables of a disaster's cost: the figures of `netsim.results.twins`, with intervals over the seeds."""
 
 import math
 from collections.abc import Sequence
