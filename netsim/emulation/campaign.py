@@ -28,7 +28,6 @@ from netsim.emulation.population import LivePopulation, make_folders
 from netsim.emulation.run import Emulation, fill_folders
 from netsim.emulation.stage import NUM_BOOTSTRAP, LivePeer
 from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
-from netsim.experiments.earlier_studies import source_for
 from netsim.experiments.report.curves import pools_of
 from netsim.experiments.report.page import read_runs
 from netsim.experiments.running import final_figure, parse_setting, print_line, print_losses, run_with_progress, tuned
@@ -143,7 +142,6 @@ def tasks_for(
     Raises `ConfigError` with the path of the key for a setting that real daemons do not support.
     """
     changed: dict[str, Sequence[object]] = {key: (value,) for key, value in map(parse_setting, settings)}
-    source = source_for(source, seeds, changed)
     read = load_scenario(source, seeds, changed)
     if read.variants and not read.variant:
         changed.setdefault("variant", tuple(name for name in read.variants if name not in BASELINES))

@@ -41,8 +41,6 @@ from peer.release import VERSION
 from peer.system.atomic import plain_reason
 
 FOLDER = Path(str(files("netsim"))) / "scenarios"
-EARLIER = FOLDER / "earlier"
-"""Studies as release 0.9.0 had them. They are found by their names, but are not among `scenario_names`."""
 DISASTERS = Path(str(files("netsim"))) / "emulation" / "rehearsal" / "disasters.toml"
 """The bundled scenario for scripts. It is not among `scenario_names`, because `sim` cannot run it."""
 
@@ -52,13 +50,7 @@ Grid = Mapping[str, Sequence[Any]]
 
 def scenario_names() -> tuple[str, ...]:
     """Return the sorted names of the bundled scenarios."""
-    return tuple(sorted(name for name, path in _files().items() if path.parent != EARLIER))
-
-
-def earlier_study(source: str) -> str:
-    """Return the name of a bundled study's setup of release 0.9.0, or "" if it has no other one."""
-    name = f"{source}-0.9.0"
-    return name if name in _files() else ""
+    return tuple(sorted(_files()))
 
 
 def _files() -> dict[str, Path]:

@@ -29,7 +29,6 @@ from netsim.experiments.campaign import (
     with_twins,
 )
 from netsim.experiments.cores import usable_cores
-from netsim.experiments.earlier_studies import source_for
 from netsim.experiments.report.conclusion import conclusion, unequal_waits
 from netsim.experiments.report.curves import (
     MeanEstimate,
@@ -566,7 +565,7 @@ def simulate(
 ) -> Runs:
     """See `murmuration.simulate`."""
     grid = {key: (value,) for key, value in settings.items()} | {key: tuple(values) for key, values in over.items()}
-    source = source_for(str(scenario), seeds, grid)
+    source = str(scenario)
     tasks = run_specs(load_scenario(source, seeds, grid), grid, source)
     need_packages(tasks, "", report=True)
     console = Console(quiet=not progress)

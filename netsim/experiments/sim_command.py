@@ -13,7 +13,6 @@ from peer.system.atomic import plain_reason
 
 with command_imports():
     from netsim.experiments.campaign import about_of, file_name, load_scenario, run_specs, scenario_names, scenario_text
-    from netsim.experiments.earlier_studies import source_for
     from netsim.experiments.running import common_options, parse_setting, parse_shard, run_and_report
     from netsim.scenario.checks import NO_SCRIPTS
 
@@ -87,7 +86,6 @@ def sim(
         click.echo(scenario_text(scenario), nl=False)
         return
     changed = {key: (value,) for key, value in map(parse_setting, settings)}
-    scenario = source_for(scenario, seeds, changed)
     read = load_scenario(scenario, seeds, changed)
     tasks = run_specs(read, changed, scenario, shard=parse_shard(shard))
     page = out / f"{file_name(read.name)}.html"

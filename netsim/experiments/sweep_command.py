@@ -9,7 +9,6 @@ from peer.errors import ConfigError
 
 with command_imports():
     from netsim.experiments.campaign import file_name, load_scenario, run_specs, with_twins
-    from netsim.experiments.earlier_studies import source_for
     from netsim.experiments.running import common_options, parse_setting, parse_shard, run_and_report
     from netsim.experiments.tuning import Tuning
 
@@ -54,7 +53,6 @@ def sweep(
         if not isinstance(values, list) or not values:
             raise ConfigError(f"--over {axis!r}: write a list of values, e.g. links.loss=[0.0, 0.1]")
         grid[key] = tuple(values)
-    scenario = source_for(scenario, seeds, grid)
     read = load_scenario(scenario, seeds, grid)
     if not axes and not read.variants:
         raise click.UsageError("Missing option '--over'.")
