@@ -93,9 +93,6 @@ class VectorValues:
         return VectorValues([v[columns] for v in self.vectors], len(range(*columns.indices(self.shape[2]))))
 
 
-Rows = VectorValues  # the released name
-
-
 class Gathered:
     """The simulator's values: slots are the rows `ids` [B, K] of the matrix of all models, x [N, W].
 
@@ -321,8 +318,6 @@ class Inbox:
     def neighbourhood(self, name: str, own: Tensor) -> Neighbourhood:
         """Return the neighbourhoods of channel `name` around `own` [B, W]."""
         return Neighbourhood(own, self.channels[name], self.meta, self.cov.get(name))
-
-    hood = neighbourhood  # the released name
 
 
 class Evaluator(Protocol):

@@ -29,9 +29,6 @@ class SentPacket(NamedTuple):
     """[B, W], in the dtype of the input."""
 
 
-Sent = SentPacket  # the released name
-
-
 class Wrapper(ABC):
     """The sender's side of a compressed channel. It keeps all its memory in the Store, separately for each channel."""
 

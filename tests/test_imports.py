@@ -52,7 +52,6 @@ TORCH_ALLOWED = (
     "peer.train.tensors",
     "peer.train.trainer",
 )
-RELEASED_PATHS = ("peer.train.script",)  # they only repeat names of other packages
 # Each of these imports only earlier ones.
 TRAINING = ("peer.train", "peer.readers", "peer.tasks", "peer.script", "peer.flower", "peer.inference", "peer.export")
 KERNEL = (
@@ -113,7 +112,7 @@ def modules() -> dict[str, Path]:
         for path in sorted((ROOT / package).rglob("*.py")):
             parts = path.relative_to(ROOT).with_suffix("").parts
             found[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = path
-    return {name: path for name, path in found.items() if not any(is_within(name, old) for old in RELEASED_PATHS)}
+    return found
 
 
 @functools.cache
@@ -180,13 +179,6 @@ def test_the_packages_of_training_import_only_earlier_ones() -> None:
         imported = {name for module in modules() if is_within(module, package) for name in imports_of(module)}
         assert imported
         assert not {name for name in imported for later in TRAINING[place + 1 :] if is_within(name, later)}
-
-
-def test_the_released_path_of_a_scripts_session_still_works() -> None:
-    from peer.script.session import ScriptSession
-    from peer.train.script import session
-
-    assert session.ScriptSession is ScriptSession
 
 
 def test_the_kernel_imports_no_part() -> None:

@@ -35,7 +35,6 @@ from topology.registry import ComponentSpec
 GENERATED = ("components.md", "results.md", "scenario.md", "settings.md", "metrics.md")
 NOT_FOR_USERS = ("architecture.md", "replication.md", "benchmarks.md", "experiments.md", "files.md")
 DOCS = [ROOT / "docs" / "architecture.md", *sorted((ROOT / "docs").glob("*/*.md"))]
-MOVED = sorted(set((ROOT / "docs").glob("*.md")) - set(DOCS))  # only their links remain, for released files
 DETAILS = tuple(
     name
     for page in DOCS
@@ -44,18 +43,6 @@ DETAILS = tuple(
 RELEASED_LINKS = (
     "../README.md#quick-start",
     "architecture.md#the-same-scenario-with-real-daemons",
-    "containers.md#a-network-where-things-go-wrong",
-    "network.md#content-and-models",
-    "network.md#every-pair-of-nats-measured",
-    "network.md#limits",
-    "operations.md#backup-and-restore",
-    "python.md#flower-clients",
-    "replication.md#admission",
-    "replication.md#changed-settings",
-    "replication.md#what-a-hostile-member-can-do",
-    "security.md#secure-aggregation",
-    "swarms.md#change-settings",
-    "swarms.md#founders",
     "research/methods.md#your-own-rule",
     "research/simulation.md#your-own-study",
     "training/scripts.md",
@@ -144,7 +131,7 @@ def broken(links: Iterable[str], page: Path) -> list[str]:
     return [link for link in links if not works(link)]
 
 
-@pytest.mark.parametrize("page", [*PAGES, *MOVED, ROOT / "CONTRIBUTING.md"], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CONTRIBUTING.md"], ids=lambda page: page.name)
 def test_links_and_pictures_lead_somewhere(page: Path) -> None:
     links = re.findall(r'(?:\]\(| src="| srcset=")(?!https?:)([^)"\s]+)[)"]', page.read_text(encoding="utf-8"))
     assert broken(links, page) == []
@@ -177,7 +164,6 @@ def test_messages_and_comments_name_the_present_pages() -> None:
     named = {link for text in texts for link in re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", text)}
     assert len(named) > 10
     assert broken(named, ROOT / "README.md") == []
-    assert [link for link in named if ROOT / link.partition("#")[0] in MOVED] == []
 
 
 def test_commands_of_the_readme_fit_its_width() -> None:

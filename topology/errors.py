@@ -1,4 +1,4 @@
-"""The errors of `topology` and of the plug-in registry, and the decoding of text files that users write."""
+"""The errors of `topology` and of the plug-in registry."""
 
 
 class TopologyError(Exception):
@@ -39,10 +39,3 @@ class DuplicateComponentError(ComponentError):
 
 class BrokenComponentError(ComponentError):
     """A registered component cannot be imported, or has no usable `Config`."""
-
-
-# The released names, which components of other packages use.
-PieceError = ComponentError
-UnknownPieceError = UnknownComponentError
-DuplicatePieceError = DuplicateComponentError
-BrokenPieceError = BrokenComponentError

@@ -42,9 +42,6 @@ class ComponentSpec(msgspec.Struct, frozen=True):
     params: dict[str, Any] = {}
 
 
-Piece = ComponentSpec  # the released name
-
-
 class Registry[T]:
     """The components of one kind, by name.
 

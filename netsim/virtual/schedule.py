@@ -158,11 +158,6 @@ class _EventContext:
     def start(self, peers: Iterable[int]) -> None:
         self._availability.bring(self._event, peers)
 
-    come = start  # the names of version 0.3.0, which events of other packages use
-
-    def there(self) -> list[int]:
-        return self._world.online()
-
     def crash(self, peers: Iterable[int]) -> None:
         self._availability.take(self._event, list(peers), self._world.crash)
 
@@ -216,9 +211,8 @@ class EventSchedule:
 
     def actions(self) -> Iterator[tuple[ScheduledEvent, Callable[[], None]]]:
         """Yield each entry of the timeline, with the function that applies its event."""
-        for number, (entry, one) in enumerate(zip(self._scenario.timeline, self._timeline, strict=True)):
-            apply = getattr(one, "happen", None) or one.apply  # `happen` is its name in version 0.3.0
-            yield entry, partial(apply, self._stages[number], number)
+        for number, (entry, event) in enumerate(zip(self._scenario.timeline, self._timeline, strict=True)):
+            yield entry, partial(event.apply, self._stages[number], number)
 
     def plan_events(self, when_round: Callable[[int, Callable[[], None]], None]) -> None:
         """Schedule the timeline. `when_round(round, action)` makes the world call `action` when that round begins."""

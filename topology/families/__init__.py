@@ -6,20 +6,10 @@ so a join or a leave moves no other member. This keeps graphs stable under churn
 processes. Hashed parts carry their type and length, so 1 and "1" are different names.
 """
 
-from typing import TYPE_CHECKING
-
 from topology.families.base import Family
 from topology.registry import Registry
 
-if TYPE_CHECKING:
-    pass
-
-
-from topology.families.base import SpatialFamily
-
-__all__ = ["Family", "Placed", "registry"]
-
-Placed = SpatialFamily  # the released name
+__all__ = ["Family", "registry"]
 
 registry: Registry[Family] = Registry(
     "graph family",

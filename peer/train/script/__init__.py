@@ -1,1 +1,0 @@
-"""Keeps a released import path. The code for scripts is in `peer.script`."""
