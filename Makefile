@@ -145,8 +145,8 @@ slow: setup-all $(VENV)/.slow ## All slow tests (hours; a part: SHARE=3/20); wri
 	$(PYTEST) -m slow $(if $(SHARE),--share $(SHARE)) --workers 0 --figures runs/claims.md tests
 
 methods: dev     ## Every method, simulated and with real daemons (three hours; root); writes runs/recipes.md and runs/methods.md
-	$(BIN)/python -m netsim.emulation.methods --recipes --write runs/recipes.md
-	$(BIN)/python -m netsim.emulation.methods --write runs/methods.md
+	$(BIN)/python -m benchmarks.emulated_methods --recipes --write runs/recipes.md
+	$(BIN)/python -m benchmarks.emulated_methods --write runs/methods.md
 
 soak: dev        ## Thousands of random worlds against the invariants (hours)
 	$(BIN)/python -m tests.netsim.soak 1000
@@ -160,7 +160,7 @@ soak: dev        ## Thousands of random worlds against the invariants (hours)
 	$(BIN)/python -m tests.jobs.worlds 200
 
 experiments: dev ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes runs/experiments/ and the manual's plots
-	$(BIN)/python -m netsim.experiments.findings $(if $(MNIST),--mnist $(MNIST)) $(if $(CIFAR),--cifar $(CIFAR))
+	$(BIN)/python -m benchmarks.findings $(if $(MNIST),--mnist $(MNIST)) $(if $(CIFAR),--cifar $(CIFAR))
 	for plot in docs/images/experiments/*.png; do cp runs/images/experiments/$${plot##*/} $$plot; done
 
 bench: dev       ## Speed and memory: one table and one JSON line each

@@ -11,7 +11,6 @@
     stage        the events of the timeline, applied to processes
     measures     rows of results, from the daemons' status and checkpoints
     rehearsal/   a user's script under a scenario
-    methods      the comparison of simulated and real runs
 
 The scenario's clock starts when all initial peers know each other. `at_round` has the same meaning as in virtual time.
 The daemons are polled, so an event can miss a short round. The run then warns, and counts it in `events_late`.

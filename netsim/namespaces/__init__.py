@@ -6,7 +6,6 @@
     cables.py    emulated lines with delay, jitter, loss and rate
     lab.py       `with lab(plan) as network:`, and its faults: cuts, partitions, new leases, router restarts
     daemons.py   `murmuration run` inside a namespace, and pairs of daemons with relays
-    matrix.py    `python -m netsim.namespaces.matrix`: all pairs of NAT kinds, as a table
 
 The lab needs root and Linux, and supports only IPv4. It changes nothing outside its namespaces. `python -m
 netsim.namespaces clean` removes the namespaces that a killed run leaves.

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 
+from benchmarks.page_parts import read_part, write_part
 from docs.tools.reference import table_head, table_row
-from netsim.page_parts import read_part, write_part
 
 COMMAND = "make slow"
 TESTS = Path(__file__).parent

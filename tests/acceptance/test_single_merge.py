@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.experiments.findings.experiment import Variation
+from benchmarks.findings.experiment import Variation
 from netsim.results.run_folder import read_run
 from netsim.virtual.run import run_scenario
 

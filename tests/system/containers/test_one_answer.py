@@ -2,8 +2,8 @@
 
 import pytest
 
+from benchmarks.emulated_methods import next_run
 from netsim.emulation import command
-from netsim.emulation.methods import next_run
 from netsim.experiments.report.curves import estimate
 from netsim.results.run_folder import read_run
 from netsim.scenario.reading import read_scenario

@@ -1,5 +1,5 @@
 """Real daemons behind real NATs: they find each other through a public one, go direct, and live through what befalls
-networks. The whole matrix is `python -m netsim.namespaces.matrix`.
+networks. The whole matrix is `python -m benchmarks.nat_matrix`.
 """
 
 import contextlib
@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from benchmarks.nat_matrix import HIDDEN, measure_pair
 from netsim.local_swarm import LocalDaemon
 from netsim.namespaces.daemons import Pair, create_pair, pair_swarm
-from netsim.namespaces.matrix import HIDDEN, measure_pair
 from netsim.namespaces.plan import RELAY, LinkPlan, can_be_direct, pairs
 from peer.config.net_settings import NetSettings
 from tests.system.namespaces.conftest import skip_without_lab

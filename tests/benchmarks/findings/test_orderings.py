@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 import pytest
 
+from benchmarks.findings.disasters import DISASTER, PARTITION, PARTITION_VARIATIONS, REPAIRED, after, apart
+from benchmarks.findings.experiment import Experiment, VariationRuns, accuracy, final
+from benchmarks.findings.graphs_and_peers import TOPOLOGIES, rank_correlation, residual_disagreement
+from benchmarks.findings.graphs_and_peers import consensus as _topologies_consensus
+from benchmarks.findings.sampling import EPIDEMIC, EPIDEMIC_VARIATIONS, MODEST_CRASH, megabytes, survived
+from benchmarks.findings.sampling import consensus as _epidemic_consensus
 from netsim.experiments.campaign import run_task
-from netsim.experiments.findings.disasters import DISASTER, PARTITION, PARTITION_VARIATIONS, REPAIRED, after, apart
-from netsim.experiments.findings.experiment import Experiment, VariationRuns, accuracy, final
-from netsim.experiments.findings.graphs_and_peers import TOPOLOGIES, rank_correlation, residual_disagreement
-from netsim.experiments.findings.graphs_and_peers import consensus as _topologies_consensus
-from netsim.experiments.findings.sampling import EPIDEMIC, EPIDEMIC_VARIATIONS, MODEST_CRASH, megabytes, survived
-from netsim.experiments.findings.sampling import consensus as _epidemic_consensus
 from netsim.experiments.report.curves import estimate
 from netsim.results.run_folder import Run, read_run
 

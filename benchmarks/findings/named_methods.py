@@ -1,6 +1,6 @@
 """One small experiment each for DFedSAM-MGS, variance correction, DADAO and the single merge."""
 
-from netsim.experiments.findings.experiment import (
+from benchmarks.findings.experiment import (
     Claim,
     Experiment,
     MetricColumn,

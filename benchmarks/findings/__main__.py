@@ -1,4 +1,4 @@
-"""`python -m netsim.experiments.findings`: run the experiments and write their tables and plots."""
+"""`python -m benchmarks.findings`: run the experiments and write their tables and plots."""
 
 import sys
 from pathlib import Path
@@ -6,11 +6,11 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from netsim.experiments.findings.disasters import DISASTER, MATCHED, PARTITION, disaster_on_mnist, thousand_peers
-from netsim.experiments.findings.experiment import Experiment, write
-from netsim.experiments.findings.graphs_and_peers import BYZANTINE, STRAGGLERS, TOPOLOGIES
-from netsim.experiments.findings.named_methods import DADAO, DFEDSAM, SINGLE_MERGE, VARIANCE
-from netsim.experiments.findings.sampling import EPIDEMIC, MODEST_CRASH, epidemic_on_cifar, traffic_experiment
+from benchmarks.findings.disasters import DISASTER, MATCHED, PARTITION, disaster_on_mnist, thousand_peers
+from benchmarks.findings.experiment import Experiment, write
+from benchmarks.findings.graphs_and_peers import BYZANTINE, STRAGGLERS, TOPOLOGIES
+from benchmarks.findings.named_methods import DADAO, DFEDSAM, SINGLE_MERGE, VARIANCE
+from benchmarks.findings.sampling import EPIDEMIC, MODEST_CRASH, epidemic_on_cifar, traffic_experiment
 from netsim.experiments.running import run_with_progress
 from peer.errors import ConfigError, MurmurationError
 

@@ -1,4 +1,4 @@
-"""`python -m netsim.emulation.methods`: run every method simulated and with real daemons.
+"""`python -m benchmarks.emulated_methods`: run every method simulated and with real daemons.
 
 `--recipes` runs every recipe in a small scenario instead. Both print Markdown tables.
 
@@ -18,15 +18,15 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from aggregation.recipes import RECIPES
+from benchmarks.findings.experiment import Claim, Variation, VariationRuns, accuracy, band, final, mean_shown
+from benchmarks.page_parts import read_part, write_part
 from netsim.emulation.campaign import emulate_all
 from netsim.emulation.command import WORLDS
 from netsim.experiments.campaign import RunSpec
-from netsim.experiments.findings.experiment import Claim, Variation, VariationRuns, accuracy, band, final, mean_shown
 from netsim.experiments.report.curves import MeanEstimate, estimate
 from netsim.experiments.running import run_with_progress
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.spaces import why_not
-from netsim.page_parts import read_part, write_part
 from netsim.results.run_folder import read_run
 from peer.errors import ConfigError, MurmurationError
 
@@ -432,7 +432,7 @@ def _key(line: str) -> str:
     return line if line.startswith("murmuration ") else ""
 
 
-COMMAND = "python -m netsim.emulation.methods"
+COMMAND = "python -m benchmarks.emulated_methods"
 RECIPES_COMMAND = f"{COMMAND} --recipes"
 PARTS = (
     ("Without faults", CALM, "processes"),

@@ -339,7 +339,7 @@ def page(experiment: Experiment, runs: VariationRuns) -> str:
     claims = experiment.claims(runs)
     verdicts = [claim.verdict for claim in claims]
     lines = [
-        f"<!-- Made by `python -m netsim.experiments.findings --only {experiment.name}`: change the code. -->",
+        f"<!-- Made by `python -m benchmarks.findings --only {experiment.name}`: change the code. -->",
         f"# {experiment.title}",
         "",
         experiment.setup,

@@ -8,9 +8,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from netsim.experiments.campaign import load_scenario
-from netsim.experiments.findings.__main__ import experiments, findings
-from netsim.experiments.findings.experiment import (
+from benchmarks.findings.__main__ import experiments, findings
+from benchmarks.findings.experiment import (
     IMAGES,
     TABLES,
     Claim,
@@ -28,15 +27,16 @@ from netsim.experiments.findings.experiment import (
     when_reached,
     write,
 )
-from netsim.experiments.findings.graphs_and_peers import gap, rank_correlation, residual_disagreement
-from netsim.experiments.findings.sampling import round_time, round_time_after, survived
+from benchmarks.findings.graphs_and_peers import gap, rank_correlation, residual_disagreement
+from benchmarks.findings.sampling import round_time, round_time_after, survived
+from netsim.experiments.campaign import load_scenario
 from netsim.experiments.report.curves import MeanEstimate
 from netsim.experiments.running import parse_setting
 from netsim.experiments.sim_command import sim
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import scenario_hash, with_settings
 from peer.errors import ConfigError
-from tests.netsim.findings.made_up import row, run
+from tests.benchmarks.findings.made_up import row, run
 
 DOCS = Path(__file__).parents[3] / "docs"
 PATH = "/somewhere/on/this/machine"

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from netsim.namespaces.matrix import COMMAND, Circumstances, PairResult, failures, page_part, summary
+from benchmarks.nat_matrix import COMMAND, Circumstances, PairResult, failures, page_part, summary
+from benchmarks.page_parts import markers
 from netsim.namespaces.plan import names
-from netsim.page_parts import markers
 from peer.config.declarations import Setting, declared_settings
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
@@ -77,7 +77,7 @@ def test_summary_takes_medians_and_counts_only_what_can_be_direct() -> None:
     assert "median 3.00 s, worst 5.00 s (2 runs)" in said
 
 
-PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "connections.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "connections.md").read_text()
 
 
 def test_settings_that_are_named_exist() -> None:

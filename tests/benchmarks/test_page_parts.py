@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.page_parts import markers, write_part
+from benchmarks.page_parts import markers, write_part
 from peer.errors import ConfigError
 
 

@@ -6,8 +6,7 @@ import msgspec
 import pytest
 
 from aggregation.recipes import RECIPES
-from netsim.emulation.campaign import tasks_for
-from netsim.emulation.methods import (
+from benchmarks.emulated_methods import (
     CALM,
     HIT,
     PageSection,
@@ -17,9 +16,10 @@ from netsim.emulation.methods import (
     recipe_part,
     with_all_recipes,
 )
-from netsim.emulation.methods import RECIPE_CALM as CALM_RECIPES
-from netsim.emulation.methods import RECIPE_HIT as HIT_RECIPES
-from netsim.experiments.findings.experiment import Variation, VariationRuns
+from benchmarks.emulated_methods import RECIPE_CALM as CALM_RECIPES
+from benchmarks.emulated_methods import RECIPE_HIT as HIT_RECIPES
+from benchmarks.findings.experiment import Variation, VariationRuns
+from netsim.emulation.campaign import tasks_for
 from netsim.experiments.report.curves import estimate
 from netsim.namespaces.spaces import why_not
 from netsim.results.run_folder import EventRecord, Run, read_run

@@ -1,4 +1,4 @@
-"""`python -m netsim.namespaces.matrix`: connect real daemons behind every pair of NAT kinds, and write a table.
+"""`python -m benchmarks.nat_matrix`: connect real daemons behind every pair of NAT kinds, and write a table.
 
 Both daemons of a pair start with only the relay's address. Times are read from their logs, except that of the first
 model, which is polled from their status every 50 ms. Bytes are counted by nftables in the Internet namespace,
@@ -19,10 +19,10 @@ from pathlib import Path
 import click
 import msgspec
 
+from benchmarks.page_parts import write_part
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.daemons import Pair, create_pair, pair_swarm, settle, when
 from netsim.namespaces.plan import KINDS, RELAY, LinkPlan, can_be_direct, pairs
-from netsim.page_parts import write_part
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, MurmurationError
 
@@ -232,7 +232,7 @@ def _spread(values: Iterable[float | None]) -> str:
     return f"median {statistics.median(known):.2f} s, worst {known[-1]:.2f} s ({len(known)} runs)"
 
 
-COMMAND = "python -m netsim.namespaces.matrix"
+COMMAND = "python -m benchmarks.nat_matrix"
 HIDDEN = 1024  # models of 300 kB: large compared with the daemons' other traffic to the relay
 
 

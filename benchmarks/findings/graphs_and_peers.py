@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from netsim.experiments.findings.experiment import (
+from benchmarks.findings.experiment import (
     Claim,
     Experiment,
     MetricColumn,

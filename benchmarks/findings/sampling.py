@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from netsim.experiments.findings.experiment import (
+from benchmarks.findings.experiment import (
     SHOWN_PATH,
     Claim,
     Experiment,
