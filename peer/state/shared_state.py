@@ -121,7 +121,7 @@ class SharedState:
     ) -> None:
         self._notices = notices or Notices()
         self.values = KeyValues()
-        self.documents = DocumentStore(self._note_outliers)
+        self.documents = DocumentStore(self._note_changes)
         self.clock = HybridClock(
             wall_clock.now_ms, steady_ms=lambda: int(trio.current_time() * 1000), is_set=wall_clock.is_synced
         )
@@ -319,7 +319,7 @@ class SharedState:
                 case Misbehaved(peer=peer, kind=kind):
                     self._punish(peer, kind)
                 case OwnChainStale(seq=seq):
-                    log.warning("state_was_an_old_copy", note_recovered=seq)
+                    log.warning("state_was_an_old_copy", recovered_seq=seq)
                     self._chain.note_recovered()
                 case Accepted() | Superseded():
                     self._note(event)
@@ -347,7 +347,7 @@ class SharedState:
         else:
             self._punish(peer_id_of(author), "equivocation")
 
-    def _note_outliers(self, author: PublicKey, changes: Changes) -> None:
+    def _note_changes(self, author: PublicKey, changes: Changes) -> None:
         for (root, key), text in changes.items():
             if root == "kv":
                 self.values.write(author, key, None if text is None else read(root, key, text))
