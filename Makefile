@@ -41,7 +41,7 @@ $(VENV)/.created: .python-version pyproject.toml constraints.txt deploy/install.
 $(VENV)/.demo: $(VENV)/.created
 	@echo "Installing torch and the other packages: 1.4 GB on disk, or several GB more with CUDA"
 	@$(BIN)/python deploy/install.py demo,sim --strict
-	@$(BIN)/python -c 'import peer.daemon, peer.train.trainer.rounds'
+	@$(BIN)/python -c 'import peer.launch, peer.train.trainer.rounds'
 	@touch $@
 
 $(VENV)/.test: $(VENV)/.demo

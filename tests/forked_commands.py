@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 import pytest
 
-import peer.daemon  # noqa: F401  imports libp2p, for all processes
+import peer.launch  # noqa: F401  imports libp2p, for all processes
 from netsim.namespaces.spaces import entered
 from peer.cli import main
 from peer.cli.daemon_process import PROGRAM

@@ -269,7 +269,7 @@ def test_torch_stays_out_of_the_daemon() -> None:
 @pytest.mark.parametrize(
     ("imported", "unwanted"),
     [
-        ("peer.daemon", {"torch", "sklearn", "scipy", "matplotlib"}),
+        ("peer.launch", {"torch", "sklearn", "scipy", "matplotlib"}),
         ("peer.planning.checks", {"torch", "libp2p", "trio", "numpy", "networkx"}),
         ("peer.net.links, peer.net.content.download", {"torch", "libp2p"}),
         ("topology, topology.registry, topology.families", {"torch", "numpy", "networkx"}),

@@ -168,7 +168,7 @@ def _run_device(
         with long_lived_objects():  # after the checks, because trio and libp2p are slow to import
             import trio
 
-            from peer.daemon import run_daemon
+            from peer.launch import run_daemon
 
             workload = None
             if swarm.jobs:

@@ -14,7 +14,7 @@ from peer.config.reading import read_peer_file
 from peer.core.jobs.posts import JobMetrics, mark_of
 from peer.core.messages import PeerId
 from peer.core.versions.metrics import SiteMetrics
-from peer.daemon import Daemon, Host, claimed, new_executor
+from peer.daemon import Daemon
 from peer.errors import MurmurationError, first_error
 from peer.flower.project import trainer_command
 from peer.jobs import solo
@@ -24,8 +24,10 @@ from peer.jobs.job import Job
 from peer.jobs.policy import JobPolicy
 from peer.jobs.readiness import python_of
 from peer.jobs.transport import SharedTransport
+from peer.launch import claimed, new_executor
 from peer.monitoring.logs import logging_as_job
 from peer.net.content.protocol import ContentServer
+from peer.network import Host
 from peer.planning.checks import check_components
 from peer.status.job_advice import for_job
 from peer.store.content_folder import memory_folder

@@ -58,9 +58,9 @@ def started(monkeypatch: pytest.MonkeyPatch) -> Started:
         calls.append(args)
         await trio.lowlevel.checkpoint()
 
-    fake = types.ModuleType("peer.daemon")
+    fake = types.ModuleType("peer.launch")
     fake.run_daemon = run_daemon  # type: ignore[attr-defined]  # a module made up for this test
-    monkeypatch.setitem(sys.modules, "peer.daemon", fake)
+    monkeypatch.setitem(sys.modules, "peer.launch", fake)
     monkeypatch.setattr("peer.monitoring.logs.configure_logs", lambda _settings: None)
     monkeypatch.setattr("peer.cli.run.is_foreground", lambda _: False)
     return calls
@@ -83,7 +83,7 @@ def watched(started: Started, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
         signal.raise_signal(signal.SIGINT)
         await trio.sleep_forever()
 
-    monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
+    monkeypatch.setattr(sys.modules["peer.launch"], "run_daemon", run_daemon)
     monkeypatch.setattr("peer.control.client.http_get", ask)
     monkeypatch.setattr("peer.monitoring.logs.configure_logs", configure_logs)
     monkeypatch.setattr("peer.cli.run.is_foreground", lambda _: True)
@@ -140,7 +140,7 @@ def test_a_device_that_is_already_running(
         with only_one_daemon(device / "daemon.lock", "store.folder"), only_one_daemon(device / "daemon.lock", ""):
             await trio.lowlevel.checkpoint()
 
-    monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
+    monkeypatch.setattr(sys.modules["peer.launch"], "run_daemon", run_daemon)
     assert exit_code_of(["run", str(device)]) == 1
     said = f"{device} is already running (pid {os.getpid()}). Watch it: murmuration top {device}"
     assert capsys.readouterr().err == f"murmuration: {said}\n"
@@ -157,7 +157,7 @@ def test_until_done_ends_with_the_cause_and_its_exit_code(
         signal.raise_signal(signal.SIGTERM)
         await trio.sleep_forever()
 
-    monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
+    monkeypatch.setattr(sys.modules["peer.launch"], "run_daemon", run_daemon)
     assert exit_code_of(["run", str(device), "--until-done"]) == code
     last = "".join(capsys.readouterr()).splitlines()[-1]
     assert mentions(last, "The cause." if result else f"before the end … murmuration run {device} --until-done")
@@ -219,7 +219,7 @@ def test_an_error_of_the_running_daemon(
             nursery.start_soon(trio.sleep_forever)
             raise ConfigError("net.listen: port in use")
 
-    monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
+    monkeypatch.setattr(sys.modules["peer.launch"], "run_daemon", run_daemon)
     assert exit_code_of(["run", str(device)]) == 2
     assert capsys.readouterr().err == "murmuration: net.listen: port in use\n"
 
@@ -235,7 +235,7 @@ def test_errors_that_may_pass_let_a_service_try_again(
         async with trio.open_nursery():
             raise UnavailableError("net.listen: the port is in use")
 
-    monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
+    monkeypatch.setattr(sys.modules["peer.launch"], "run_daemon", run_daemon)
     assert exit_code_of(["run", str(device)]) == 1
     assert mentions(capsys.readouterr().err, "net.listen: … in use")
     for folder in (device / "gone", tmp_path_factory.mktemp("no disk is mounted here")):

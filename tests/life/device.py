@@ -73,7 +73,7 @@ class Device:
         self._daemon = daemon
         self.node, self.state, self.desk = daemon.node, daemon.state, daemon.admission
         self.links, self.membership = daemon.node.links, daemon.node.membership
-        self.access_control = daemon._access_control
+        self.access_control = daemon.network.access_control
         self.resting = self._resting()
         self.gets_better = True
         self._scope, self.is_over = trio.CancelScope(), trio.Event()

@@ -129,7 +129,7 @@ async def test_a_device_that_trained_alone_shows_its_gain_also_after_a_restart(
     founder, scope, is_over = await nursery.start(run, 0)
     await until(lambda: founder.reporting.status().round > 2 and founder.content.newest_public, every_s=0.05)
     newcomer, _, _ = await nursery.start(run, 1)
-    newcomer._links.add_bootstrap(founder._transport.addresses())
+    newcomer.network.links.add_bootstrap(founder.parts.transport.addresses())
     await until(lambda: (gain := founder.reporting.status().gain) and gain.together > 0.9, every_s=0.05)
     gain = founder.reporting.status().gain
     assert (gain.members, gain.rows) == (2, founder.reporting.status().common.rows)
@@ -139,7 +139,7 @@ async def test_a_device_that_trained_alone_shows_its_gain_also_after_a_restart(
     scope.cancel()
     await is_over.wait()
     founder, _, _ = await nursery.start(run, 0)
-    founder._links.add_bootstrap(newcomer._transport.addresses())
+    founder.network.links.add_bootstrap(newcomer.parts.transport.addresses())
     await until(lambda: founder._alone.measured and founder.reporting.status().gain, every_s=0.05)
     again = founder.reporting.status().gain
     assert (again.alone, again.rounds_alone) == (gain.alone, gain.rounds_alone)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from peer.config.swarm_file import PrivacySettings
-from peer.daemon import Daemon
+from peer.reporter import MemberReporter
 from peer.train.client.requests import GradientHealth
 from tests.control.a_status import a_status
 from topology.registry import ComponentSpec
@@ -15,16 +15,15 @@ from topology.registry import ComponentSpec
 def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told: float | None) -> None:
     progress = SimpleNamespace(own_accuracy=None, mixed=None)
     protocol = ComponentSpec("rounds", {"group": True, "secret": True} if is_secret else {})
-    daemon = SimpleNamespace(
+    reporter = MemberReporter(
         reporting=SimpleNamespace(status=a_status, is_apart=False, gradients=GradientHealth()),
-        _alone=SimpleNamespace(own=None, measured={}),
-        node=SimpleNamespace(only_measures=False),
-        content=SimpleNamespace(newest_public=None),
+        alone=SimpleNamespace(own=None, measured={}),
+        parts=SimpleNamespace(node=SimpleNamespace(only_measures=False), content=SimpleNamespace(newest_public=None)),
         current=SimpleNamespace(
             learning=SimpleNamespace(progress=progress),
             swarm=SimpleNamespace(task=ComponentSpec("table"), protocol=protocol, privacy=PrivacySettings()),
         ),
     )
-    facts = Daemon._report(daemon)  # type: ignore[arg-type]  # all that it reads
+    facts = reporter.report()
     assert facts.accuracy == told
     assert (facts.loss is None) == is_secret

@@ -8,7 +8,7 @@ from pathlib import Path
 PROGRAM = """
 import sys
 before, first = set(sys.modules), sys.path[0]
-import peer.daemon
+import peer.launch
 from peer.net.libp2p_host import Libp2pTransport
 
 transport = Libp2pTransport(bytes(32), [])

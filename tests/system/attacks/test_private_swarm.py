@@ -126,7 +126,7 @@ OF_LIBP2P = {
 
 
 async def test_every_protocol_is_closed(daemon: Daemon, nursery: trio.Nursery) -> None:
-    transport = daemon._transport
+    transport = daemon.parts.transport
     assert isinstance(transport, Libp2pTransport)
     spoken = {str(protocol) for protocol in transport.host.multiselect.handlers if protocol}
     assert spoken >= OURS.keys(), "they are on in this daemon, or the test shows nothing"
@@ -170,7 +170,7 @@ async def everything(
 
 async def test_the_same_daemon_answers_its_members(daemon: Daemon, nursery: trio.Nursery) -> None:
     """Else closed doors would prove nothing."""
-    transport = daemon._transport
+    transport = daemon.parts.transport
     assert isinstance(transport, Libp2pTransport)
     for protocol in (CONTENT_PROTOCOL, DHT_PROTOCOL, PROBE_PROTOCOL, QUESTION_PROTOCOL):
         assert await everything(FRIEND, nursery, transport, protocol, OURS[protocol][0]), protocol

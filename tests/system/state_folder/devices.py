@@ -112,7 +112,7 @@ async def live(folder: Path) -> None:
             for device in group:
                 await nursery.start(device.run)
             for device in group[1:]:
-                device.daemon._links.add_bootstrap(group[0].daemon._transport.addresses())
+                device.daemon.network.links.add_bootstrap(group[0].daemon.parts.transport.addresses())
             devices += group
         for device in devices:
             await device.daemon.state.set_value("colour", "green")

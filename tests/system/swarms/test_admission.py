@@ -64,7 +64,7 @@ class Village:
         )
 
     async def starts(self, who: Identity, card: MembershipCard) -> Daemon:
-        bootstrap = tuple(self.daemons[FOUNDER]._transport.addresses()) if self.daemons else ()
+        bootstrap = tuple(self.daemons[FOUNDER].parts.transport.addresses()) if self.daemons else ()
         peer = self.peer_file(who, bootstrap)
         write_card(peer.swarm.card, card)
         transport = Libp2pTransport(who.seed, ["/ip4/127.0.0.1/tcp/0"])
@@ -116,7 +116,7 @@ async def test_a_ban_reaches_everybody_and_spares_whom_the_banned_one_invited(
     assert f"{ANN.peer_id} is banned\n" in capsys.readouterr().out
     await village.all_see(FOUNDER, BOB, CAT)
     for member in (FOUNDER, BOB, CAT):
-        await until(lambda member=member: not village.daemons[member]._links.is_linked(ANN.peer_id))
+        await until(lambda member=member: not village.daemons[member].network.links.is_linked(ANN.peer_id))
     await until(lambda: "banned" in village.daemons[ANN].reporting.status().shared.refused_by)
     for command, code in (("status", 0), ("doctor", EXIT_FAILED)):
         await village.does(ANN, command, code=code)
@@ -151,18 +151,24 @@ async def test_a_ban_gives_the_swarm_another_door_key(village: Village) -> None:
     await until(village.daemons[CAT]._network_over.is_set)
 
     await village.daemons[FOUNDER].admission.ban(BOB.peer_id, "stolen", with_invited=False)
-    names = village.daemons[BOB]._access_control.names(0)
-    await until(lambda: village.daemons[ANN]._access_control.names(0) != names)
-    assert village.daemons[ANN]._access_control.names(0) == village.daemons[FOUNDER]._access_control.names(0)
-    assert village.daemons[BOB]._access_control.names(0) == names
-    assert list(village.daemons[ANN].discovery._by_name) == list(village.daemons[ANN]._access_control.names(0))
-    assert names[0] in village.daemons[FOUNDER].discovery._by_name, "who was away may look for the founder there"
+    names = village.daemons[BOB].network.access_control.names(0)
+    await until(lambda: village.daemons[ANN].network.access_control.names(0) != names)
+    assert village.daemons[ANN].network.access_control.names(0) == village.daemons[
+        FOUNDER
+    ].network.access_control.names(0)
+    assert village.daemons[BOB].network.access_control.names(0) == names
+    assert list(village.daemons[ANN].network.discovery._by_name) == list(
+        village.daemons[ANN].network.access_control.names(0)
+    )
+    assert names[0] in village.daemons[FOUNDER].network.discovery._by_name, (
+        "who was away may look for the founder there"
+    )
 
     await village.starts(CAT, cards[CAT])  # was away, and has the first key alone
-    await until(lambda: village.daemons[CAT]._access_control.names(0) != names)
+    await until(lambda: village.daemons[CAT].network.access_control.names(0) != names)
     eve = await village.admission_of(EVE, before)
     assert eve.door_key == cards[BOB].door_key
-    assert discovery_name(eve.keys[0].key) == village.daemons[ANN]._access_control.names(0)[0]
+    assert discovery_name(eve.keys[0].key) == village.daemons[ANN].network.access_control.names(0)[0]
     await village.starts(EVE, eve)
     await village.all_see(FOUNDER, ANN, CAT, EVE)
 
@@ -293,12 +299,12 @@ async def test_a_copy_of_a_running_device_stops_and_says_why(
     card = await village.admission_of(ANN, village.ticket())
     original = await village.starts(ANN, card)
     await village.all_see(FOUNDER, ANN)
-    await until(lambda: village.daemons[FOUNDER]._links.is_linked(ANN.peer_id))
+    await until(lambda: village.daemons[FOUNDER].network.links.is_linked(ANN.peer_id))
 
     elsewhere = Village(tmp_path / "elsewhere", nursery)
     (tmp_path / "elsewhere").mkdir()
     elsewhere.daemons[FOUNDER] = village.daemons[FOUNDER]
-    peer = elsewhere.peer_file(ANN, tuple(village.daemons[FOUNDER]._transport.addresses()))
+    peer = elsewhere.peer_file(ANN, tuple(village.daemons[FOUNDER].parts.transport.addresses()))
     shutil.copytree(village.peer_file(ANN).store.folder, peer.store.folder)
     write_card(peer.swarm.card, card)
     copy = Daemon(peer, swarm_file(), ANN, Libp2pTransport(ANN.seed, ["/ip4/127.0.0.1/tcp/0"]), None)
@@ -312,7 +318,7 @@ async def test_a_copy_of_a_running_device_stops_and_says_why(
         assert "--new-key` gives it a new key" in said
 
     await village.all_see(FOUNDER, ANN)
-    assert original._links.is_linked(FOUNDER.peer_id)
+    assert original.network.links.is_linked(FOUNDER.peer_id)
     assert not original.notices.all()
     assert not village.daemons[FOUNDER].state.liars()
 

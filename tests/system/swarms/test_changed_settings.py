@@ -101,8 +101,8 @@ async def test_all_switch_at_one_round_and_who_was_away_catches_up(
 
     ada = await starts(ADA)
     bob = await starts(BOB)
-    bob.daemon._links.add_bootstrap(ada.daemon._transport.addresses())
-    await until(lambda: min(len(ada.rates), len(bob.rates)) > 3 and ada.daemon._links.is_linked(BOB.peer_id))
+    bob.daemon.network.links.add_bootstrap(ada.daemon.parts.transport.addresses())
+    await until(lambda: min(len(ada.rates), len(bob.rates)) > 3 and ada.daemon.network.links.is_linked(BOB.peer_id))
     await until(lambda: len(ada.daemon.node.membership.learners()) == 2)
 
     trainers = [device._executor._trainer for device in (ada, bob)]
@@ -125,8 +125,8 @@ async def test_all_switch_at_one_round_and_who_was_away_catches_up(
     await ada.daemon.settings.set({"method.step.lr": 0.03, "rounds.interval_s": 0.01}, at_once)
     await until(lambda: ada.first_with(0.03))
     bob = await starts(BOB)
-    bob.daemon._links.add_bootstrap(ada.daemon._transport.addresses())
-    await until(lambda: ada.daemon._links.is_linked(BOB.peer_id))
+    bob.daemon.network.links.add_bootstrap(ada.daemon.parts.transport.addresses())
+    await until(lambda: ada.daemon.network.links.is_linked(BOB.peer_id))
     await ada.daemon.state.handed_over()
     await until(lambda: bob.first_with(0.03))
     assert 0.1 not in bob.rates.values(), "what it knew before holds from its start"
@@ -186,7 +186,7 @@ async def test_a_move_is_no_news_any_more_when_its_founder_is_banned(tmp_path: P
     daemon = Device(tmp_path, ADA, MemoryNetwork()).daemon
     for ticket, topics in (("murmur1", ["moved"]), ("", [])):
         daemon.admission.successor = lambda ticket=ticket: ticket
-        daemon._apply_founder_changes()
+        daemon.network._apply_founder_changes(daemon.current.look)
         assert _topics(daemon) == topics
 
 

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from peer.cli.main import exit_code_of
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings
-from peer.daemon import Daemon
 from peer.identity import Identity
 from peer.learning.held_out import HeldOutMetric
 from peer.learning.trainer_setup import train_config
+from peer.reporter import MemberReporter
 from peer.store.snapshots import committed
 from peer.tasks.table.network import knots_for
 from peer.train.client.requests import GradientHealth
@@ -102,16 +102,15 @@ class Site:
 def report_of(swarm: Any, opened: Any, loss: float) -> Any:
     progress = SimpleNamespace(own_accuracy=opened.own_accuracy, mixed=None)
     common = HeldOutMetric(swarm, None, None)
-    daemon = SimpleNamespace(
+    reporter = MemberReporter(
         reporting=SimpleNamespace(
             status=lambda: replace(a_status(), loss=loss, data=opened.data), is_apart=False, gradients=GradientHealth()
         ),
-        _alone=SimpleNamespace(own=None, measured={}),
-        node=SimpleNamespace(only_measures=False),
-        content=SimpleNamespace(newest_public=None),
+        alone=SimpleNamespace(own=None, measured={}),
+        parts=SimpleNamespace(node=SimpleNamespace(only_measures=False), content=SimpleNamespace(newest_public=None)),
         current=SimpleNamespace(learning=SimpleNamespace(progress=progress), swarm=swarm, common=common),
     )
-    return Daemon._report(daemon)
+    return reporter.report()
 
 
 def guesses(present: Received, absent: Received) -> Iterator[tuple[str, str, float]]:
