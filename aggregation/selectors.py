@@ -52,10 +52,6 @@ class Selector:
         """
         return None
 
-    def bytes_per_parameter(self) -> float:
-        """Return the bytes of a float32 message per entry of the layout, on average over rounds."""
-        return 4.0
-
 
 class All(Selector, Component):
     """Exchange all parameters and floating-point buffers, whole, in every message.
@@ -286,9 +282,6 @@ class Fisher(Selector, Component):
             raise NeedsError(f"the store has no {MASK!r}: call `choose` first, or put the mask that was agreed there")
         return st[MASK]
 
-    def bytes_per_parameter(self) -> float:
-        return 4.0 * self.config.fraction
-
 
 class PartitionSelector(Selector, Component):
     """Split the model into S interleaved parts, and send a different part in each message of a round.
@@ -322,9 +315,6 @@ class PartitionSelector(Selector, Component):
         part_W = torch.arange(ctx.space.width, device=st["x"].device) % self.config.parts
         return part_W == self.part(ctx, message).to(part_W.device)[:, None]
 
-    def bytes_per_parameter(self) -> float:
-        return 4.0 / self.config.parts
-
 
 class Sampled(Selector, Component):
     """Send a new random sample of the entries in each message, drawn from a seed that receivers know.
@@ -355,9 +345,6 @@ class Sampled(Selector, Component):
             drawn = torch.randperm(width, generator=ctx.rng(b, f"sampled {message}"))[:count]
             row_W[drawn] = True
         return mask_BW.to(st["x"].device)
-
-    def bytes_per_parameter(self) -> float:
-        return 4.0 * self.config.fraction
 
 
 registry: Registry[Selector] = Registry(

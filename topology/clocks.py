@@ -1,22 +1,18 @@
-"""Random processes that all peers compute alike: Poisson clocks, and movement by the random waypoint model.
+"""Random processes that all peers compute alike: Poisson clocks.
 
 A clock's waiting times are independent and exponential, T_k = Σ_{i≤k} −ln(u_i) / rate. Each u_i is a hash of the seed,
 the owner, the purpose and i. So all peers agree on all times without a message, and the order of queries does not
-matter. Merged clocks of rates r_i form one Poisson clock of rate Σ r_i. A clock that keeps each event with probability
-p has the rate p·r.
+matter. A clock of rate r that keeps each event with probability p has the rate p·r.
 
 Times are float64 in the unit of 1/rate. They go through `math.log`, whose last bit may differ between C libraries.
 Source: [Kingman 1993, Poisson Processes]; clocks of edges as in [Boyd, Ghosh, Prabhakar & Shah 2006, Randomized gossip
 algorithms].
 """
 
-import heapq
 import math
 from abc import ABC, abstractmethod
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple
 
 from topology.graph import Node
 from topology.hashing import POSITION_BITS, position
@@ -122,29 +118,3 @@ class _Thinned(Clock[Node]):
         self.event(k)
         # A method for subclasses.
         return self._source._chance(self._numbers[k], f"{self._purpose} {purpose}")  # noqa: SLF001
-
-
-class Tick[Node: int | str](NamedTuple):
-    """One event of one clock."""
-
-    time: float
-    number: int
-    clock: Clock[Node]
-
-
-def merged(clocks: Iterable[Clock[Node]], after: float = -math.inf) -> Iterator[Tick[Node]]:
-    """Yield the events of all clocks later than `after`, in the order of time, without end.
-
-    Events at the same time come by owner (nodes before edges, by name), so the order does not depend on that of
-    `clocks`; clocks of one owner keep theirs. O(log m) per event for m clocks; yields nothing for none.
-    """
-    ranked = sorted(clocks, key=lambda clock: (len(clock.owner), clock.owner))
-    numbers = [clock.count(after) if after >= 0 else 0 for clock in ranked]
-    heap = [
-        (clock.event(number), rank, number) for rank, (clock, number) in enumerate(zip(ranked, numbers, strict=True))
-    ]
-    heapq.heapify(heap)
-    while heap:
-        time, rank, number = heap[0]
-        yield Tick(time, number, ranked[rank])
-        heapq.heapreplace(heap, (ranked[rank].event(number + 1), rank, number + 1))

@@ -116,14 +116,6 @@ def metropolis_weights(graph: Graph[Node]) -> EdgeMatrix[Node]:
     return symmetric_weights(graph, metropolis(degree[ends[:, 0]], degree[ends[:, 1]]))
 
 
-def lazy(weights: EdgeMatrix[Node]) -> EdgeMatrix[Node]:
-    """Return (I + W)/2: half a step, λ₂ becomes (1 + λ₂)/2.
-
-    No eigenvalue is negative when W has none below −1, so that it mixes on connected graphs whatever W is.
-    """
-    return EdgeMatrix(weights.nodes, weights.edges, weights.upper / 2, weights.lower / 2, 0.5 + weights.diagonal / 2)
-
-
 DENSE_UP_TO = 300  # nodes; both methods take hundredths of a second there, and above it Lanczos is faster even on rings
 FIRST_CHECK = 64
 MAX_STEPS = 1 << 16  # a ring of 10,000 nodes takes 2¹³; a graph that needs more is too sparse for gossip

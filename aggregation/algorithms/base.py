@@ -32,12 +32,8 @@ class Pattern(Enum):
 
     PUSH = "push"
     """Each peer sends to its neighbours when it is ready."""
-    PULL = "pull"
-    """Each peer requests the models that it wants to mix."""
     PAIR = "pair"
     """Two peers exchange, and either both mix or neither does."""
-    TOKEN = "token"  # noqa: S105  a random walk, not a password
-    """One copy walks from peer to peer."""
 
 
 class Algorithm(ABC):

@@ -35,7 +35,6 @@ class InvariantChecker:
         self._admitted: list[dict[int, list[Version]]] = [{} for _ in names]  # per peer: author -> newest admitted
         self.in_step = in_step
         self._newest: list[dict[int, int]] = [{} for _ in names]  # per peer: author -> seq mixed last
-        self.num_checked = 0
 
     def checked(self, peer: int, author: int, version: Version, reason: str) -> None:
         """Record the result of a snapshot's check at `peer`."""
@@ -51,7 +50,6 @@ class InvariantChecker:
 
     def mixed(self, peer: int, ready: RoundReady, received: Sequence[ReceivedSlot]) -> None:
         """Check a mix."""
-        self.num_checked += 1
         admitted, newest = self._admitted[peer], self._newest[peer]
         previous = -1
         for slot in received:

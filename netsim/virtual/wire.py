@@ -317,7 +317,6 @@ class Wire:
         self.num_broken = 0
         self.links: list[set[int]] = [set() for _ in range(n)]
         self._queue = queue
-        self._num_endpoints = n
         self._seed = seed
         self._latency = latency
         self._constant = latency.quantile(0.5) if latency.least == latency.mean else None

@@ -61,13 +61,6 @@ def test_a_mask_is_the_same_again_and_the_same_alone(selector):
         assert torch.equal(selector.mask(st.take(row), c.ctx.rows(row), 2), mask[b : b + 1])
 
 
-def test_the_cost_is_that_of_the_entries_sent(selector):
-    c = case(width=997)
-    mask = selector.mask(store_of(c), c.ctx)
-    sent = 1.0 if mask is None else mask.double().mean().item()
-    assert selector.bytes_per_parameter() == pytest.approx(4 * sent, rel=0.1)
-
-
 @pytest.mark.parametrize("name", ["head", "lora"])
 def test_a_model_without_what_is_to_be_shared_is_refused(name):
     with pytest.raises(SpaceError, match="no tensor"):

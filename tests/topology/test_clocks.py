@@ -1,15 +1,15 @@
-"""Poisson clocks: the laws of their counts and gaps, how they add up and split, and that all peers agree on them."""
+"""Poisson clocks: the laws of their counts and gaps, how they split, and that all peers agree on them."""
 
 import itertools
 import math
-from itertools import islice, pairwise
+from itertools import pairwise
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topology.clocks import PoissonClock, merged
+from topology.clocks import PoissonClock
 from topology.families import registry
 from topology.families.base import scatter
 from topology.mobility import RandomWaypoint
@@ -25,20 +25,6 @@ def distance_from_exponential(gaps, rate):
     expected = 1 - np.exp(-rate * found)
     steps = np.arange(len(found) + 1) / len(found)
     return max(np.abs(expected - steps[1:]).max(), np.abs(expected - steps[:-1]).max())
-
-
-def until(clocks, end):
-    """Return the ticks of `clocks` up to `end`."""
-    ticks = []
-    for tick in merged(clocks):
-        if tick.time > end:
-            return ticks
-        ticks.append(tick)
-    return ticks
-
-
-def clocks_of_rates(given_rates, seed=0):
-    return [PoissonClock(rate, seed, i, "test") for i, rate in enumerate(given_rates)]
 
 
 # One clock
@@ -147,58 +133,6 @@ def test_thinning_twice_multiplies_and_purposes_differ():
     lost, late = ({one.event(k) for k in range(one.count(100))} for one in kept)
     both = lost & late
     assert len(both) == pytest.approx(200, abs=60)  # a quarter of 800: neither the same nor the opposite
-
-
-# Merged
-
-
-def test_merged_clocks_are_one_of_the_sum_of_rates():
-    """Superposition [Kingman 1993, §2.2]: exponential gaps, and the next event is of clock i with r_i / Σ r."""
-    given_rates = [0.5, 1.0, 2.5, 4.0]
-    ticks = list(islice(merged(clocks_of_rates(given_rates)), 3000))
-    times = [0.0, *(tick.time for tick in ticks)]
-    assert distance_from_exponential([b - a for a, b in pairwise(times)], 8.0) < 1.63 / math.sqrt(3000)
-    owners = np.array([tick.clock.owner[0] for tick in ticks])
-    for i, rate in enumerate(given_rates):
-        share = rate / 8
-        assert (owners == i).mean() == pytest.approx(share, abs=4 * math.sqrt(share * (1 - share) / 3000))
-
-
-@settings(max_examples=40, deadline=None)
-@given(seed=seeds, given_rates=st.lists(st.floats(0.1, 3), max_size=6), order=st.randoms(use_true_random=False))
-def test_merging_yields_every_event_once_in_the_order_of_time(seed, given_rates, order):
-    clocks = clocks_of_rates(given_rates, seed)
-    order.shuffle(clocks)
-    ticks = until(clocks, 5.0)
-    expected = [(clock.event(k), clock.owner, k) for clock in clocks for k in range(clock.count(5.0))]
-    assert [(tick.time, tick.clock.owner, tick.number) for tick in ticks] == sorted(expected)
-
-
-@settings(max_examples=40, deadline=None)
-@given(seed=seeds, after=st.floats(-1, 5))
-def test_merging_begins_later_on(seed, after):
-    clocks = clocks_of_rates([1.0, 2.0], seed)
-    later = [tick for tick in until(clocks, 20.0) if tick.time > after]
-    assert list(islice(merged(clocks, after), len(later))) == later
-
-
-def test_ties_go_by_owner_in_whatever_order_clocks_are_given():
-    """Edges of one node share its clock here, so that all of them tick at once."""
-
-    class Echo(PoissonClock):
-        def _chance(self, k, purpose):
-            return PoissonClock(1.0, 0, "same", "echo")._chance(k, purpose)
-
-    clocks = [Echo(1.0, 0, owner, "echo") for owner in ("b", ("a", "b"), "c", ("a", "c"), "a")]
-    expected = [("a",), ("b",), ("c",), ("a", "b"), ("a", "c")]
-    for given_order in (clocks, clocks[::-1]):
-        ticks = list(islice(merged(given_order), 10))
-        assert [tick.clock.owner for tick in ticks] == expected * 2
-        assert len({tick.time for tick in ticks}) == 2
-
-
-def test_no_clock_never_ticks():
-    assert list(merged([])) == []
 
 
 # Bad input

@@ -19,11 +19,9 @@ from topology.spectra import (
     EdgeMatrix,
     disagreement_extremes,
     edge_indices,
-    lazy,
     metropolis_weights,
     second_eigenvalue,
     spectral_gap,
-    symmetric_weights,
 )
 
 GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "gossip_matrix.json").read_text())
@@ -179,17 +177,3 @@ def test_metropolis_never_has_a_larger_second_eigenvalue_than_max_degree(graph):
 @pytest.mark.parametrize("graph", [family("ring", 9), of(nx.hypercube_graph(3)), family("complete", 6)])
 def test_all_are_one_where_all_degrees_are_equal(build, graph):
     np.testing.assert_allclose(build(graph).dense(), metropolis_weights(graph).dense(), rtol=0, atol=1e-15)
-
-
-@pytest.mark.parametrize("name", TEN)
-def test_lazy_halves_the_way_to_one(name):
-    weights = symmetric_weights(TEN[name], np.full(len(TEN[name].edges), 0.45))
-    low, high = disagreement_extremes(weights)
-    assert disagreement_extremes(lazy(weights)) == pytest.approx(((1 + low) / 2, (1 + high) / 2), abs=1e-12)
-    np.testing.assert_allclose(lazy(weights).dense(), (np.eye(len(weights)) + weights.dense()) / 2, rtol=0, atol=1e-15)
-
-
-def test_lazy_keeps_both_directions_of_an_asymmetric_matrix():
-    star = of(nx.star_graph(3))
-    expected = (np.eye(4) + uniform_weights(star).dense()) / 2
-    np.testing.assert_allclose(lazy(uniform_weights(star)).dense(), expected, rtol=0, atol=1e-15)
