@@ -1,4 +1,4 @@
-"""Poisson clocks: the laws of their counts and gaps, how they split, and that all peers agree on them."""
+"""Poisson clocks: the laws of their counts and gaps, and that all peers agree on them."""
 
 import itertools
 import math
@@ -94,45 +94,15 @@ def test_times_are_frozen():
     assert [clock.event(k) for k in range(3)] == pytest.approx(FROZEN, rel=1e-12)
 
 
-# Scaled and thinned
+# Another rate
 
 
 @settings(max_examples=40, deadline=None)
 @given(rate=rates, factor=st.floats(0.01, 100), seed=seeds, owner=owners)
 def test_at_another_rate_it_is_the_same_clock(rate, factor, seed, owner):
     clock = PoissonClock(rate, seed, owner, "train")
-    scaled = clock.scaled(factor)
-    assert scaled.rate == pytest.approx(rate * factor)
+    scaled = PoissonClock(rate * factor, seed, owner, "test")
     assert [scaled.event(k) * factor for k in range(20)] == pytest.approx([clock.event(k) for k in range(20)])
-
-
-def test_a_thinned_clock_is_a_poisson_clock_of_its_rate():
-    clock = PoissonClock(4.0, 2, "a", "test").thinned(0.25)
-    assert clock.rate == 1.0
-    times = [0.0, *(clock.event(k) for k in range(1500))]
-    assert distance_from_exponential([b - a for a, b in pairwise(times)], 1.0) < 1.63 / math.sqrt(1500)
-
-
-@settings(max_examples=40, deadline=None)
-@given(seed=seeds, probability=st.floats(0.05, 1))
-def test_thinning_keeps_events_and_makes_none(seed, probability):
-    clock = PoissonClock(1.0, seed, "a", "test")
-    kept = clock.thinned(probability)
-    times = [kept.event(k) for k in range(10)]
-    everything = [clock.event(k) for k in range(clock.count(times[-1]))]
-    assert set(times) <= set(everything)
-    assert probability < 1 or times == everything
-
-
-def test_thinning_twice_multiplies_and_purposes_differ():
-    clock = PoissonClock(8.0, 2, "a", "test")
-    twice = clock.thinned(0.5).thinned(0.5)
-    assert twice.rate == 2.0
-    assert twice.count(300) == pytest.approx(600, abs=4 * math.sqrt(600))
-    kept = [clock.thinned(0.5, purpose) for purpose in ("lost", "late")]
-    lost, late = ({one.event(k) for k in range(one.count(100))} for one in kept)
-    both = lost & late
-    assert len(both) == pytest.approx(200, abs=60)  # a quarter of 800: neither the same nor the opposite
 
 
 # Bad input
@@ -142,12 +112,6 @@ def test_thinning_twice_multiplies_and_purposes_differ():
 def test_a_rate_that_is_none_is_refused(rate):
     with pytest.raises(ValueError, match="positive, finite rate"):
         PoissonClock(rate, 0, "a", "test")
-
-
-@pytest.mark.parametrize("probability", [0.0, 1.1, math.nan])
-def test_a_probability_that_is_none_is_refused(probability):
-    with pytest.raises(ValueError, match="probability"):
-        PoissonClock(1.0, 0, "a", "test").thinned(probability)
 
 
 def test_times_and_numbers_that_no_event_has_are_refused():
