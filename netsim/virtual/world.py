@@ -334,10 +334,6 @@ class World:
         """Return a peer's current round, or its last one if it is offline."""
         return int(self.progress.rounds[peer])
 
-    def has_begun(self, peer: int) -> bool:
-        """Return whether a peer is online and has started to learn."""
-        return self._is_online[peer] and peer not in self._waiting
-
     def _begin_all(self) -> None:
         """Start all waiting peers that are ready."""
         for peer in sorted(self._waiting):

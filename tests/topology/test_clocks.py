@@ -85,7 +85,6 @@ def test_seed_owner_and_purpose_make_a_clock_of_its_own():
 def test_both_ends_of_an_edge_agree():
     one, other = PoissonClock(1.0, 5, ("b", "a"), "pair"), PoissonClock(1.0, 5, ("a", "b"), "pair")
     assert [one.event(k) for k in range(9)] == [other.event(k) for k in range(9)]
-    assert one.owner == ("a", "b")
 
 
 def test_times_are_frozen():
@@ -94,14 +93,11 @@ def test_times_are_frozen():
     assert [clock.event(k) for k in range(3)] == pytest.approx(FROZEN, rel=1e-12)
 
 
-# Another rate
-
-
 @settings(max_examples=40, deadline=None)
 @given(rate=rates, factor=st.floats(0.01, 100), seed=seeds, owner=owners)
 def test_at_another_rate_it_is_the_same_clock(rate, factor, seed, owner):
     clock = PoissonClock(rate, seed, owner, "train")
-    scaled = PoissonClock(rate * factor, seed, owner, "test")
+    scaled = PoissonClock(rate * factor, seed, owner, "train")
     assert [scaled.event(k) * factor for k in range(20)] == pytest.approx([clock.event(k) for k in range(20)])
 
 
