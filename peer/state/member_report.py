@@ -16,7 +16,6 @@ part in the swarm.
 """
 
 import math
-import random
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated
 
@@ -27,6 +26,7 @@ from peer.core.messages import MAX_TRANSFER_S, Digest, PeerId, PublicKey
 from peer.core.rounds.pace import MIN_STEP_S, Speeds
 from peer.core.routing.kademlia_records import SwarmPointer, ranked_pointers
 from peer.core.sources import Source
+from peer.core.timers import UniformSource
 from peer.evaluation.histograms import Histograms
 from peer.evaluation.metrics import Sums
 from peer.state.documents import Changes
@@ -103,7 +103,7 @@ async def publish_report(
     name: str,
     report: Callable[[], MemberReport],
     num_members: Callable[[], int],
-    rng: random.Random,
+    rng: UniformSource,
     news: Callable[[], Awaitable[None]] = trio.sleep_forever,
 ) -> None:
     """Publish this device's figures periodically, until cancelled. `news()` returns when they should not wait."""
