@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Protocol
 import structlog
 
 from peer.admission.statements import Changes, announce_revision, delete_revisions
+from peer.advice import command_to_add
 from peer.config.changes import (
     can_change,
     change_of,
@@ -26,7 +27,6 @@ from peer.config.changes import (
     flat_settings,
     needs_new_file,
 )
-from peer.config.column_map import command_to_add
 from peer.config.components import has_flower_app
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.toml_text import toml_value

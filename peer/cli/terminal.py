@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from peer.advice import advising
 from peer.cli.advice import for_device
 from peer.config.components import run_command
 from peer.config.peer_file import PeerFile
@@ -23,7 +24,6 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.control.client import NoDaemonError
 from peer.errors import ConfigError, MurmurationError
 from peer.quoting import escape_unprintable
-from peer.status.job_advice import for_job
 from peer.system.platforms import stop_signals
 
 if TYPE_CHECKING:
@@ -66,6 +66,8 @@ def peer_file_in(folder: Path) -> PeerFile:
                 f"To end only the job: murmuration job cancel {folder.resolve().name} {site}"
             )
         )
+    if peer.jobs.site is not None and ctx is not None and ctx.params.get("folder") == folder:
+        ctx.with_resource(advising(is_job=True))
     meta.setdefault("devices", {})[folder] = peer
     return peer
 
@@ -146,7 +148,7 @@ def message_for(error: MurmurationError, folder: Path, peer: PeerFile) -> str:
         return f"The job {name_of(folder)} does not run now. Its state: {show}"
     if _is_not_running(error, peer):
         return f"{name_of(folder)} is not running. Start it: {start_command(folder, peer)}"
-    return with_commands(str(error) if peer.jobs.site is None else for_job(str(error)), folder, peer)
+    return with_commands(str(error), folder, peer)
 
 
 def _is_not_running(error: MurmurationError, peer: PeerFile) -> bool:

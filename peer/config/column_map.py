@@ -9,7 +9,6 @@
 
 import functools
 import re
-import shlex
 import unicodedata
 import zlib
 from collections import Counter
@@ -84,12 +83,6 @@ def code_of(cell: str, known: Mapping[str, int]) -> int:
 def hashed_code(value: str, num_known: int, spares: int) -> int:
     """Return the code of an unknown category. A hash makes it the same on all devices."""
     return num_known + zlib.crc32(category_key(value).encode()) % (spares + 1)
-
-
-def command_to_add(classes: Iterable[str], new: str = "NEW_DIR", old: str = "DIR") -> str:
-    """Return the command by which a founder continues the swarm in the folder `old` with further classes."""
-    options = [word for name in classes for word in ("--add-class", name)]
-    return shlex.join(["murmuration", "swarm", "new", new, "--from", old, *options, "-y"])
 
 
 _NUMBER_PATTERN = r"\d+(?:\.\d+)?(?:e[+-]?\d+)?"

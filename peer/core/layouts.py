@@ -8,7 +8,6 @@ from peer.core.messages import Count, Digest, Message, Word
 
 MAX_TENSORS = 4096  # further tensors count for the hash, but cannot be named
 MAX_NAME = 160
-NEW_SWARM = "To train another model, make a new swarm without --from: `murmuration swarm new NEW --task script`."
 
 
 class TensorSpec(msgspec.Struct, frozen=True, array_like=True):

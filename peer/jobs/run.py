@@ -8,6 +8,7 @@ from typing import NamedTuple
 import structlog
 import trio
 
+from peer.advice import advising
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file
@@ -27,7 +28,6 @@ from peer.jobs.transport import SharedTransport
 from peer.monitoring.logs import logging_as_job
 from peer.net.content.protocol import ContentServer
 from peer.planning.checks import check_components
-from peer.status.job_advice import for_job
 from peer.store.content_folder import memory_folder
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.script_executor import ScriptExecutor
@@ -95,7 +95,7 @@ class JobRun:
         )
         parts.node.expect(self._partners)
         try:
-            with logging_as_job(self._folder.name, self._folder / STATE / LOG):
+            with logging_as_job(self._folder.name, self._folder / STATE / LOG), advising(is_job=True):
                 end = await self._run_daemon(transport)
         except Exception as group:  # boundary: a bug must end only this job
             error = first_error(group)
@@ -109,7 +109,7 @@ class JobRun:
         if end.result == "success":
             return RunReport(has_result=self._ending.is_agreed, metrics=metrics)
         output = tuple(self._executor.output.kept) if self._executor else ()
-        return RunReport(for_job(end.says) or "the job has failed", output, self._ending.is_agreed, metrics)
+        return RunReport(end.says or "the job has failed", output, self._ending.is_agreed, metrics)
 
     def _solo_metrics(self) -> JobMetrics | None:
         if self._metrics is None:

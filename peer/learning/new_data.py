@@ -13,6 +13,7 @@ import msgspec
 import structlog
 import trio
 
+from peer.advice import change_setting
 from peer.config.peer_file import DataSettings
 from peer.errors import StoreError, TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -108,7 +109,7 @@ class DataWatcher:
             if answer.changes:
                 log.warning("data_changed_sharply", changes=list(answer.changes))
             if progress.state == "done":
-                do = "A founder can add rounds with `murmuration swarm set rounds.total NUMBER FOUNDER_DIR`."
+                do = f"A founder can add rounds with {change_setting('rounds.total', 'NUMBER', 'FOUNDER_DIR')}."
                 self._notices.say(TOPIC, "The data has changed, but all rounds are done.", do)
 
     def _note_loaded(self, version: str) -> None:

@@ -61,7 +61,6 @@ from peer.status.device import (
     WeightRow,
 )
 from peer.status.history import finite
-from peer.status.job_advice import for_job
 from peer.status.jobs import JobRow
 from peer.status.members import PeerList, PeerRow
 from peer.status.picture import SwarmGraph
@@ -378,7 +377,7 @@ class StatusReporter:
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
         site_gain = None if self._site_gain is None else self._site_gain.newest
         members_apart = max(self._common.num_apart, self.is_apart)
-        status = Status(
+        return Status(
             peer=self._peer_id,
             name=self._peer.identity.name,
             swarm=self._swarm.name,
@@ -452,7 +451,6 @@ class StatusReporter:
             is_job=self._peer.jobs.site is not None,
             http=self.http,
         )
-        return for_job(status) if status.is_job else status
 
     def _common_with_age(self) -> CommonStatus | None:
         """Return the figure of all members. It may be old, because they publish their sums about once a minute."""

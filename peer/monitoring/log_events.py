@@ -117,7 +117,7 @@ _EXCHANGES = {
     "graph_fitted": "The method was adapted to the current members.",
     "graph_not_fitted": "The method could not be adapted to the current members. It keeps its earlier parameters.",
     "graph_stays_as_it_was": "The swarm's graph does not fit the current members, so the neighbours stay the same. "
-    "A founder can change topology with `murmuration swarm set`.",
+    "A founder can choose another topology.",
     "profile_published": "The members now know the most frequent classes of this device.",
     "profiles_changed": "This device has new information on the most frequent classes of the members.",
     "last_exchange_model_given": "This device has prepared its masked model for the secret merge.",

@@ -25,7 +25,6 @@ from peer.config.peer_file import LogSettings
 from peer.errors import UnavailableError
 from peer.monitoring.log_events import SENTENCES
 from peer.quoting import escape_unprintable
-from peer.status.job_advice import for_job
 from peer.system.atomic import plain_reason
 
 MAX_FIELD_CHARACTERS = 2000
@@ -57,7 +56,6 @@ def configure_logs(
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
         _with_sentence,
-        _with_job_advice,
         _short_fields,
         _write_copy,
         *([partial(_copy_output, on_output)] if on_output is not None else []),
@@ -75,7 +73,7 @@ def configure_logs(
 
 @contextlib.contextmanager
 def logging_as_job(name: str, path: Path) -> Iterator[None]:
-    """Give the events of this task and its children a job's name and advice, and copy them to the file `path`.
+    """Give the events of this task and its children a job's name, and copy them to the file `path`.
 
     Raises `ConfigError`.
     """
@@ -85,10 +83,6 @@ def logging_as_job(name: str, path: Path) -> Iterator[None]:
             yield
         finally:
             _job_log.reset(token)
-
-
-def _with_job_advice(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    return event if _job_log.get() is None else {key: for_job(value) for key, value in event.items()}
 
 
 def _write_copy(logger: WrappedLogger, method: str, event: EventDict) -> EventDict:

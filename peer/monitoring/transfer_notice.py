@@ -5,6 +5,7 @@ from collections import deque
 from msgspec.structs import replace
 
 from aggregation.features import Features
+from peer.advice import change_setting
 from peer.config.components import has_flower_app
 from peer.config.features import features_of
 from peer.config.swarm_file import SwarmFile
@@ -31,7 +32,7 @@ class TransferNotice:
         if len(self._times) == NUM_ROUNDS and all(map(_is_slow, self._times)) and _may_have_pieces(swarm, features):
             says = "This device waits for transfers over a third of its time."
             remedy = (
-                "With `murmuration swarm set method.pieces true`, devices train during the exchange."
+                f"With {change_setting('method.pieces', 'true')}, devices train during the exchange."
                 " That can cost several points of accuracy if the sites have unlike data."
             )
             self._notices.say(TOPIC, says, remedy)

@@ -10,6 +10,7 @@ The texts contain no changing figures, because each new text is logged.
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 
+from peer.advice import change_setting
 from peer.config.features import features_of
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
@@ -102,7 +103,7 @@ def _problem(cause: WeightLossCause, names: str, swarm: SwarmFile) -> str:
 
 
 def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
-    plain_mean = "`murmuration swarm set method.mixer linear`"
+    plain_mean = change_setting("method.mixer", "linear")
     if cause is WeightLossCause.UNLINKED:
         return "Run `murmuration doctor` on both devices. The other one may have rejected the models of this one."
     if cause is WeightLossCause.STARTING:
@@ -133,9 +134,9 @@ def _dropping_fewer(swarm: SwarmFile) -> Iterator[str]:
         return
     if mixer.params.get("neighbours_per_f") or mixer.params.get("f", 1) > 1:
         fewer = shlex.quote(toml_value({"name": mixer.name, **mixer.params, "f": 1, "neighbours_per_f": 0}))
-        yield f"To expect only one attacker, as `--attackers 1` does, run `murmuration swarm set method.mixer {fewer}`."
+        yield f"To expect only one attacker, as `--attackers 1` does, run {change_setting('method.mixer', fewer)}."
     if not mixer.params.get("gate"):
-        yield "Our gate clips unusual models, and drops only far ones: `murmuration swarm set method.mixer.gate true`."
+        yield f"Our gate clips unusual models, and drops only far ones: {change_setting('method.mixer.gate', 'true')}."
 
 
 def _waiting_longer(swarm: SwarmFile) -> str:
@@ -143,7 +144,7 @@ def _waiting_longer(swarm: SwarmFile) -> str:
     if not traits_of(swarm.protocol.name).mixes_in_rounds:
         return f"Protocol {swarm.protocol.name!r} does not wait for slow devices; a swarm with the default method does."
     wait_s = max(MIN_WAIT_S, 4 * swarm.rounds.max_wait_s)
-    commands = [f"`murmuration swarm set rounds.max_wait_s {wait_s:.0f}`"]
+    commands = [change_setting("rounds.max_wait_s", f"{wait_s:.0f}")]
     if swarm.rounds.quorum < 1:
-        commands.append("`murmuration swarm set rounds.quorum 1`")
-    return f"A founder can make all rounds wait for slow devices with {' and '.join(commands)}."
+        commands.append(change_setting("rounds.quorum", "1"))
+    return f"A founder can make all rounds wait for slow devices with {' and '.join(map(str, commands))}."

@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from peer.advice import Advice
 from peer.core.layouts import ModelLayout, difference
 from peer.core.messages import PeerId
 from peer.errors import NetError
@@ -24,10 +25,11 @@ MAX_TRIES, RETRY_S = 30, 1.0
 REMIND_S = 30.0
 MAX_BYTES = 4 * 1024**2  # `MAX_TENSORS` with the longest names
 TOPIC = "other model"
-REMEDY = (
-    "All sites need the same model. At the site whose model is wrong, correct the code or its packages, delete the "
-    "folder state/snapshots, and start the device again. To change the model at all sites, make a new swarm."
-)
+REMEDY = Advice(
+    "the code or its packages, delete the folder state/snapshots, and start the device again. To change the model at "
+    "all sites, make a new swarm",
+    "the packages or the data. Then submit the job again",
+).within("All sites need the same model. At the site whose model is wrong, correct {}.")
 
 
 class LayoutChecker:

@@ -22,6 +22,7 @@ from aggregation.step_counts import registry as step_counts
 from aggregation.steps import check_schedule
 from aggregation.steps import registry as steps
 from aggregation.weights import registry as weights
+from peer.advice import new_swarm
 from peer.config.components import (
     SCRIPT_TASK,
     ComponentChoice,
@@ -271,7 +272,7 @@ def check_privacy(
         if task_traits(task.name).has_columns and given & {"numbers", "dates"} and not given & {"scales", "start"}:
             raise BadParameterError(
                 "under noise, a table cannot learn the mean and spread of its columns; set `scales` in the task, or"
-                " create the swarm with `murmuration swarm new --param scales=rounded`"
+                f" begin with {new_swarm('--param scales=rounded')}"
             )
 
 

@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from aggregation.features import Feature, Features
+from peer.advice import change_setting
 from peer.config.features import SharedSettings, features_of
 from peer.config.protocols import unused_by_protocol
 from peer.config.swarm_file import SwarmFile
@@ -23,8 +24,8 @@ def warnings_of_swarm(swarm: SwarmFile, features: Features | None = None) -> lis
     lines = warnings_of_unused(swarm, features)
     mixer = swarm.method.mixer.name
     if lines and not REGISTRIES["mixer"].is_builtin(mixer) and not traits_in(swarm.method, "mixer"):
-        command = f"murmuration swarm set method.mixer.name {mixer}"
-        lines.append(f"mixer {mixer!r} has no recorded traits; if its class declares some, `{command}` records them")
+        command = change_setting("method.mixer.name", mixer)
+        lines.append(f"mixer {mixer!r} has no recorded traits; if its class declares some, {command} records them")
     if swarm.rounds.total and (features or features_of(swarm)).pieces:
         lines.append("with method.pieces, each round of rounds.total has only an eighth of the local steps")
     return lines

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence, Set
 
+from peer.advice import new_swarm
 from peer.core.pooling.results import PoolResult
 from peer.quoting import listed
 from peer.status.notices import Notices
@@ -22,7 +23,7 @@ def note_results(notices: Notices, used: Sequence[PoolResult], changed: Set[str]
         "pooled alone",
         [result for result in used if len(result.inputs) == 1 and not is_alone],
         "The result of {} has the data of only one site, and is fixed for all later ones.",
-        "To pool over N sites, start a new swarm with `murmuration swarm new --start-members N`.",
+        f"To pool over N sites, start again with {new_swarm('--start-members N', '--min-sites N')}.",
     )
     show(
         "pooled inputs",

@@ -12,7 +12,8 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 from pyarrow import Array, RecordBatch
 
-from peer.config.column_map import UNKNOWN, OwnColumn, code_of, command_to_add, key, numbered
+from peer.advice import add_classes
+from peer.config.column_map import UNKNOWN, OwnColumn, code_of, key, numbered
 from peer.config.units import SECONDS, duration_s
 from peer.errors import ConfigError
 from peer.quoting import excerpt
@@ -120,7 +121,7 @@ class Cells:
             raise ConfigError(
                 f"{where}: column {excerpt(name)}: {excerpt(strange)} is not a class of the swarm, which has "
                 f"{', '.join(classes)[:200]}; correct the cell, match it in data.values of peer.toml, "
-                f"or ask the founder to add the class: {command_to_add([strange[:200]])}"
+                f"or {add_classes([strange[:200]])}"
             )
         return found
 

@@ -8,7 +8,8 @@ import contextlib
 from collections.abc import Iterator
 
 from aggregation.param_space import ParamSpace
-from peer.core.layouts import NEW_SWARM, ModelLayout, difference
+from peer.advice import OTHER_MODEL
+from peer.core.layouts import ModelLayout, difference
 from peer.errors import ConfigError, StoreError
 from peer.quoting import listed
 from peer.script.files import cancel_new_run, copy_layout, find_layout
@@ -52,7 +53,7 @@ def _remedy(config: TrainConfig, script: Script, space: ParamSpace) -> str:
     if config.version_space in _continued_by(script, config, space):
         return f"The swarm's version has the script's model, so {delete}, and start again."
     joins = "" if config.version_space else f" If the other sites already have this model, {delete}."
-    return f"To continue, undo that change in the script.{joins} {NEW_SWARM}"
+    return f"To continue, undo that change in the script.{joins} {OTHER_MODEL}"
 
 
 def _changes(before: ModelLayout, now: ModelLayout, *, knows_frozen: bool) -> str:

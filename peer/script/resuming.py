@@ -10,6 +10,7 @@ from typing import cast
 from msgspec.structs import replace
 from torch import nn
 
+from peer.advice import train_again
 from peer.core.run.position import Restart
 from peer.errors import StoreError
 from peer.script.description import ScriptDescriber
@@ -58,7 +59,8 @@ class SavedLoop:
         site.state.wants_encores = files.encores.exists()
         if self.end.has_exited:
             site.state.cursor.place.steps = self.end.steps  # the saved state may be older
-            sys.stdout.write("This script has finished before. To train again, change it or use `run --new-run`.\n")
+            remedy = train_again("To train again, change it or use `run --new-run`.")
+            sys.stdout.write(f"This script has finished before. {remedy}\n")
 
     def load(self) -> str:
         """Give the script its saved state, if it has one. Return why that has failed, or ""."""

@@ -25,8 +25,8 @@ import torch
 from torch import Tensor
 
 from aggregation.param_space import ParamSpace
+from peer.advice import OTHER_MODEL
 from peer.config.protocols import traits_of
-from peer.core.layouts import NEW_SWARM
 from peer.errors import TrainerError
 from peer.script.files import ScriptLayout, find_layout
 from peer.script.local_buffers import buffer_file, local_buffers
@@ -199,7 +199,7 @@ class ScriptTrainer:
             try:
                 take_flat_values(x, space, content, path.name, local)
             except TrainerError as error:
-                raise TrainerError(f"{error}. {NEW_SWARM}") from error
+                raise TrainerError(f"{error}. {OTHER_MODEL}") from error
             loop.load(x)
         return script_setup(config, self._script, space, loop, bounds_in_module(model, space))
 

@@ -10,6 +10,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from peer.advice import Advice
 from peer.status.device import Notice
 from peer.status.failures import Activity, Failure
 from peer.system.atomic import quarantined_in
@@ -34,11 +35,12 @@ class Notices:
         self._quarantined: dict[str, Path] = {}  # by topic
         self._failures: dict[Activity, dict[object, Failure]] = {}  # by step
 
-    def say(self, topic: str, says: str, do: str = "", *, is_blocking: bool = False) -> None:
+    def say(self, topic: str, says: str, do: str | Advice = "", *, is_blocking: bool = False) -> None:
         """Set the notice of `topic`. A repeated notice is not logged again.
 
         `says` is one sentence with the cause. `do` is one sentence with the command or setting that helps.
         """
+        do = str(do)
         with self._lock:
             known = self._notices.get(topic)
             if known is not None and (known.says, known.do) == (says, do):

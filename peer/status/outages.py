@@ -2,15 +2,14 @@
 
 from collections.abc import Iterable, Mapping
 
+from peer.advice import NEW_RUN, Advice, change_setting, train_again
 from peer.core.run.course import Course, Outage
 from peer.core.run.outages import spans_by_site
 from peer.evaluation.metrics import format_metric
 from peer.quoting import listed
 
 UNKNOWN = "a lost site"
-NEW_RUN = "To train again with all sites, stop them, and start each with `murmuration run DIR --new-run -- COMMAND`."
 JOINT_MODEL_NOTE = "It is the last model that all sites have trained, so it lacks all later rounds."
-MORE_ROUNDS = "To train again, bring all sites online. A founder then adds rounds: `murmuration swarm set {} NUMBER`."
 
 
 def repeat_notes(courses: Mapping[str, Course], names: Mapping[int, str]) -> list[str]:
@@ -40,9 +39,10 @@ def joint_note(metric: str, scores: Mapping[str, float], cid: str) -> str:
     """Return the sentences about the last model that all sites have trained. `scores` are by the site's name."""
     figures = listed([f"{format_metric(metric, score)} at {name}" for name, score in sorted(scores.items())])
     judged = f" Its {metric} is {figures}." if scores else ""
+    folder = Advice("DIR", "DIR/jobs/NAME")
     return (
         f"The last model that all sites have trained may serve the missing sites better.{judged} "
-        f"To export it: `murmuration export DIR --cid {cid} -o joint-model`."
+        f"To export it: `murmuration export {folder} --cid {cid} -o joint-model`."
     )
 
 
@@ -51,7 +51,8 @@ def missed_rounds_note(outages: Iterable[Outage], length: int, names: Mapping[in
     spans = spans_by_site(outages, length)
     missed = {site: sum(last - first for first, last in spans[site]) for site in spans}
     parts = sorted(f"{names.get(site, UNKNOWN)} in {rounds:.0f}" for site, rounds in missed.items())
-    remedy = MORE_ROUNDS.format("rounds.total" if is_last else "rounds.version_patience")
+    command = change_setting("rounds.total" if is_last else "rounds.version_patience", "NUMBER")
+    remedy = train_again(f"To train again, bring all sites online. A founder then adds rounds: {command}.")
     return f"Training has lacked {listed(parts)} of the last {length} rounds. {remedy}" if parts else ""
 
 

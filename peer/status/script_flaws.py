@@ -3,10 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from peer.advice import Advice, change_setting, successor
 from peer.quoting import listed
 from peer.status.versions import VersionFlaw
 
-SHORTER_ROUNDS = "mix more often, as with `murmuration swarm set method.local_steps 20`"
+SHORTER_ROUNDS = change_setting("method.local_steps", "20").within("mix more often, as with {}")
 HAS_STATISTICS = "has statistics"  # no flaw of its own; a site adds it to "far worse" if its model has BatchNorm
 CHECK_STATISTICS = 'The model has BatchNorm, so check that the script passes statistics="frozen".'
 
@@ -16,7 +17,7 @@ class ScriptFlaw(NamedTuple):
 
     of_version: VersionFlaw
     says: str
-    remedy: str
+    remedy: str | Advice
     may_be_outage: bool = False  # an outage can cause it too
 
 
@@ -45,12 +46,12 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
     "swings": ScriptFlaw(
         "swings",
         "the score of the mixed model swings from round to round",
-        f"Lower the learning rate, or {SHORTER_ROUNDS}.",
+        SHORTER_ROUNDS.within("Lower the learning rate, or {}."),
     ),
     "far worse": ScriptFlaw(
         "far worse",
         "it is far worse than the site's own model",
-        f"Train longer, or {SHORTER_ROUNDS}. Also check that the sites' labels agree.",
+        SHORTER_ROUNDS.within("Train longer, or {}. Also check that the sites' labels agree."),
         may_be_outage=True,
     ),
     "statistics": ScriptFlaw(
@@ -66,15 +67,19 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
     "unmixed statistics": ScriptFlaw(
         "",
         "the script changes the statistics of frozen layers, which the export lacks, so it has another score",
-        "Call eval() on those layers after each model.train(), or mix their statistics in a new swarm: "
-        "`murmuration swarm new NEW_DIR --from DIR --newest-edition`.",
+        successor("--newest-edition").within(
+            "Call eval() on those layers after each model.train(), or mix their statistics in {}."
+        ),
     ),
     "unjudged": ScriptFlaw(
         "",
         "the script had ended, so it could not judge this version",
-        "Test the export on the rows there. If a site has joined after the end, train again at all sites with "
-        "`murmuration run DIR --new-run -- COMMAND`. A script needs `with` to judge if it has several processes, or if "
-        "its last lines change the model's tensors.",
+        Advice(
+            "train again at all sites with `murmuration run DIR --new-run -- COMMAND`", "submit the job again"
+        ).within(
+            "Test the export on the rows there. If a site has joined after the end, {}. A script needs `with` to judge "
+            "if it has several processes, or if its last lines change the model's tensors."
+        ),
         may_be_outage=True,
     ),
 }
@@ -82,7 +87,7 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
 
 def remedy_for(key: str, *, has_statistics: bool) -> str:
     """Return the remedy for a flaw. `has_statistics`: the model has BatchNorm."""
-    return SCRIPT_FLAWS[key].remedy + f" {CHECK_STATISTICS}" * (has_statistics and key == "far worse")
+    return str(SCRIPT_FLAWS[key].remedy) + f" {CHECK_STATISTICS}" * (has_statistics and key == "far worse")
 
 
 def common_flaw(flaws: Sequence[str]) -> VersionFlaw:

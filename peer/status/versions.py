@@ -5,6 +5,7 @@ from typing import Literal
 
 import msgspec
 
+from peer.advice import Advice
 from peer.evaluation.histograms import IntervalEstimate
 from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import listed
@@ -29,7 +30,9 @@ FLAWS = {
     "diverged": "comes from a training that has diverged",
 }
 CHECK_MEMBERS = "Check the data, and look for a broken member with `murmuration peers` and `murmuration doctor`."
-INDEPENDENT_RUN = "For an independent run, use jobs: `murmuration swarm new NEW_DIR --jobs`."
+INDEPENDENT_RUN = Advice("use jobs: `murmuration swarm new NEW_DIR --jobs`", "submit the job again").within(
+    "For an independent run, {}."
+)
 
 HASH_DIGITS = 12  # that people see
 MAX_EPSILONS = 16  # in one sentence; the report has those of all sites

@@ -12,6 +12,7 @@ import math
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, Protocol
 
+from peer.advice import change_setting
 from peer.core.messages import PeerId
 from peer.core.versions.posts import MemberPosts
 from peer.core.versions.survey import Survey
@@ -104,7 +105,7 @@ def failing_members(survey: Survey) -> set[PeerId]:
 
 def _outlook(survey: Survey, local: LocalRun, own_id: PeerId) -> Outlook | None:
     if not local.has_versions:
-        turn_on = "A founder turns them on: `murmuration swarm set rounds.versions true`"
+        turn_on = f"A founder turns them on: {change_setting('rounds.versions', 'true')}"
         remedy = turn_on if survey.founders else "`murmuration swarm new` makes a swarm with versions."
         return Outlook(RunEnd("unfit", f"This swarm makes no versions, which --until-done needs. {remedy}"), 0.0)
     if local.version is not None:

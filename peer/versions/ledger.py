@@ -10,6 +10,7 @@ from typing import Literal
 
 import msgspec
 
+from peer.advice import advising
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import read_canonical
 from peer.core.marks import mark_of
@@ -22,7 +23,6 @@ from peer.core.versions.metrics import SiteMetrics
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
-from peer.status.job_advice import for_job
 from peer.status.metrics import MetricsTable, metrics_table
 from peer.status.outages import joint_note, missed_rounds_note, outage_note, repeat_notes
 from peer.status.script_flaws import flaw_notes
@@ -258,15 +258,16 @@ class SavedVersions:
         epochs = median_high([one.epochs for one in figures.values() if one.course] or [0.0])
         rounds = median_high([one.rounds for one in figures.values() if one.course] or [0])
         names = _names_by_mark(version)
-        if rounds:
-            remark = missed_rounds_note(outages, rounds, names, is_last=version.is_last_round)
-        else:
-            remark = outage_note(outages, epochs, names)
-        notes = flaw_notes(flaws, had_outage=bool(remark))
-        is_poor = self.flaw(version) or notes != flaw_notes(flaws)
-        if remark and (is_poor or are_harmful(outages, rounds or epochs)):
-            notes = (*notes, remark, *self._notes_on_joint(version))
-        return for_job(notes) if self._is_job else notes
+        with advising(is_job=self._is_job):  # a site and its commands read a job's versions too
+            if rounds:
+                remark = missed_rounds_note(outages, rounds, names, is_last=version.is_last_round)
+            else:
+                remark = outage_note(outages, epochs, names)
+            notes = flaw_notes(flaws, had_outage=bool(remark))
+            is_poor = self.flaw(version) or notes != flaw_notes(flaws)
+            if remark and (is_poor or are_harmful(outages, rounds or epochs)):
+                notes = (*notes, remark, *self._notes_on_joint(version))
+        return notes
 
     def _notes_on_joint(self, version: Version) -> list[str]:
         """Name the last model of all sites, if only a lost site could have chosen it."""

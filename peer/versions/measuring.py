@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import structlog
 
-from peer.core.layouts import NEW_SWARM
+from peer.advice import OTHER_MODEL
 from peer.core.sources import Source
 from peer.core.versions.log import Version
 from peer.core.versions.roles import Role, role_without_samples
@@ -96,7 +96,7 @@ class MeasuringSite:
             await self._metrics.report(version, MeasuredVersion(failure="model"))
             raise ConfigError(
                 f"this site has another model than {version.title}, so it cannot measure it. Build the model as the "
-                f"training sites do, with the same frozen layers and the same `unfreezes`. {NEW_SWARM}"
+                f"training sites do, with the same frozen layers and the same `unfreezes`. {OTHER_MODEL}"
             )
         supervisor.progress.note_mixed(await supervisor.call(RestoreModel(stored.path, version.round)))
         supervisor.reset_backoff()

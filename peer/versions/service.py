@@ -12,6 +12,7 @@ from collections.abc import Callable
 import trio
 
 from peer.admission.service import AdmissionService
+from peer.advice import change_setting
 from peer.config.components import SCRIPT_TASK, check_measurable
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
@@ -55,7 +56,7 @@ from peer.versions.voting import LogVoter
 MAX_MISSING = 8  # names in the status
 CONFLICTS, BANS = "versions", "banned sites"  # topics of notices
 PAUSED = (Wait.PAUSE, Wait.CONDITION)
-TURN_ON = "murmuration swarm set rounds.versions true"
+TURN_ON = change_setting("rounds.versions", "true")
 
 
 class VersionService:
@@ -165,9 +166,7 @@ class VersionService:
         if self._parts.node.only_measures:
             check_measurable(swarm)
             if not swarm.rounds.versions:
-                raise ConfigError(
-                    f"this site only measures, but the swarm has no versions; a founder types `{TURN_ON}`"
-                )
+                raise ConfigError(f"this site only measures, but the swarm has no versions; a founder types {TURN_ON}")
         self._learning = learning
         learning.progress.on_done = self._board.note_change
         self._position.follow(learning, swarm)
@@ -271,7 +270,7 @@ class VersionService:
         if is_secret(self._settings.present.protocol):
             raise ConfigError(
                 "the merge of this swarm is secret, so its version comes after the last round; "
-                "`murmuration swarm set rounds.total NUMBER` makes that earlier"
+                f"{change_setting('rounds.total', 'NUMBER')} makes that earlier"
             )
         if not any(site.trained for site in survey.sites.values()):
             raise ConfigError("no member has finished a round yet; `murmuration status` shows what training waits for")
@@ -304,7 +303,7 @@ class VersionService:
         if self._board.own_id not in survey.founders:
             raise ConfigError(f"only founders can {action} a swarm; `murmuration swarm founders` shows who they are")
         if not self.is_on:
-            raise ConfigError(f"this swarm has no versions; turn them on with `{TURN_ON}`")
+            raise ConfigError(f"this swarm has no versions; turn them on with {TURN_ON}")
         return survey
 
     # Status -----------------------------------------------------------------------------------------------------------

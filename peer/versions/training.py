@@ -14,10 +14,10 @@ import msgspec
 import structlog
 import trio
 
+from peer.advice import OTHER_MODEL
 from peer.config.components import SCRIPT_TASK, has_flower_app, is_script
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile
-from peer.core.layouts import NEW_SWARM
 from peer.core.messages import PeerId
 from peer.core.run.phases import Fact
 from peer.core.run.roll import MixSites
@@ -208,7 +208,7 @@ class VersionedTraining:
         if found:
             raise ConfigError(
                 f"the script has another model than the sites of {version.title}: {found}. "
-                f"To join them, give the script their model. {NEW_SWARM}"
+                f"To join them, give the script their model. {OTHER_MODEL}"
             )
 
     def _follow_runs(self, nursery: trio.Nursery) -> RunMember | None:

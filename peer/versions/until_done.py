@@ -6,8 +6,8 @@ from collections.abc import Callable
 import structlog
 import trio
 
+from peer.advice import OTHER_MODEL
 from peer.config.components import SCRIPT_TASK
-from peer.core.layouts import NEW_SWARM
 from peer.errors import StateError, StoreError
 from peer.state.shared_state import SharedState
 from peer.status.device import Status
@@ -90,7 +90,7 @@ class UntilDone:
         opened = supervisor.progress.opened if supervisor and self._is_script else None
         if opened is not None and saved.space_of(saved.newest) not in (b"", opened.space):
             says = f"{version.title} has another model than this device's script."
-            return RunEnd("unfit", f"{says} To use it, start the script that has trained it. {NEW_SWARM}")
+            return RunEnd("unfit", f"{says} To use it, start the script that has trained it. {OTHER_MODEL}")
         return judgement(version, is_default=is_default)
 
     def _obstacle(self, status: Status) -> RunEnd | None:

@@ -7,9 +7,9 @@ from pathlib import Path
 import click
 import pytest
 
+from peer.advice import change_setting, new_swarm, successor
 from peer.cli.advice import for_device
 from peer.cli.main import cli
-from peer.status.job_advice import for_job
 from tests.messages import PACKAGES, ROOT, messages_in
 
 
@@ -57,7 +57,8 @@ def test_each_advised_command_exists_with_its_options() -> None:
     files = [file for package in PACKAGES for file in (ROOT / package).rglob("*.py")]
     sources = [source for file in files if "`murmuration " in (source := file.read_text())]
     texts = [message.text for source in sources for message in messages_in(source)]
-    texts += [for_job(text) for text in texts]
+    advice = (change_setting("seed", "1", "FOUNDER_DIR"), new_swarm("--param a=1"), successor("--newest-edition"))
+    texts += [text for one in advice for text in (one.for_swarm, one.for_job)]
     commands = {command for text in texts for command in re.findall(r"`murmuration ([a-z][^`]*)`", text)}
     assert len(commands) > 30
     faults = {command: fault for command in commands if (fault := fault_in(shlex.split(command)))}

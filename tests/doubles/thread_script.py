@@ -4,6 +4,7 @@ The thread runs only while the event loop waits for it, so the order of events f
 """
 
 import contextlib
+import contextvars
 import os
 import threading
 import traceback
@@ -104,7 +105,7 @@ class ThreadProcess:
         self._is_killed = False
         self._script_turn, self._loop_turn = threading.Semaphore(0), threading.Semaphore(0)
         self._sent, self._reported = trio.Event(), trio.Event()
-        self._thread = threading.Thread(target=self._run, args=(main,))
+        self._thread = threading.Thread(target=contextvars.copy_context().run, args=(self._run, main))
         self._thread.start()
         trio.lowlevel.spawn_system_task(self._drive)
 

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from peer.admission.keyring import MembershipCard, card_of, write_card
 from peer.admission.tickets import InvitationTerms
+from peer.advice import OTHER_MODEL, advising
 from peer.config.changes import changed
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, JobSettings, PeerFile, SwarmSettings
@@ -26,7 +27,6 @@ from peer.config.swarm_file import MembershipSettings, canonical, swarm_id
 from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.control import calls
 from peer.core.admission.ticket import read_ticket
-from peer.core.layouts import NEW_SWARM
 from peer.daemon import Daemon
 from peer.identity import create_key_file, seal
 from peer.jobs.budget import JobBudget
@@ -97,7 +97,7 @@ class Site:
         if behaviour == "fails" and is_hit:
             raise PlannedError(f"{SECRET} has no date")
         if behaviour == "advises" and is_hit:
-            raise PlannedError(NEW_SWARM)
+            raise PlannedError(str(OTHER_MODEL))
         model = torch.nn.Linear(len(NAMES) + (behaviour == "differs" and is_hit), 1, bias=False)
         counts = torch.nn.init.zeros_(model.weight).detach()
         stated = {"evaluate": self.share_in, "higher_is_better": True} if behaviour == "scores" else {}
@@ -268,7 +268,8 @@ class Site:
     def job_status(self):
         """Return the status of the job that runs here, if one does."""
         run = self.daemon and self.daemon.workload._run
-        return run and run._daemon and run._daemon.reporting.status()
+        with advising(is_job=True):  # as the job's control socket has it
+            return run and run._daemon and run._daemon.reporting.status()
 
     def described(self, job):
         """Return what a failed test needs to show."""

@@ -1,5 +1,7 @@
 """The wording of advice for a job."""
 
+import ast
+import importlib
 import io
 import json
 import logging
@@ -9,84 +11,92 @@ from functools import cache
 import pytest
 import trio
 
-from peer.config.column_map import command_to_add
+from peer.advice import NEW_RUN, Advice, add_classes, advising, change_setting
 from peer.config.peer_file import LogSettings
 from peer.jobs.transport import SharedTransport
+from peer.monitoring.log_events import SENTENCES
 from peer.monitoring.logs import configure_logs, logging_as_job
-from peer.status.device import Notice
-from peer.status.job_advice import REWORDINGS, for_job
 from peer.status.notices import Notices
-from peer.status.outages import MORE_ROUNDS, NEW_RUN
 from peer.status.script_flaws import SHORTER_ROUNDS
 from peer.train.client.notices import FROZEN
+from peer.train.client.output import OutputSplitter
+from peer.train.client.worker_process import WorkerProcess
 from tests.admission.house import person
-from tests.control.a_status import a_status
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.messages import ROOT, messages_in
 
 FOR_SWARMS = re.compile(r"swarm set|--new-run|swarm new NEW")
-NOT_IN_JOBS = ("peer/cli/", "peer/admission/settings.py", "peer/status/job_advice.py")  # a job rejects `swarm set`
+NOT_IN_JOBS = ("peer/cli/", "peer/admission/", "peer/core/admission/", "peer/advice.py")  # only a site admits members
+ADMISSION_EVENT = SENTENCES["swarm_full"]
+
+
+def for_job(advice: object) -> str:
+    with advising(is_job=True):
+        return str(advice)
+
+
+class WithoutAdvice(ast.NodeTransformer):
+    """Removes the words that only a swarm's user gets."""
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        if ast.unparse(node.func) in ("Advice", "train_again"):
+            del node.args[0]
+        return self.generic_visit(node)
 
 
 @cache
-def texts() -> list[str]:
-    """Return the texts that a job's daemon or trainer can have. A bare command gets its backticks, as in its use."""
-    files = [file for file in (ROOT / "peer").rglob("*.py") if not str(file.relative_to(ROOT)).startswith(NOT_IN_JOBS)]
-    sources = [source for file in files if re.search(r"swarm (set|new)|new-run|new swarm", source := file.read_text())]
-    found = [one.text for source in sources for one in messages_in(source) if one.kind in ("text", "error")]
-    found = [f"`{text}`" if text.startswith("murmuration swarm ") else text for text in found]
-    return [*found, f"or ask the founder to add the class: {command_to_add(['flu'])}"]
+def sources() -> dict[str, str]:
+    """Return the files that a job's daemon or trainer can run."""
+    files = {str(file.relative_to(ROOT)): file for file in (ROOT / "peer").rglob("*.py")}
+    return {name: file.read_text() for name, file in files.items() if not name.startswith(NOT_IN_JOBS)}
 
 
 def test_no_text_advises_what_a_job_cannot_do() -> None:
-    assert sum(bool(FOR_SWARMS.search(text)) for text in texts()) > 20
-    assert not [text for text in texts() if FOR_SWARMS.search(for_job(text))]
+    trees = [WithoutAdvice().visit(ast.parse(source)) for source in sources().values() if FOR_SWARMS.search(source)]
+    texts = [one.text for tree in trees for one in messages_in(ast.unparse(tree)) if one.kind in ("text", "error")]
+    assert [text for text in texts if FOR_SWARMS.search(text)] == [ADMISSION_EVENT]
 
 
-def test_each_rewording_still_has_its_text() -> None:
-    unused, current = [], texts()
-    for pattern, replacement in REWORDINGS.items():
-        before, current = current, [re.sub(pattern, replacement, text) for text in current]
-        unused += [pattern] * (before == current)
-    assert not unused
+def test_no_constant_has_lost_the_words_for_a_job() -> None:
+    def texts_in(value: object) -> list[str]:
+        if isinstance(value, dict | tuple):
+            return [text for part in (value.values() if isinstance(value, dict) else value) for text in texts_in(part)]
+        return [for_job(value)] if isinstance(value, str | Advice) else []
+
+    names = [name for name, source in sources().items() if "from peer.advice import" in source]
+    modules = [importlib.import_module(name.removesuffix(".py").replace("/", ".")) for name in names]
+    texts = texts_in(tuple(value for module in modules for name, value in vars(module).items() if name.isupper()))
+    assert for_job(FROZEN.do) in texts
+    assert not [text for text in texts if FOR_SWARMS.search(text)]
 
 
 @pytest.mark.parametrize(
-    ("text", "for_a_job"),
+    ("advice", "for_a_job"),
     [
         (SHORTER_ROUNDS, "mix more often, as with `murmuration job submit --set method.local_steps=20 ...`"),
-        ("`murmuration swarm set rounds.total N FOUNDER_DIR`", "`murmuration job submit --set rounds.total=N ...`"),
-        ("`murmuration swarm set method.mixer '{f = 1}'`", "`murmuration job submit --set method.mixer='{f = 1}' ...`"),
-        (FROZEN.do, "To train them, continue in a new job: `murmuration job submit --from JOB ...`."),
+        (change_setting("rounds.total", "N", "FOUNDER_DIR"), "`murmuration job submit --set rounds.total=N ...`"),
         (
-            f"West has missed 1.5. {NEW_RUN}",
-            "West has missed 1.5. To train again with all sites, submit the job again.",
+            change_setting("method.mixer", "'{f = 1}'").within("{}"),
+            "`murmuration job submit --set method.mixer='{f = 1}' ...`",
         ),
-        (MORE_ROUNDS.format("rounds.total"), "To train again with all sites, submit the job again."),
-        (f"add the class: {command_to_add(['a b'])}", "submit the job again with --add-class 'a b'"),
+        (FROZEN.do, "To train them, continue in a new job: `murmuration job submit --from JOB ...`."),
+        (NEW_RUN, "To train again with all sites, submit the job again."),
+        (add_classes(["a b"]), "ask the founder to submit the job again with --add-class 'a b'"),
     ],
 )
-def test_advice_names_a_new_job(text: str, for_a_job: str) -> None:
-    assert for_job(text) == for_job(for_a_job) == for_a_job
+def test_advice_names_a_new_job(advice: Advice, for_a_job: str) -> None:
+    assert for_job(advice) == for_a_job != str(advice)
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "Unknown argument --new-run in train.py.",
-        "/data/murmuration swarm set 2024 a/rows.csv: no such file",
-        "At new swarm, the score swings. Use `murmuration job submit --set seed=1 ...`.",
-    ],
-)
-def test_the_words_of_users_stay(text: str) -> None:
-    assert for_job(text) == text
-
-
-def test_a_struct_keeps_all_but_its_advice() -> None:
-    def status(do: str) -> object:
-        return a_status(notices=(Notice(topic="personal layers", says="They are frozen.", do=do),))
-
-    assert for_job(status(FROZEN.do)) == status(for_job(FROZEN.do)) != status(FROZEN.do)
+@pytest.mark.processes
+@pytest.mark.parametrize("is_job", [False, True])
+async def test_a_trainer_has_the_reader_of_its_daemon(is_job: bool) -> None:
+    output = OutputSplitter(lambda _line: None, lambda _event, _detail: None)
+    with advising(is_job=is_job):
+        trainer = await WorkerProcess.start(output, ["-c", "from peer.advice import NEW_RUN; print(NEW_RUN)"])
+    await trainer.listen()
+    await trainer.end()
+    assert list(output.kept) == [NEW_RUN.for_job if is_job else NEW_RUN.for_swarm]
 
 
 async def test_the_handler_of_a_stream_logs_as_its_job(tmp_path, autojump_clock, monkeypatch) -> None:
@@ -105,7 +115,7 @@ async def test_the_handler_of_a_stream_logs_as_its_job(tmp_path, autojump_clock,
         await nursery.start(south.run)
         await south.dial(f"/memory/north/p2p/{north.peer_id}")
         nursery.start_soon(there.open_stream, north.peer_id, "/ask")  # this task is outside the job
-        with logging_as_job("wide", tmp_path / "log"):
+        with logging_as_job("wide", tmp_path / "log"), advising(is_job=True):
             here.set_handler("/ask", handle)
             await handled.wait()
         nursery.cancel_scope.cancel()

@@ -24,6 +24,7 @@ import trio
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
+from peer.advice import NEW_RUN
 from peer.config.changes import changed
 from peer.config.net_settings import NetSettings
 from peer.config.peer_file import DataSettings
@@ -32,7 +33,6 @@ from peer.daemon import Daemon
 from peer.learning.trainer_setup import train_config
 from peer.net.transport import inline
 from peer.state.shared_state import WallClock
-from peer.status.outages import NEW_RUN
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.doubles.thread_script import ThreadScript, scripts_in_threads
 from tests.node import worlds
@@ -289,7 +289,7 @@ def check(plan, result):
     last_third = result.counts[:, -(EPOCHS // 3) :]
     lacking = [site.index for site in sites if (last_third[site.index] != 0).sum() <= 1]
     if sum(plan.rows[index] for index in lacking) >= 0.2 * sum(plan.rows):
-        assert NEW_RUN in result.status, "the version does not name the outage"
+        assert str(NEW_RUN) in result.status, "the version does not name the outage"
 
 
 async def play(plan: Plan, folder: Path):

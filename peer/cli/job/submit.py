@@ -11,6 +11,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from peer.advice import advising
 from peer.cli.job import limits
 from peer.cli.job.members import chosen_sites, heirs_among
 from peer.cli.job.modes import can_be_measured, check_mode, check_plan, mode_of
@@ -42,7 +43,7 @@ from peer.config.swarm_file import SwarmFile, canonical, swarm_id
 from peer.control.calls import JOB_SITES, SUBMIT, SubmitRequest
 from peer.core.jobs.posts import Mode
 from peer.core.messages import PeerId
-from peer.errors import ConfigError, MurmurationError
+from peer.errors import ConfigError
 from peer.jobs.budget import JobBudget
 from peer.jobs.code import Code, CodeFile, pack
 from peer.jobs.folder import STATE
@@ -52,7 +53,6 @@ from peer.planning.chosen_task import is_file
 from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.planning.trial import wants_trial
 from peer.quoting import listed
-from peer.status.job_advice import for_job
 from peer.status.jobs import JobRow, SiteList, SiteRow
 from peer.store.pooled import read_pooled
 from peer.train.team.task_files import reads_local_data
@@ -103,7 +103,7 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
 
     Submitting approves the job at this site. The other sites decide for themselves.
     """
-    with only_json(as_json) as show_json:
+    with only_json(as_json) as show_json, advising(is_job=True):
         limits.check_words([*options["script"], *options["param"], *options["run_config"], *options["settings"]])
         site = Site(folder)
         members = _members(site)
@@ -121,11 +121,7 @@ def submit(folder: Path, as_json: bool, include: tuple[str, ...], **options: Any
             raise ConfigError(f"--min-sites {min_sites}: the job has only {listed([one.name for one in needed])}")
         code = _script_code(site, call, include)
         request = dataclasses.replace(request, start_members=min_sites or len(needed))
-        try:
-            plan = _plan(site, call, request, needed, mode)
-        except MurmurationError as error:
-            error.args = (for_job(str(error)),)
-            raise
+        plan = _plan(site, call, request, needed, mode)
         check_plan(mode, plan.swarm)
         if not (call.script or call.flower):
             code = _task_code(plan)
@@ -283,7 +279,7 @@ def _plan(site: Site, call: Invocation, request: SwarmRequest, sites: Sequence[S
     ask_for_consent(call, plan)
     has_data = bool(call.data) or not reads_local_data(plan.task.piece)
     tries = site.peer.train.enabled and has_data and wants_trial(plan.task)
-    plan = after_trial(plan, site.peer.train.device, is_job=True) if tries else plan.fitted(None)
+    plan = after_trial(plan, site.peer.train.device) if tries else plan.fitted(None)
     leader = min(sites, key=lambda one: (one.peer != site.own, not one.is_online, one.peer))
     plan = plan.founded_by(leader.peer, request)
     if not (plan.swarm.rounds.versions or plan.swarm.rounds.total):

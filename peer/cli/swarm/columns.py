@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from peer.advice import command_to_add
 from peer.cli.terminal import is_terminal
-from peer.config.column_map import ColumnMap, SwarmColumn, command_to_add, key
+from peer.config.column_map import ColumnMap, SwarmColumn, key
 from peer.config.spelling import respelled
 from peer.errors import ConfigError, need_to_train
 from peer.quoting import escape_unprintable, excerpt

@@ -8,6 +8,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from peer.advice import command_to_add
 from peer.cli.announce import announce_option
 from peer.cli.brief import is_brief, one_line_for_files
 from peer.cli.daemon_process import restart_command, run_here, until_done_option
@@ -49,7 +50,6 @@ from peer.cli.swarm.trial import after_trial, device_option
 from peer.cli.swarm.values import settings_in
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.cli.tickets import public_network_option
-from peer.config.column_map import command_to_add
 from peer.config.components import run_command
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError

@@ -19,7 +19,6 @@ from peer.planning.fitting import ONE_NEIGHBOUR, only_embeds, steps_in
 from peer.planning.hop_fits import CHANGE_SHARE
 from peer.planning.plan import SwarmPlan
 from peer.planning.trial import try_task
-from peer.status.job_advice import for_job
 from peer.system.imports import long_lived_objects
 from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
 from peer.train.local_task import note
@@ -48,7 +47,7 @@ device_option = click.option(
 )
 
 
-def after_trial(plan: SwarmPlan, device: str = "auto", *, is_job: bool = False) -> SwarmPlan:
+def after_trial(plan: SwarmPlan, device: str = "auto") -> SwarmPlan:
     """Try the task on the founder's data, print the results, and return the fitted plan. Raises `ConfigError`."""
     _announce(plan.task.piece, plan.task.data)
     trial = plan.try_on(device)
@@ -56,7 +55,7 @@ def after_trial(plan: SwarmPlan, device: str = "auto", *, is_job: bool = False) 
     if fitted.swarm.method.codec != plan.swarm.method.codec:
         in_half = _of_float32(fitted.swarm, trial, 0.5)  # it was tried in float32
         trial = msgspec.structs.replace(trial, model_bytes=int(in_half * trial.model_bytes))
-    _show(fitted.swarm, for_job(trial) if is_job else trial)
+    _show(fitted.swarm, trial)
     return fitted
 
 

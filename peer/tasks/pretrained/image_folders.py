@@ -5,7 +5,8 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from peer.config.column_map import category_key, command_to_add
+from peer.advice import add_classes
+from peer.config.column_map import category_key
 from peer.config.spelling import respelled
 from peer.errors import ConfigError
 from peer.quoting import excerpt
@@ -37,7 +38,7 @@ def labelled(images: Sequence[ImageFile], classes: Sequence[str]) -> Labelled:
     labels = [_label_of(file, numbers) if label < 0 else label for file, label in zip(files, labels, strict=True)]
     if unknown := [file for file, label in zip(files, labels, strict=True) if label < 0]:
         names = list(dict.fromkeys(file.folders[-1] for file in unknown if file.folders))[:MAX_NAMED]
-        adding = f", or ask the founder to add the class: {command_to_add(names)}" if names else ""
+        adding = f", or {add_classes(names)}" if names else ""
         raise ConfigError(
             f"{unknown[0].shown}: is not in a folder named after a class of the swarm: "
             f"{', '.join(classes)[:200]}; rename its folder or move it away{adding}"

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
+from peer.advice import Advice, change_setting, successor
 from peer.config.toml_text import toml_key
 from peer.status.script_flaws import SCRIPT_FLAWS
 
@@ -11,7 +12,7 @@ class Topic(NamedTuple):
     """A notice without its cause."""
 
     name: str
-    do: str
+    do: str | Advice
 
 
 NoticeHook = Callable[[Topic | str, str], None]
@@ -19,7 +20,7 @@ NoticeHook = Callable[[Topic | str, str], None]
 
 SCRIPT_FITTED = "script_fitted"  # the log event for a choice that follows from a training script
 
-FROZEN = Topic("personal layers", "To train them, continue in a new swarm: `murmuration swarm new NEW_DIR --from DIR`.")
+FROZEN = Topic("personal layers", successor().within("To train them, continue in {}."))
 GPU_NOT_USED = Topic(
     "GPU", 'Restart the device after a repair, or set train.device = "cpu". `murmuration doctor` checks the GPU.'
 )
@@ -31,8 +32,9 @@ CUT_VALUES = Topic(
 MISSED = Topic("Flower client", "The swarm has continued without it. This notice ends at the next start.")
 ASSUMED_BATCHES = Topic(
     "batches",
-    "Pass batch_size=N to murmuration.join. With rounds.total or in an older swarm, use `murmuration swarm set "
-    "method.batch_size N`.",
+    change_setting("method.batch_size", "N").within(
+        "Pass batch_size=N to murmuration.join. With rounds.total or in an older swarm, use {}."
+    ),
 )
 DOUBTED_SCORE = Topic(
     "score", "Pass higher_is_better=False or True to murmuration.join. Until then, versions have the newest model."
@@ -59,7 +61,7 @@ UNLIKE_STATISTICS = Topic("statistics", SCRIPT_FLAWS["unlike statistics"].remedy
 UNMIXED_STATISTICS = Topic("unmixed statistics", SCRIPT_FLAWS["unmixed statistics"].remedy)
 NOT_FROZEN = Topic("frozen statistics", "Remove that argument.")
 CANNOT_FREEZE = Topic(NOT_FROZEN.name, "Remove that argument, or replace BatchNorm by GroupNorm.")
-RISKY_GROWTH = Topic("long rounds", "To mix after each epoch, use `murmuration swarm set method.max_growth 0`.")
+RISKY_GROWTH = Topic("long rounds", change_setting("method.max_growth", "0").within("To mix after each epoch, use {}."))
 BEHIND = Topic("behind", "Loop over `swarm.epochs(N)` or `swarm.range(N)`, which skip what the site has missed.")
 SCHEDULE_BEHIND = Topic("schedule", "List each scheduler in `keep`, and step it after each step or after each epoch.")
 REPEATED_SCORE = Topic("plateau", "Step it only when `swarm.round` has changed, or raise its patience.")
@@ -74,9 +76,7 @@ SHARED_BUFFERS = Topic(
     "register_buffer(..., persistent=False) in a new swarm.",
 )
 SHARED_LOSS = Topic(
-    "shared loss",
-    "If they depend on a site's data, use `murmuration swarm new NEW_DIR --from DIR --newest-edition`, which keeps "
-    "them local.",
+    "shared loss", successor("--newest-edition").within("If they depend on a site's data, keep them local in {}.")
 )
 UNLIKE_MASKS = Topic(
     "pruning masks",

@@ -15,6 +15,8 @@ import subprocess
 import sys
 from typing import Self
 
+from peer.advice import reader_variables
+
 WORKER = ("-P", "-u", "-m", "peer.train.trainer.worker")
 """Arguments of Python. With -P, a torch.py in the working directory is not imported. -u turns off buffering."""
 
@@ -83,7 +85,7 @@ class PrewarmedTrainer:
                 stdout=its_output,
                 stderr=its_output,
                 pass_fds=[theirs.fileno(), terminal],
-                env=os.environ | environment_for(threads),
+                env=os.environ | environment_for(threads) | reader_variables(),
                 start_new_session=True,
             )
         except BaseException:

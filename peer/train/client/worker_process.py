@@ -16,6 +16,7 @@ from typing import Any
 import psutil
 import trio
 
+from peer.advice import reader_variables
 from peer.errors import TrainerError
 from peer.train.client import protocol
 from peer.train.client.liveness import ResourceUsage, SilenceTimeout, process_tree, usage_of
@@ -67,9 +68,10 @@ class _AdoptedProcess:
         await self._ended.wait()
 
 
-async def _open_process(command: Sequence[str], **options: Any) -> trio.Process:
+async def _open_process(command: Sequence[str], variables: Mapping[str, str], **options: Any) -> trio.Process:
     """Start a process in a new session, so that Ctrl-C in the terminal does not reach it."""
     streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    options["env"] = {**os.environ, **reader_variables(), **variables}
     process: trio.Process = await trio.lowlevel.open_process(command, start_new_session=True, **streams, **options)
     return process
 
@@ -119,7 +121,8 @@ class WorkerProcess:
         ours, theirs = socket.socketpair()
         with theirs, _starting() as undo:
             undo.callback(ours.close)
-            process = await _open_process([sys.executable, *worker, str(theirs.fileno())], pass_fds=[theirs.fileno()])
+            command = [sys.executable, *worker, str(theirs.fileno())]
+            process = await _open_process(command, {}, pass_fds=[theirs.fileno()])
         return cls(process, ours, output)
 
     @classmethod
@@ -136,8 +139,8 @@ class WorkerProcess:
         with _starting() as undo:
             listening = ScriptSocket(*folders)
             undo.callback(listening.close)
-            variables = os.environ | _for_script(listening.path) | dict(environment)
-            process = await _open_process(list(script), env=variables, cwd=working_folder)
+            variables = _for_script(listening.path) | dict(environment)
+            process = await _open_process(list(script), variables, cwd=working_folder)
         return cls(process, listening, output, on_report)
 
     @classmethod

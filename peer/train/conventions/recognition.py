@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from peer.advice import successor
 from peer.train.batches import SQUASHED, parts_of, size_of, targets_of
 from peer.train.conventions.copies import copy_of
 from peer.train.conventions.outputs import Doubt, Finding, outputs_of, scores_of, tried_output
@@ -110,7 +111,7 @@ def _contradiction(task: LocalTask, found: Finding) -> Doubt | None:
         return None
     return Doubt(
         f"The swarm has recorded that {fault}. Its figures and predictions may be wrong.",
-        "Continue in a new swarm, which tries the model again: `murmuration swarm new NEW_DIR --from DIR`.",
+        f"To try the model again, continue in {successor()}.",
     )
 
 

@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from peer.advice import new_swarm
 from peer.config.column_map import on_one_line
 from peer.config.editions import Edition
 from peer.errors import ConfigError
@@ -104,7 +105,7 @@ def data_notices(
     if leak := leak_in(oracle.sets, reads_samples=not traits.is_pretrained):
         do = "Name a separate test set as data.test in peer.toml."
         if traits.has_columns:
-            do += " Or name a column of patients or weeks with `swarm new --param person=COLUMN`."
+            do += f" Or name a column of patients or weeks with {new_swarm('--param person=COLUMN')}."
         elif not traits.is_pretrained:
             do += " Or let groups(path) in the task's file name each sample's patient or week."
         yield Notice(topic="held-out data", says=f"Figures may be too high, because {leak}.", do=do)

@@ -10,6 +10,7 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.privacy import NOISE_PER_DISTANCE, GaussianMechanism
 from aggregation.selectors import frozen_layers
+from peer.advice import new_swarm
 from peer.config.components import COUNT_FILE
 from peer.config.swarm_file import PrivacySettings
 from peer.errors import TrainerError
@@ -77,7 +78,7 @@ def check_statistics(model: nn.Module, space: ParamSpace) -> None:
     if moving:
         raise TrainerError(
             f"privacy: the model learns {moving[0]} from the data, which noise does not hide; begin with a model that"
-            " knows it (`murmuration swarm new NEW_DIR --from OLD_DIR`), or take one without"
+            f" knows it ({new_swarm('NEW_DIR --from OLD_DIR', '--from JOB')}), or take one without"
         )
 
 

@@ -7,6 +7,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from peer.advice import change_setting, train_again
 from peer.config.swarm_file import SwarmFile
 from peer.core.versions import runs
 from peer.core.versions.posts import ScriptRun
@@ -20,7 +21,9 @@ from peer.versions.posts import SCRIPT_RUN, PostBoard
 MAX_WAIT_S = 300.0  # a site that comes later joins the run, and misses its first steps
 LEFT_BEHIND, EARLIER_MODEL, NO_ROUNDS = "earlier run", "earlier model", "new run"  # topics of notices
 CONTINUED = "continued run"
-AT_ALL_SITES = "To train together, stop all sites. Then start each with its usual command and the option --new-run."
+AT_ALL_SITES = train_again(
+    "To train together, stop all sites. Then start each with its usual command and the option --new-run."
+)
 
 log = structlog.get_logger()
 
@@ -130,7 +133,7 @@ class RunMember:
         else:
             notices.end(EARLIER_MODEL)
         if self._needs_run and self._is_over:
-            do = "A founder adds rounds: `murmuration swarm set rounds.total NUMBER`"
+            do = f"A founder adds rounds: {change_setting('rounds.total', 'NUMBER')}"
             notices.say(NO_ROUNDS, "The script cannot begin a new run, because the last round is over.", do)
         else:
             notices.end(NO_ROUNDS)

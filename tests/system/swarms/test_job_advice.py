@@ -15,9 +15,10 @@ from murmuration import Device
 from peer.cli.main import exit_code_of
 from peer.config.peer_file import LogSettings
 from peer.monitoring.logs import configure_logs
-from peer.status.job_advice import AGAIN
 from tests.jobs.sites import sites_in, until
 from tests.wording import mentions
+
+AGAIN = "To train again with all sites, submit the job again."
 
 
 @pytest.fixture

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
+from peer.advice import NEW_RUN
 from peer.core.rounds.influence import RecentWeights, WeightLossCause
 from peer.monitoring.notice_texts import note_report
 from peer.monitoring.weight_notices import note_weights
-from peer.status.outages import NEW_RUN
 from peer.train.client.notices import FAR_WORSE
 from tests.node import quality_worlds, script_worlds, worlds
 from tests.node.quality_worlds import Setting, Site
@@ -30,7 +30,7 @@ def test_notices_name_the_outage_of_a_site_that_has_finished_alone():
         (worse, ended), (worse_if_cut_off, ended_if_cut_off) = map(remedies_at, sites)
         for remedy in (worse, worse_if_cut_off, ended_if_cut_off):
             assert mentions(remedy, "lacked device-1 in the epochs")
-            assert remedy.endswith(NEW_RUN)
+            assert remedy.endswith(str(NEW_RUN))
         assert "same number of epochs" in ended
 
     plan = plan_of(1, (40, 20), [Event("cut", (1,), 3, EPOCHS)], **SKIPPING)

@@ -3,11 +3,11 @@
 import pytest
 import trio
 
+from peer.advice import NEW_RUN
 from peer.core.rounds.attendance import Attendance, CatchUp
 from peer.learning.trainer_setup import train_config
 from peer.script.files import forget_script
 from peer.script.position.cursor import Cursor
-from peer.status.outages import NEW_RUN
 from peer.train.client.script_executor import VERSION_WAIT_S
 from tests.node import script_worlds, worlds
 from tests.node.script_worlds import EPOCHS, LOST, WITH_SCRIPTS, Event, plan_of
@@ -77,7 +77,7 @@ def test_the_swarm_goes_back_after_each_of_two_stops():
     result = played(plan_of(1, TWO, [Event("stop", (1,), 3, 9), Event("stop", (1,), 11, 18)]))
     assert all(site.missed_epochs <= EPOCHS / 10 for site in result.sites)
     assert len([note for note in result.notes if note.startswith("Repeated epochs")]) == 2
-    assert NEW_RUN not in result.status
+    assert str(NEW_RUN) not in result.status
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ def test_a_daemon_that_stops_while_its_script_restarts_still_repeats_the_epochs(
     result = played(plan_of(1, rows, [Event("cut", event.sites, 3, 18)]), interrupt)
     assert set(result.sites[-1].trained) >= set(range(9, EPOCHS))
     assert "Missed epochs" not in result.status
-    assert NEW_RUN not in result.status
+    assert str(NEW_RUN) not in result.status
 
 
 @pytest.mark.quick_cases(1)
@@ -109,7 +109,7 @@ def test_a_swarm_repeats_no_more_than_its_bound_and_then_names_the_outage(repeat
     assert stayed.repeated_epochs == 0
     assert returned.missed_epochs > 10
     assert "training has lacked device-1 in the epochs" in result.status
-    assert NEW_RUN in result.status
+    assert str(NEW_RUN) in result.status
 
 
 @pytest.mark.quick_cases(1)
