@@ -17,12 +17,13 @@ import msgspec
 
 from murmuration.options import Folder
 from peer.cli.daemon_process import PROGRAM
-from peer.cli.main import EXIT_CONFIG
+from peer.cli.main import EXIT_CONFIG, EXIT_DEADLINE
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError, MurmurationError
 from peer.flower.project import config_text
 
 ERROR = "murmuration: "  # begins the last lines of a command that fails
+ERRORS: Mapping[int, type[Exception]] = {EXIT_CONFIG: ConfigError, EXIT_DEADLINE: TimeoutError}
 ENCODING = {"PYTHONIOENCODING": "utf-8"}
 NEXT_STEPS = ("Next:", "  murmuration run ", "  murmuration swarm ticket ", "  murmuration job ")  # only for terminals
 
@@ -66,12 +67,12 @@ def json_of[T](kind: type[T], *words: str, cwd: Folder | None = None) -> T:
         return msgspec.json.decode(result.read(), type=kind)
 
 
-def error_of(exit_code: int, output: str) -> MurmurationError:
+def error_of(exit_code: int, output: str) -> Exception:
     """Return the exception for a command that has ended with `exit_code` and `output`."""
     found = re.search(rf"^{ERROR}(.*)", output, re.MULTILINE | re.DOTALL)
     if found is None:
         return MurmurationError(f"the process ended with code {exit_code}\n{output[-2000:]}".strip())
-    return (ConfigError if exit_code == EXIT_CONFIG else MurmurationError)(found[1].strip())
+    return ERRORS.get(exit_code, MurmurationError)(found[1].strip())
 
 
 def options_for(command: click.Command, keywords: Mapping[str, Any], *, reserved: Iterable[str] = ()) -> list[str]:

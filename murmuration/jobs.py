@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Unpack
 from murmuration.commands import json_of, options_for
 from murmuration.frames import frame_of
 from murmuration.options import Folder, SubmitOptions
-from peer.errors import MurmurationError
 from peer.status.jobs import JobList, JobRow, differing_arguments
 
 if TYPE_CHECKING:
@@ -57,12 +56,7 @@ class Jobs:
         Raises `MurmurationError` after any other end, and `TimeoutError` after `timeout` seconds.
         """
         limit = () if timeout is None else (f"--timeout={timeout}",)
-        try:
-            return json_of(JobRow, "job", "wait", "--json", *limit, "--", name, self._folder)
-        except MurmurationError as error:
-            if str(error).startswith(f"job {name} has not ended within"):
-                raise TimeoutError(str(error)) from None
-            raise
+        return json_of(JobRow, "job", "wait", "--json", *limit, "--", name, self._folder)
 
     def approve(self, *names: str) -> tuple[JobRow, ...]:
         """Print what these jobs run, and approve them without a question. Their code has all rights of this user."""

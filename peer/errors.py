@@ -11,9 +11,11 @@
     │       └── RootError    a root block is malformed
     ├── NetError             a peer or the network failed; a retry may help
     │   ├── FramingError     the remote violated the wire format, so its stream is reset
+    │   ├── UnsupportedProtocolError  the remote has no handler for a stream
     │   ├── InvalidModelError  a model for a version has arrived, but cannot be used
     │   └── FetchError       a snapshot could not be fetched
     ├── JoinRejectedError    the swarm rejects this device
+    ├── DeadlineError        the time of `job wait --timeout` has passed; exit code 124
     ├── StateError           the shared state rejects a write of this device
     └── TrainerError         the trainer process crashed, hung or rejected a request
         └── UnfitDataError   the trainer cannot use this device's data
@@ -25,6 +27,7 @@ import importlib.machinery
 import importlib.util
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from peer.installation import pip_install
 
@@ -32,8 +35,24 @@ NEEDS_UPDATE = "the swarm has settings of a newer release; update Murmuration on
 MAY_NEED_UPDATE = "If a newer release has written this, update Murmuration on this device"
 
 
+class Cause(NamedTuple):
+    """The facts of a failure for programs. They quote no record, so a job sends them to other sites."""
+
+    kind: str = ""  # the type of an exception, or a few fixed words
+    file: str = ""  # without its folder
+    line: int = 0
+    signal: int = 0
+
+
+NO_CAUSE = Cause()
+
+
 class MurmurationError(Exception):
     """Base of all errors that Murmuration raises on purpose."""
+
+    def __init__(self, message: str = "", cause: Cause = NO_CAUSE) -> None:
+        super().__init__(message)
+        self.cause = cause
 
 
 class ConfigError(MurmurationError):
@@ -87,6 +106,10 @@ class NetError(MurmurationError):
     """The network or a remote peer failed; trying again later may help."""
 
 
+class UnsupportedProtocolError(NetError):
+    """The remote has no handler for a stream's protocol."""
+
+
 class InvalidModelError(NetError):
     """A model for a version has arrived, but is not finite, far too large, or of another layout."""
 
@@ -112,6 +135,7 @@ class FetchError(NetError):
     def __init__(self, kind: str, detail: str = "", *, misbehaved: bool = False) -> None:
         super().__init__(f"{kind}: {detail}" if detail else kind)
         self.kind = kind
+        self.detail = detail
         self.misbehaved = misbehaved
 
 
@@ -121,6 +145,10 @@ class JoinRejectedError(MurmurationError):
     def __init__(self, kind: str, why: str) -> None:
         super().__init__(why)
         self.kind = kind
+
+
+class DeadlineError(MurmurationError):
+    """The user's time limit for a command has passed."""
 
 
 class StateError(MurmurationError):

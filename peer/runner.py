@@ -26,7 +26,7 @@ from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import SWARM_FIELDS, newest_checkpoint, saved_round, train_config
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.monitoring.notice_texts import end_column_notices, note_graph
+from peer.monitoring.notice_texts import note_graph
 from peer.node.device_parts import DeviceParts
 from peer.node.net_options import membership_config
 from peer.planning.unused import warnings_of_swarm
@@ -173,7 +173,7 @@ class CurrentLearning:
         return self.learning.progress.num_failures > 0 or self.learning.progress.wait.reason is Wait.APP_NODES
 
     def _note_new_data(self) -> None:
-        end_column_notices(self._parts.notices)
+        self._parts.notices.end_columns()
         self.common.progress.restart()
         if isinstance(self.learning, RoundLearning):
             self.learning.note_new_data()

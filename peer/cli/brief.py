@@ -27,12 +27,7 @@ def answered(question: str, answer: str) -> list[str]:
     for is_indented, group in itertools.groupby(before, lambda line: line.startswith(INDENT)):
         texts = [line.strip() for line in group]
         lines += wrapped(INDENT, "; ".join(texts), width, indent=len(INDENT)) if is_indented else texts
-    if answer == "-":
-        return lines
-    statement = last.removesuffix(" (- for none)")
-    if statement.startswith("Classes of "):
-        return [*lines, f"{statement.rpartition('; ')[0]}: {answer} (more: --add-class)"]
-    return [*lines, f"{statement}: {answer}"]
+    return lines if answer == "-" else [*lines, f"{last}: {answer}"]
 
 
 @contextlib.contextmanager

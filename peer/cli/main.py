@@ -9,6 +9,7 @@ for an interrupt. A traceback means a bug.
 """
 
 import peer.net  # noqa: F401  before a plugin imports libp2p, so that it gets our copy
+from peer.errors import DeadlineError
 
 try:
     import ast
@@ -38,6 +39,7 @@ except KeyboardInterrupt:  # Ctrl-C before `main` can catch it
 
 ENTRY_POINT_GROUP = "murmuration.commands"
 EXIT_FAILED, EXIT_CONFIG, EXIT_INTERRUPTED = 1, 2, 130
+EXIT_DEADLINE = 124  # as the program `timeout` has it
 PLAIN_SIGNS = {
     "\N{MINUS SIGN}": "-",
     "\N{EN DASH}": "-",
@@ -253,6 +255,8 @@ def _unquoted(words: Sequence[str]) -> str:
 
 
 def _exit_code(error: BaseException) -> int:
+    if isinstance(error, DeadlineError):
+        return EXIT_DEADLINE
     return EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_FAILED
 
 

@@ -152,7 +152,7 @@ def message_for(error: MurmurationError, folder: Path, peer: PeerFile) -> str:
 
 
 def _is_not_running(error: MurmurationError, peer: PeerFile) -> bool:
-    return type(error) is NoDaemonError and str(peer.control.socket) in str(error)
+    return type(error) is NoDaemonError and error.socket == peer.control.socket
 
 
 def echo_json(value: object) -> None:

@@ -24,6 +24,8 @@ class NoAnswerError(MurmurationError):
 class NoDaemonError(NoAnswerError):
     """No daemon listens there."""
 
+    socket: Path | None = None
+
 
 class NotListeningError(NoDaemonError):
     """No daemon listens there, but the device is not stopped, because a process holds its lock."""
@@ -107,7 +109,9 @@ def _answer(
         with connection.getresponse() as answer:
             yield answer
     except FileNotFoundError, ConnectionRefusedError:
-        raise NoDaemonError(f"no daemon is running at {unix_socket}; start it with `murmuration run`") from None
+        error = NoDaemonError(f"no daemon is running at {unix_socket}; start it with `murmuration run`")
+        error.socket = unix_socket
+        raise error from None
     except PermissionError:
         raise NoAnswerError(f"{unix_socket} belongs to another user; run the command as that user") from None
     except TimeoutError:

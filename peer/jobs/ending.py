@@ -7,7 +7,7 @@ import trio
 from peer.core.messages import PeerId
 from peer.core.versions.survey import Survey
 from peer.daemon import Daemon
-from peer.errors import TrainerError
+from peer.errors import Cause, TrainerError
 from peer.jobs.job import Job
 from peer.jobs.results import is_vouched_for
 from peer.quoting import escape_unprintable
@@ -54,7 +54,7 @@ class JobEnding:
         wait_s = ONLINE_WAIT_S if lacking & (survey.learners | survey.without_samples) else SETTLING_S
         if self._agreed[0] != version.model or now < self._agreed[1] + wait_s or local.is_script_running:
             return None
-        return RunEnd("failure", local.script_failure) if local.script_failure else RunEnd("success", "")
+        return local.script_end
 
 
 async def fail_if_model_differs(daemon: Daemon, job: Job) -> None:
@@ -64,7 +64,8 @@ async def fail_if_model_differs(daemon: Daemon, job: Job) -> None:
         differences = daemon.node.layouts.mismatched if daemon.node.layouts else {}
         if differences and len(job.together) - len(differences) < needed:
             raise TrainerError(
-                f"its model differs from another site's: {escape_unprintable(min(differences.values()))}"
+                f"its model differs from another site's: {escape_unprintable(min(differences.values()))}",
+                Cause("another model than another site"),
             )
         await trio.sleep(LOOK_S)
 
@@ -75,9 +76,9 @@ async def until_trained(daemon: Daemon) -> RunEnd:
         supervisor = daemon.current.supervisor()
         progress, script = supervisor.progress, supervisor.script_outcome
         if script.failure:
-            return RunEnd("failure", script.failure)
+            return RunEnd("failure", script.failure, script.cause)
         if progress.num_failures >= MAX_FAILURES or progress.wait.reason in (Wait.CORRECTION, Wait.MEMORY):
-            return RunEnd("failure", progress.last_error)
+            return RunEnd("failure", progress.last_error, progress.last_cause)
         if progress.state == "done" and not supervisor.is_script_in_loop:
             break
         await trio.sleep(LOOK_S)

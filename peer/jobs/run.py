@@ -16,7 +16,7 @@ from peer.core.jobs.posts import JobMetrics, mark_of
 from peer.core.messages import PeerId
 from peer.core.versions.metrics import SiteMetrics
 from peer.daemon import Daemon, Host, claimed, new_executor
-from peer.errors import MurmurationError, first_error
+from peer.errors import NO_CAUSE, Cause, MurmurationError, first_error
 from peer.flower.project import trainer_command
 from peer.jobs import solo
 from peer.jobs.ending import JobEnding, fail_if_model_differs, until_trained
@@ -44,6 +44,7 @@ class RunReport(NamedTuple):
     output: tuple[str, ...] = ()  # the trainer's last lines
     has_result: bool = False
     metrics: JobMetrics | None = None  # of a solo run, before the site's policy withholds any
+    cause: Cause = NO_CAUSE
 
 
 class JobRun:
@@ -99,9 +100,11 @@ class JobRun:
                 end = await self._run_daemon(transport)
         except Exception as group:  # boundary: a bug must end only this job
             error = first_error(group)
-            if not isinstance(error, MurmurationError):
+            if isinstance(error, MurmurationError):
+                end = RunEnd("failure", str(error), error.cause)
+            else:
                 log.exception("job_failed", job=self._folder.name)
-            end = RunEnd("failure", str(error) if isinstance(error, MurmurationError) else repr(error))
+                end = RunEnd("failure", repr(error))
         finally:
             transport.close()
             parts.node.expect(())
@@ -109,7 +112,7 @@ class JobRun:
         if end.result == "success":
             return RunReport(has_result=self._ending.is_agreed, metrics=metrics)
         output = tuple(self._executor.output.kept) if self._executor else ()
-        return RunReport(end.says or "the job has failed", output, self._ending.is_agreed, metrics)
+        return RunReport(end.says or "the job has failed", output, self._ending.is_agreed, metrics, end.cause)
 
     def _solo_metrics(self) -> JobMetrics | None:
         if self._metrics is None:

@@ -41,7 +41,7 @@ class SoloEnding:
             return local.obstacle
         if local.version is None or local.is_script_running:
             return None
-        return RunEnd("failure", local.script_failure) if local.script_failure else RunEnd("success", "")
+        return local.script_end
 
 
 async def fail_if_in_vain(daemon: Daemon, job: Job) -> None:
@@ -60,16 +60,16 @@ async def measure_first_weights(daemon: Daemon) -> tuple[RunEnd, SiteMetrics | N
     progress = supervisor.progress
     while not supervisor.is_open:
         if progress.num_failures >= MAX_FAILURES or progress.wait.reason in (Wait.CORRECTION, Wait.MEMORY):
-            return RunEnd("failure", progress.last_error), None
+            return RunEnd("failure", progress.last_error, progress.last_cause), None
         await trio.sleep(LOOK_S)
     written = await supervisor.call(WriteModel())
     found = await daemon.versions.metrics.measured(supervisor, written.path)
     metrics = SiteMetrics(0, NO_MODEL, found.validation, found.test, found.failure)
     if found.failure == "crash":
-        return RunEnd("failure", progress.last_error), None
+        return RunEnd("failure", progress.last_error, progress.last_cause), None
     await supervisor.run.note_judged()
-    failure = supervisor.script_outcome.failure
-    return RunEnd("failure" if failure else "success", failure), metrics
+    script = supervisor.script_outcome
+    return RunEnd("failure" if script.failure else "success", script.failure, script.cause), metrics
 
 
 def metrics_of_version(job: Job, state: Path, own: PeerId, measured: SiteMetrics | None) -> SiteMetrics | None:

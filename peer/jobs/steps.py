@@ -234,7 +234,7 @@ class JobSteps:
             code = {}
         folder = self._book.folder_of(job)
         root = folder / CODE if job.is_script else folder
-        failure = failure_of(report.error, report.output, code, root, shares=shares)
+        failure = failure_of(report.error, report.cause, report.output, code, root, shares=shares)
         return harmless_part(failure, job, code) if job.swarm.privacy.is_on and not shares else failure
 
     async def fetch_result(self, job: Job, holders: Mapping[PeerId, JobResult]) -> None:

@@ -19,7 +19,7 @@ import trio
 from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import RoundReady
 from peer.core.timers import Backoff, UniformSource
-from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
+from peer.errors import NO_CAUSE, Cause, ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.evaluation.metrics import EvaluationResult
 from peer.learning.run_owner import RunOwner
 from peer.status.device import State
@@ -29,7 +29,7 @@ from peer.train.client import requests
 from peer.train.client.outcome import ScriptOutcome, ScriptStage
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest
 from peer.train.client.script_executor import ScriptExecutor
-from peer.train.out_of_memory import reports_shortage
+from peer.train.out_of_memory import OUT_OF_MEMORY
 
 MEMORY_RETRY_S = 3600.0  # after two shortages of memory in a row; another program may free some by then
 LOOK_S = 5.0  # between two checks of data files that need a correction
@@ -69,6 +69,7 @@ class LearningProgress:
     num_crashes: int = 0
     num_failures: int = 0  # crashes since `reset_backoff`
     last_error: str = ""
+    last_cause: Cause = NO_CAUSE
     round_s: float = 0.0  # duration of the last round
     round_time: RoundTime | None = None  # of the last exchange after local steps, under the protocol `rounds`
     ahead_s: float = 0.0  # of the next round's local steps that have run during this exchange
@@ -416,7 +417,8 @@ class TrainerSupervisor:
         self.progress.num_failures += 1
         self.progress.num_crashes += 1
         self.progress.last_error = str(error)
-        self._num_shortages = self._num_shortages + 1 if reports_shortage(str(error)) else 0
+        self.progress.last_cause = error.cause
+        self._num_shortages = self._num_shortages + 1 if error.cause.kind == OUT_OF_MEMORY else 0
         self._unfit = error if isinstance(error, UnfitDataError) else None
         log.warning("trainer_failed", error=str(error), num_crashes=self.progress.num_crashes)
 

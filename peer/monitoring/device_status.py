@@ -569,7 +569,9 @@ class StatusReporter:
             return TrainerStatus()
         device = progress.opened.device if progress.opened is not None else ""
         if not isinstance(executor, ProcessExecutor):
-            return TrainerStatus(state="ready", device=device, last_error=progress.last_error)
+            return TrainerStatus(
+                state="ready", device=device, last_error=progress.last_error, last_cause=progress.last_cause
+            )
         beat = executor.progress
         is_in_steps = beat is not None and beat.stage == "training" and progress.state == "training"
         steps_done, steps_planned = (beat.done, beat.total) if beat and is_in_steps else (0, 0)
@@ -580,6 +582,7 @@ class StatusReporter:
             restarts=max(0, executor.num_starts - 1),
             failures=progress.num_failures,
             last_error=progress.last_error,
+            last_cause=progress.last_cause,
             resident_bytes=executor.resident_bytes(),
             steps_done=steps_done,
             steps_planned=steps_planned,

@@ -7,6 +7,7 @@ if it works but could be better, and `problem` if the device cannot connect or t
 
 import re
 import shlex
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -26,11 +27,11 @@ from peer.errors import PACKAGES
 from peer.installation import OLDEST_PYTHON, how_to_install_ours, is_ours, pip_install
 from peer.quoting import capitalised
 from peer.release import VERSION, numbers, version_in
-from peer.status.device import Finding, Level, Status
+from peer.status.device import Finding, Level, Status, TrainerStatus
 from peer.status.failures import COMMON_START, GAIN, OLDER_VERSIONS, OTHERS_GAIN
 from peer.status.jobs import queue_line
 from peer.status.waiting import Wait
-from peer.train.out_of_memory import SMALLER, reports_shortage
+from peer.train.out_of_memory import OUT_OF_MEMORY, SMALLER
 
 SOURCE_NAMES = {
     "bootstrap": "bootstrap list",
@@ -481,24 +482,23 @@ def trainer(case: Evidence) -> Finding | None:
     if status is None:
         return None
     if status.wait_reason == Wait.CONSENT:
-        what, _, command = status.wait_detail.partition(": ")
-        return Finding("trainer", "problem", f"This device does not train: it needs your {what}.", f"`{command}`")
+        return Finding("trainer", "problem", "This device does not train.", f"It needs your {status.wait_detail}")
     if status.wait_reason == Wait.CORRECTION:
         says = f"The trainer cannot use this device's data: {status.wait_detail}."
         return Finding("trainer", "problem", says, "Training begins when the file is corrected.")
     if status.trainer.state == "backoff" or status.trainer.failures >= FAILS_AGAIN:
         times = _count(max(1, status.trainer.failures), "time")
         says = f"The trainer has failed {times} in a row: {status.trainer.last_error}."
-        return Finding("trainer", "problem", says, _help_for_trainer(status.trainer.last_error))
+        return Finding("trainer", "problem", says, _help_for_trainer(status.trainer))
     return None
 
 
-def _help_for_trainer(error: str) -> str:
-    if "out of memory?" in error:  # the system has killed it
+def _help_for_trainer(status: TrainerStatus) -> str:
+    if status.last_cause.signal == signal.SIGKILL:  # the system may have killed it
         return f"If the machine lacks memory, end other programs, or {SMALLER}."
-    if reports_shortage(error):
+    if status.last_cause.kind == OUT_OF_MEMORY:
         return "Then start the device again."
-    missing = re.search(r"No module named '(\w+)", error)
+    missing = re.search(r"No module named '(\w+)", status.last_error)
     if missing is None:
         return "The daemon's log has the lines that the trainer printed."
     if is_ours(missing[1]):

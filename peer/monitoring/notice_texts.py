@@ -21,7 +21,7 @@ from peer.status.device import Notice
 from peer.status.notices import Notices
 from peer.status.waiting import Wait
 from peer.store.content_objects import INDEX
-from peer.train.client.notices import CONVERT, LEAVE_OUT, RECODE, SCRIPT_FITTED, Topic
+from peer.train.client.notices import SCRIPT_FITTED, Topic
 from peer.train.client.requests import LabelSuspects
 from topology.errors import ComponentError
 
@@ -174,16 +174,11 @@ def note_report(notices: Notices, event: Topic | str, detail: str) -> None:
     """Show or end a trainer's notice, or log its event."""
     if isinstance(event, Topic) and detail:
         notices.say(event.name, detail, event.do)
+        if event.is_of_column:
+            notices.columns.add(event.name)
     elif isinstance(event, Topic):
         notices.end(event.name)
     elif event == SCRIPT_FITTED:
         log.info("script_fitted", detail=detail)
     else:
         log.warning(event, detail=detail)
-
-
-def end_column_notices(notices: Notices) -> None:
-    """End the notices about columns, because the trainer compares new data again."""
-    for notice in notices.all():
-        if notice.do.startswith((CONVERT, LEAVE_OUT, RECODE)):
-            notices.end(notice.topic)

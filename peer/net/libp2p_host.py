@@ -23,14 +23,14 @@ from multiaddr.exceptions import MultiaddrError
 from peer.core.messages import NOT_A_MEMBER, PeerId
 from peer.core.routing.addresses import is_circuit, split_peer
 from peer.core.routing.relaying import RelayLimits
-from peer.errors import ConfigError, NetError, UnavailableError
+from peer.errors import ConfigError, NetError, UnavailableError, UnsupportedProtocolError
 from peer.net.stack import quiet_loggers
 from peer.net.stack.circuits import Circuits, Reservations
 from peer.net.stack.connection import MuxedConnection, MuxedStream
 from peer.net.stack.host import Host
 from peer.net.stack.relay import RelayServer
 from peer.net.stack.swarm import BoundedSwarm
-from peer.net.stack.upgrader import NoiseTransport, Upgrader
+from peer.net.stack.upgrader import NoCommonProtocolError, NoiseTransport, Upgrader
 from peer.net.transport import (
     OURS,
     FaultLog,
@@ -259,7 +259,8 @@ class Libp2pTransport:
         try:
             stream = await self.host.new_stream(ID.from_string(peer), [TProtocol(protocol)])
         except (SwarmException, StreamFailure, ValueError) as error:
-            raise NetError(str(error)) from error
+            kind = UnsupportedProtocolError if isinstance(error.__cause__, NoCommonProtocolError) else NetError
+            raise kind(str(error)) from error
         assert isinstance(stream, NetStream)
         return Libp2pStream(stream, traffic)
 

@@ -210,11 +210,15 @@ class LinkSettings:
 class GreetingError(Exception):
     """The greeting failed. `fault` is the kind of protocol violation, or "" if there was none.
 
-    `goodbye` is the Goodbye that the remote sent, or the one to send to it.
+    `goodbye` is the Goodbye that the remote sent (`is_remote`), or the one to send to it.
     """
 
-    def __init__(self, reason: str, fault: str = "", goodbye: Goodbye | None = None) -> None:
-        super().__init__(reason)
+    def __init__(
+        self, reason: str, fault: str = "", goodbye: Goodbye | None = None, *, is_remote: bool = False
+    ) -> None:
+        super().__init__(f"goodbye:{reason}" if is_remote else reason)
+        self.reason = reason
+        self.is_remote = is_remote
         self.fault = fault
         self.goodbye = goodbye or Goodbye(reason)
 
@@ -429,7 +433,7 @@ def _check_hello(message: LinkMessage | None, greeting: Greeting, peer: PeerId) 
     if message is None:
         return GreetingError("closed")
     if isinstance(message, Goodbye):
-        return GreetingError(f"goodbye:{message.reason}", goodbye=message)
+        return GreetingError(message.reason, goodbye=message, is_remote=True)
     if not isinstance(message, Hello):
         return GreetingError("no_hello", fault="no_hello")
     reason = greeting.rejection_for(message, peer)

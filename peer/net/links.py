@@ -409,10 +409,10 @@ class Links:
         self._check_goodbye(error.goodbye, peer)
         if error.fault:
             await self._punish(peer, error.fault)
-        is_ours = str(error) == WRONG_VERSION and not error.fault
+        reason = error.reason
+        is_ours = reason == WRONG_VERSION and not (error.is_remote or error.fault)
         if is_ours or not initiated:  # only the rejections of peers that we chose to dial count
             return
-        reason = str(error).removeprefix("goodbye:")
         is_refusal = reason == WRONG_VERSION or (reason in {*REJECTION_REASONS, *OTHER_CAUSES} and not error.fault)
         is_stranger = not error.fault and reason == NOT_A_MEMBER
         is_expected = is_stranger and self._dialer.is_expected(peer)

@@ -30,9 +30,6 @@ from peer.core.routing.kademlia import DialableAddresses, ip_of
 from peer.errors import FramingError
 
 CLEANUP_S = 5.0  # deadline for shielded cleanup, which normally does not block
-UNSUPPORTED_PROTOCOL: Final = (
-    "the remote does not speak"  # starts the error of `open_stream` if the remote has no handler
-)
 
 
 @dataclass(frozen=True, slots=True)

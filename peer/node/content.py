@@ -212,7 +212,7 @@ class SwarmContent:
                 return await self._node.fetcher.fetch(wanted, find=partial(self._find, digest), on_progress=note)
             except FetchError as error:
                 if error.kind == "disk":
-                    raise StoreError(str(error).removeprefix("disk: ")) from error
+                    raise StoreError(error.detail) from error
                 if tries == FETCH_TRIES or have_bytes == before:
                     raise NetError(f"{root_cid(digest)} could not be fetched: {_describe_failure(error)}") from error
         raise AssertionError("the loop above does not end")
@@ -426,7 +426,7 @@ def _describe_failure(error: FetchError) -> str:
     """Return why a download failed, and what to do. The kinds of failure follow in brackets."""
     start = "check the CID, and start a device that has the file"
     if error.kind == "no_provider":
-        asked = str(error).partition(": ")[2]  # the kinds of failure, if several devices were asked
+        asked = error.detail  # the kinds of failure, if several devices were asked
         return f"no device delivered it ({asked}); {start}" if asked else f"no connected device offers it; {start}"
     if error.kind == "refused:unknown":
         return f"the only connected device does not have it; {start}"

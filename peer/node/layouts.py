@@ -13,9 +13,9 @@ import trio
 from peer.advice import Advice
 from peer.core.layouts import ModelLayout, difference
 from peer.core.messages import PeerId
-from peer.errors import NetError
+from peer.errors import NetError, UnsupportedProtocolError
 from peer.net.link import MessageReader, send_message
-from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream, Transport
+from peer.net.transport import Stream, Transport
 from peer.quoting import escape_unprintable, short_id
 from peer.status.notices import Notices
 
@@ -95,7 +95,7 @@ class LayoutChecker:
         try:
             theirs = await self._ask(peer, own)
         except NetError as error:
-            if str(error).startswith(UNSUPPORTED_PROTOCOL):
+            if isinstance(error, UnsupportedProtocolError):
                 self._note(peer, "its version of Murmuration cannot name the tensor" if is_known else "")
             return
         if theirs is not None:

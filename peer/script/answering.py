@@ -22,7 +22,7 @@ from torch import Tensor
 from peer.config.protocols import traits_of
 from peer.core.run.position import Position, Restart
 from peer.core.sources import Source
-from peer.errors import ConfigError, StoreError, TrainerError, UnsafeScriptError
+from peer.errors import NO_CAUSE, ConfigError, StoreError, TrainerError, UnsafeScriptError
 from peer.script.lifecycle import NO_SAMPLES, NO_STEP, Event, Lifecycle, Phase
 from peer.script.local_buffers import ConstantBuffers
 from peer.script.observer import interpreter
@@ -76,6 +76,7 @@ class AnsweringSession(ScriptSession):
         self._is_ahead = False  # with pieces: all processes continue their steps, unless `_collect` interrupts them
         self._final: Tensor | None = None  # the model [D] for the last lines, which a version does not replace
         self._failure = ""
+        self._cause = NO_CAUSE  # of that failure
         self._steps_in_main_thread = False
         self._lacks_exit_code = False
         self._needs_encore = False
@@ -515,6 +516,7 @@ class AnsweringSession(ScriptSession):
             end_file=self._saved.files.end,
             has_begun_last_lines=self._life.has_begun_last_lines,
             failure=self._failure,
+            cause=self._cause,
             handover=handover,
             attempt=self._saved.files.attempt,
             lacks_exit_code=self._lacks_exit_code,

@@ -19,7 +19,7 @@ from peer.script.script import Script
 from peer.script.trainer import ScriptTrainer
 from peer.train.client import protocol
 from peer.train.client.notices import FAILED_AFTER_RETURN
-from peer.train.failures import describe_error, describe_exit
+from peer.train.failures import cause_of_exit, describe_exit, summary_of
 
 EXIT_WAIT_S = 60.0  # an exit handler waits this long for the version, because the wrapper's next lines wait too
 LONGER_LISTS = "The script has failed after it has repeated epochs. A list of results has these epochs twice."
@@ -81,6 +81,7 @@ class LeaderSession(AnsweringSession):
             return
         if code and not (is_in_loop or failure):
             failure = f"the script {describe_exit(code)}"
+            self._cause = cause_of_exit(code)
         has_failed = code or failure or (is_in_loop and command is None)
         self._note(Event.FAILS if has_failed else Event.EXITS, failure)
         if self._life.phase is not Phase.SERVING:
@@ -160,7 +161,8 @@ class LeaderSession(AnsweringSession):
         if isinstance(error, Exception) and self._has_gone_back:
             self.notice(FAILED_AFTER_RETURN, LONGER_LISTS)
         if error is not None and not failure and not (is_in_loop and self._has_ranks):  # a launcher names the cause
-            failure = describe_error(error)
+            summary = summary_of(error)
+            failure, self._cause = str(summary), summary.cause
         elif is_in_loop and not (code or failure) and self._has_no_steps:
             failure = self._no_step
         if not is_in_loop and failure and not self._failure and self._life.phase is not Phase.STOPPED:

@@ -199,7 +199,7 @@ class ScriptTrainer:
             try:
                 take_flat_values(x, space, content, path.name, local)
             except TrainerError as error:
-                raise TrainerError(f"{error}. {OTHER_MODEL}") from error
+                raise TrainerError(f"{error}. {OTHER_MODEL}", error.cause) from error
             loop.load(x)
         return script_setup(config, self._script, space, loop, bounds_in_module(model, space))
 

@@ -14,6 +14,7 @@ import msgspec
 from aggregation.features import Feature
 from peer.core.rounds.round_time import RoundTime
 from peer.core.routing.reachability import ReachStatus
+from peer.errors import NO_CAUSE, Cause
 from peer.evaluation.histograms import RankingMetrics
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.quoting import short_id
@@ -73,6 +74,7 @@ class TrainerStatus(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int = 0
     failures: int = 0  # in a row, since its last success
     last_error: str = ""
+    last_cause: Cause = NO_CAUSE
     resident_bytes: int | None = None
     steps_done: int = 0  # of the local steps that are running
     steps_planned: int = 0  # 0: unknown, or no steps are running

@@ -29,6 +29,7 @@ class Notices:
 
     def __init__(self, wall_s: Callable[[], float] = time.time) -> None:
         self.remedies: Mapping[str, str] = {}  # by topic; they replace `do` while a notice has another cause
+        self.columns: set[str] = set()  # the topics that name a column of the data
         self._wall_s = wall_s
         self._lock = threading.Lock()
         self._notices: dict[str, Notice] = {}
@@ -58,6 +59,11 @@ class Notices:
             ended = self._notices.pop(topic, None)
         if ended is not None:
             log.info("notice_ended", topic=topic, said=ended.says)
+
+    def end_columns(self) -> None:
+        """End the notices about columns, because the trainer compares new data again."""
+        while self.columns:
+            self.end(self.columns.pop())
 
     def fail(self, activity: Activity, error: Exception, step: object = None) -> None:
         """Note a failure, which gets a notice if it lasts a minute. Each `step` of an activity recovers by itself."""

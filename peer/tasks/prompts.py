@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 MAX_NAMED = 20  # classes in one message
 TARGETS = ("target", "label", "class", "outcome", "diagnosis", "category", "y")  # common names of the target column
+TARGET_QUESTION = "Column to predict"
 
 
 def named(columns: Iterable[str], usual: Iterable[str]) -> str | None:
@@ -70,7 +71,7 @@ def ask_classes(ask: Ask, what: str, found: Iterable[str], apart: Collection[str
 
     Names that differ only in case are one class, unless they are in `apart`.
     """
-    question = f"Classes of {what}, which members will see; add those that only others have"
+    question = f"Classes of {what}, which members will see (add others here or by --add-class)"
     answer = ask_names(ask, question, ordered(found), "classes")
     names = {name if name in apart else category_key(name): name for name in answer}
     if len(names) < 2:

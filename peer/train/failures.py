@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from peer.errors import PACKAGES, MurmurationError, TrainerError, not_installed
-from peer.train.out_of_memory import describe_shortage, is_out_of_memory
+from peer.errors import PACKAGES, Cause, MurmurationError, TrainerError, not_installed
+from peer.train.out_of_memory import OUT_OF_MEMORY, describe_shortage, is_out_of_memory
 from topology.errors import TopologyError
 from topology.registry import plug_in_points
 
@@ -21,9 +21,11 @@ _HINTS = {
     signal.SIGILL: "torch was built for another processor",
 }
 _MAX_LINE = 500
+BY_SIGNAL = 128  # shells and launchers add a signal's number to this exit code
 
 GUARD = 'if __name__ == "__main__":'
 NO_GUARD = f"each worker process of the script runs it again; put its top-level code under `{GUARD}`"
+LACKS_GUARD = Cause("no guard for __main__")
 WORKER_TRAINS = f"a worker process has run the script's top level up to a training step; it needs `{GUARD}`"
 _WORKER_STARTS_WORKERS = "An attempt has been made to start a new process before the"  # Python's words
 
@@ -38,8 +40,10 @@ _INSTALLED = ("/site-packages/", "/dist-packages/")
 _COMPILED = (".pyx", ".pxi", ".pxd")  # Cython libraries report source paths from their build machine
 _TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?P<frames>(?:[ \t]+.*\n)+)(?P<error>\S.*)")
 _FRAME = re.compile(r'File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<function>\S+)')
+_TYPE = re.compile(r"[A-Z]\w*(Error|Exception)")
 _RANK = re.compile(r"^\[rank\d+\]: ")
-_KILLED_RANK = re.compile(r"^Root Cause .*(?:\n .*|\n\[.*)*\n +traceback : (Signal \d+ .*)", re.MULTILINE)  # torchrun's
+_KILLED_RANK = re.compile(r"^Root Cause .*(?:\n .*|\n\[.*)*\n +traceback : (Signal (\d+) .*)", re.MULTILINE)  # torchrun
+_SYNTAX_ERROR = re.compile(r"(Syntax|Indentation|Tab)Error(?=: )")  # Python prints it without a traceback
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
 
 
@@ -77,35 +81,50 @@ def describe_exit(returncode: int) -> str:
     return f"killed by signal {number} ({name}{'; ' + hint if hint else ''})"
 
 
+def cause_of_exit(returncode: int) -> Cause:
+    """Return the facts that `describe_exit` names."""
+    number = -returncode if returncode < 0 else returncode - BY_SIGNAL
+    return Cause(f"exit code {returncode}" if returncode >= 0 else "", signal=max(number, 0))
+
+
 def describe_error(error: BaseException) -> str:
-    """Describe an exception in one line, with its place in the team's code. torch's errors are recognised by name."""
-    if isinstance(error, MurmurationError | TopologyError):
-        return _first_line(error)
+    """Describe an exception in one line, with its place in the team's code."""
+    return str(summary_of(error))
+
+
+def summary_of(error: BaseException) -> TrainerError:
+    """Return an exception as one line with its cause. torch's errors are recognised by name."""
+    if isinstance(error, MurmurationError):
+        return TrainerError(_first_line(error), error.cause)
     if isinstance(error, ModuleNotFoundError) and (module := _BROUGHT_BY.get(error.name or "", error.name)) in PACKAGES:
         instead = " (or set train.enabled = false)" if module == "torch" else ""
-        return not_installed([module]) + instead
+        return TrainerError(not_installed([module]) + instead)
     if shortage := describe_shortage(type(error).__name__, str(error)):
-        return shortage
-    if "CUDA error" in str(error):
-        return _first_line(error)
-    if described := _describe_traceback(str(error)):  # from a data loader process
-        return described
+        return TrainerError(shortage, Cause(OUT_OF_MEMORY))
+    if isinstance(error, TopologyError) or "CUDA error" in str(error):
+        return TrainerError(_first_line(error))
+    if printed := _summary_of_traceback(str(error)):  # from a data loader process
+        return printed
     is_placed = isinstance(error, SyntaxError) and error.filename  # its message has the place
-    return f"{type(error).__name__}: {_first_line(error)}{'' if is_placed else _place(_frames(error))}"
+    kind = type(error).__name__
+    return _placed(f"{kind}: {_first_line(error)}", kind, [] if is_placed else _frames(error))
 
 
-def describe_script_end(script: Sequence[str], returncode: int, printed: Iterable[str]) -> str:
-    """Describe why a training script ended without a report, from the lines that it has `printed`."""
+def script_error(script: Sequence[str], returncode: int, printed: Iterable[str]) -> TrainerError:
+    """Return why a training script ended without a report, from the lines that it has `printed`."""
     name = next((Path(word).name for word in script if word.endswith(".py")), script[0])
     lines = [_RANK.sub("", line) for line in printed]
     if killed := _KILLED_RANK.search("\n".join(lines)):
-        return f"{name}: {killed[1]}"
-    if returncode > 0 and (described := _describe_traceback("\n".join(lines))):
-        return described
+        return TrainerError(f"{name}: {killed[1]}", Cause(signal=int(killed[2])))
+    if returncode > 0 and (raised := _summary_of_traceback("\n".join(lines))):
+        return raised
     if returncode == 0:
-        return f"{name} ended and never called murmuration.join"
-    words = f": {lines[-1][:_MAX_LINE]}" if lines and returncode > 0 else ""
-    return f"{name} {describe_exit(returncode)}{words}"
+        return TrainerError(f"{name} ended and never called murmuration.join", Cause("no call of murmuration.join"))
+    says, cause = f"{name} {describe_exit(returncode)}", cause_of_exit(returncode)
+    if not lines or returncode < 0:
+        return TrainerError(says, cause)
+    syntax = _SYNTAX_ERROR.match(lines[-1])
+    return TrainerError(f"{says}: {lines[-1][:_MAX_LINE]}", Cause(syntax[0]) if syntax else cause)
 
 
 def proves_missing_guard(line: str) -> bool:
@@ -121,7 +140,7 @@ def tracebacks_in(printed: Iterable[str]) -> Iterator[tuple[list[TracebackEntry]
 
 def as_trainer_error(error: Exception) -> MurmurationError:
     """Return `error` if it is one of ours. Otherwise wrap it in a `TrainerError`."""
-    return error if isinstance(error, MurmurationError) else TrainerError(describe_error(error))
+    return error if isinstance(error, MurmurationError) else summary_of(error)
 
 
 def traceback_tail(error: BaseException, max_chars: int) -> str:
@@ -140,16 +159,16 @@ def user_traceback(error: BaseException, max_chars: int) -> str:
 
 def user_place(error: BaseException) -> str:
     """Return the last file and line of the user's code that led to an error, in brackets, or ""."""
-    return _place(list(filter(_is_user_code, _frames(error))))
+    return str(_placed("", "", list(filter(_is_user_code, _frames(error)))))
 
 
 def _first_line(error: BaseException) -> str:
     return (str(error).strip() or "no message").splitlines()[0][:_MAX_LINE]
 
 
-def _describe_traceback(text: str) -> str:
-    """Describe the first traceback in `text` that includes team code, or else the first one. "" if there is none."""
-    described: list[tuple[bool, str]] = []
+def _summary_of_traceback(text: str) -> TrainerError | None:
+    """Describe the first traceback in `text` that includes team code, or else the first one."""
+    described: list[tuple[bool, TrainerError]] = []
     end = 0
     for found in _TRACEBACK.finditer(text):
         frames = _entries_in(found["frames"])
@@ -157,22 +176,25 @@ def _describe_traceback(text: str) -> str:
             del described[-1]  # this exception is chained to the previous one and replaces it
         error = found["error"][:_MAX_LINE].removeprefix("peer.errors.TrainerError: ")  # its message is enough
         kind, _, message = error.partition(": ")
-        error = describe_shortage(kind, message) or error
-        described.append((any(map(_is_user_code, frames)), f"{error}{_place(frames)}"))
+        if shortage := describe_shortage(kind, message):
+            error, kind = shortage, OUT_OF_MEMORY
+        described.append((any(map(_is_user_code, frames)), _placed(error, kind, frames)))
         end = found.end()
-    return max(described, key=lambda one: one[0], default=(False, ""))[1]
+    return max(described, key=lambda one: one[0])[1] if described else None
 
 
 def _entries_in(text: str) -> list[TracebackEntry]:
     return [TracebackEntry(at["file"], int(at["line"]), at["function"]) for at in _FRAME.finditer(text)]
 
 
-def _place(frames: Sequence[TracebackEntry]) -> str:
-    """Return the last place in the team's files, or else the place that raised the exception."""
+def _placed(says: str, kind: str, frames: Sequence[TracebackEntry]) -> TrainerError:
+    """Add the last place in the team's files, or else the place that raised the exception."""
+    kind = kind if _TYPE.fullmatch(kind) else ""  # any other text may quote a record
     if not frames:
-        return ""
+        return TrainerError(says, Cause(kind))
     file, line, function = next(filter(_is_user_code, reversed(frames)), frames[-1])
-    return f" ({Path(file).name}:{line}{'' if function == '<module>' else f' in {function}'})"
+    name, inside = Path(file).name, "" if function == "<module>" else f" in {function}"
+    return TrainerError(f"{says} ({name}:{line}{inside})", Cause(kind, name, line))
 
 
 def _frames(error: BaseException) -> list[TracebackEntry]:

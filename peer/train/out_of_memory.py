@@ -2,8 +2,7 @@
 
 import re
 
-GPU_IS_FULL = "the GPU is out of memory"
-MEMORY_IS_FULL = "the machine is out of memory"
+OUT_OF_MEMORY = "MemoryError"  # the kind of a `Cause`
 ON_CPU = "choose the CPU (train.device or --device)"
 SMALLER = 'use smaller batches or a smaller model (for a pretrained one: base = "4bit" and checkpointing = true)'
 
@@ -17,17 +16,12 @@ def describe_shortage(kind: str, message: str) -> str:
     wanted = _WANTED.search(message)
     detail = f" ({wanted[1]} more were needed)" if wanted else ""
     if kind.endswith("OutOfMemoryError") or _OF_GPU.search(message):
-        return f"{GPU_IS_FULL}{detail}; end other programs on it, {ON_CPU}, or {SMALLER}"
+        return f"the GPU is out of memory{detail}; end other programs on it, {ON_CPU}, or {SMALLER}"
     if _OF_MACHINE.search(f"{kind}: {message}"):
-        return f"{MEMORY_IS_FULL}{detail}; end other programs, or {SMALLER}"
+        return f"the machine is out of memory{detail}; end other programs, or {SMALLER}"
     return ""
 
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether `error` means that the GPU or the machine ran out of memory."""
     return bool(describe_shortage(type(error).__name__, str(error)))
-
-
-def reports_shortage(description: str) -> bool:
-    """Return whether an error's description is from `describe_shortage`."""
-    return GPU_IS_FULL in description or MEMORY_IS_FULL in description

@@ -27,7 +27,7 @@ from aggregation.codecs.models import ModelCodec
 from aggregation.neighbourhood import Ctx, Dense, Values, VectorValues, block
 from aggregation.param_space import ParamSpace, chunk_norm
 from aggregation.store import MessageLayout, Store
-from peer.errors import TrainerError
+from peer.errors import Cause, TrainerError
 from peer.store.tensor_file import FileLayout, TensorData, TensorFile, TensorShape, snapshot_size
 from peer.system.memory import is_ample
 from peer.train.hardware.devices import CPU
@@ -398,5 +398,6 @@ def _copy_by_name(tensors: dict[str, Tensor], content: bytes, name: str) -> None
             continue
         if key not in tensors or tensors[key].shape != value.shape:
             has = f"has {list(tensors[key].shape)}" if key in tensors else "has none"
-            raise TrainerError(f"{name}: is of another model: {key} is {list(value.shape)} there, and the task's {has}")
+            says = f"{name}: is of another model: {key} is {list(value.shape)} there, and the task's {has}"
+            raise TrainerError(says, Cause("another model than its starting one"))
         tensors[key].copy_(value)

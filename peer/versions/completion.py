@@ -16,6 +16,7 @@ from peer.advice import change_setting
 from peer.core.messages import PeerId
 from peer.core.versions.posts import MemberPosts
 from peer.core.versions.survey import Survey
+from peer.errors import NO_CAUSE, Cause
 from peer.quoting import listed, short_id
 
 MAX_FAILURES = 3  # without progress
@@ -31,6 +32,7 @@ class RunEnd(NamedTuple):
 
     result: Literal["success", "failure", "unfit"]
     says: str
+    cause: Cause = NO_CAUSE
 
 
 class LocalRun(NamedTuple):
@@ -43,6 +45,12 @@ class LocalRun(NamedTuple):
     version: RunEnd | None = None  # the judgement of the version with which its training has ended
     is_script_running: bool = False  # without a version, its process may never end
     script_failure: str = ""  # a sentence
+    script_cause: Cause = NO_CAUSE
+
+    @property
+    def script_end(self) -> RunEnd:
+        """The end of a run that only the script's last lines can still spoil."""
+        return RunEnd("failure" if self.script_failure else "success", self.script_failure, self.script_cause)
 
 
 class Outlook(NamedTuple):

@@ -10,6 +10,7 @@ from peer.config.components import SCRIPT_TASK
 from peer.core.messages import PeerId
 from peer.core.versions.failures import MENDING_S, REPEATED, FailedStarts, FailureCount, Withdrawal
 from peer.core.versions.posts import RunState
+from peer.errors import NO_CAUSE
 from peer.learning.shell import LearningLoop
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -47,6 +48,7 @@ class RunReporter:
         self._status = status
         self._num_counted = 0  # of the crashes under `supervisor`
         self._last_error = ""
+        self.last_cause = NO_CAUSE
         self._attempt = b""
         self._outdated = trio.Event()
 
@@ -168,7 +170,8 @@ class RunReporter:
             self._attempt, self.failures = supervisor.script_attempt, FailureCount()
         self.failures.note(steps, progress.num_crashes - self._num_counted)
         self._num_counted = progress.num_crashes
-        self._last_error = progress.last_error.removesuffix(".") or self._last_error
+        if progress.last_error:
+            self._last_error, self.last_cause = progress.last_error.removesuffix("."), progress.last_cause
 
     def _show_own(self, supervisor: TrainerSupervisor) -> None:
         if self.script_failure:

@@ -8,7 +8,7 @@ import trio
 
 from peer.advice import OTHER_MODEL
 from peer.config.components import SCRIPT_TASK
-from peer.errors import StateError, StoreError
+from peer.errors import NO_CAUSE, Cause, StateError, StoreError
 from peer.state.shared_state import SharedState
 from peer.status.device import Status
 from peer.status.notices import Notices
@@ -82,6 +82,7 @@ class UntilDone:
             version=self._judge(version, is_default=status.version.default is None) if version else None,
             is_script_running=script is not None and not (script.has_finished or script.failure),
             script_failure=run.script_failure,
+            script_cause=script.cause if script else NO_CAUSE,
         )
 
     def _judge(self, version: VersionRow, *, is_default: bool) -> RunEnd:
@@ -95,11 +96,14 @@ class UntilDone:
 
     def _obstacle(self, status: Status) -> RunEnd | None:
         if status.wait_reason in (Wait.CONSENT, Wait.CORRECTION):
-            return RunEnd("unfit", f"This device cannot train without {status.waiting_for}")
+            cause = Cause("data that do not fit" if status.wait_reason == Wait.CORRECTION else "")
+            return RunEnd("unfit", f"This device cannot train without {status.waiting_for}", cause)
         if self._run.failures.number >= MAX_FAILURES:
-            return RunEnd("failure", self._run.repeated_failure)
+            return RunEnd("failure", self._run.repeated_failure, self._run.last_cause)
         if status.wait_reason == Wait.MEMORY:  # the third try would come after an hour
-            return RunEnd("failure", f"Training has run out of memory twice: {status.wait_detail}")
+            return RunEnd(
+                "failure", f"Training has run out of memory twice: {status.wait_detail}", status.trainer.last_cause
+            )
         if status.shared.is_banned or self._board.own_id in self._board.survey().gone:
             return RunEnd("failure", "This device is banned from the swarm.")
         return next((RunEnd("failure", f"{one.says} {one.do}") for one in status.notices if one.is_blocking), None)

@@ -12,9 +12,8 @@ from trio.lowlevel import ParkingLot, checkpoint
 
 from peer.core.messages import NOT_A_MEMBER, PeerId
 from peer.core.routing.addresses import is_circuit, split_circuit, split_peer
-from peer.errors import ConfigError, NetError
+from peer.errors import ConfigError, NetError, UnsupportedProtocolError
 from peer.net.transport import (
-    UNSUPPORTED_PROTOCOL,
     FaultLog,
     Limits,
     Path,
@@ -284,7 +283,7 @@ class MemoryTransport:
         remote = connection.remote_of(self)
         if protocol not in remote.handlers:
             remote.fault_log.note("unknown_protocol", self.peer_id, protocol=protocol)
-            raise NetError(f"{UNSUPPORTED_PROTOCOL} {protocol}")
+            raise UnsupportedProtocolError(f"the remote does not speak {protocol}")
         if sum(stream.peer == self.peer_id for stream in connection.streams) >= remote.limits.max_streams_per_peer:
             remote.fault_log.note("too_many_streams", self.peer_id)
             raise NetError("too many streams")

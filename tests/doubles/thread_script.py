@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 import trio
 
+from peer.errors import NO_CAUSE
 from peer.script import answering, leader, session, stand_in
 from peer.script.observer import interpreter
 from peer.script.process import ScriptProcess
@@ -95,7 +96,7 @@ def scripts_in_threads():
 class ThreadProcess:
     """Has the methods of `WorkerProcess`. `main(process)` is the script, which calls `join` and `pause`."""
 
-    pid, is_lost = os.getpid(), False
+    pid, is_lost, cause = os.getpid(), False, NO_CAUSE
 
     def __init__(self, main, output, on_report):
         self.inbox, self.outbox = deque(), deque()

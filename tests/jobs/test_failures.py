@@ -8,15 +8,24 @@ from msgspec.structs import replace
 
 from peer.config.peer_file import DataSettings, JobSettings, PeerFile
 from peer.core.jobs.posts import JobFailure, Place
+from peer.errors import ConfigError, TrainerError
 from peer.installation import how_to_install_ours
 from peer.jobs.code import CodeFile
 from peer.jobs.failures import failure_of
 from peer.jobs.readiness import obstacle_of, requirements_of
-from peer.train.failures import NO_GUARD, describe_script_end
+from peer.train.failures import LACKS_GUARD, NO_GUARD, script_error, summary_of
 from tests.jobs.examples import CODE, job_of
 
 FOLDER = Path("/site/jobs/wide/code")
 HERE = (Place("train.py", 4),)
+KILLED_RANK = ["Root Cause (first observed failure):", "[0]:", "  traceback : Signal 9 (SIGKILL) received by PID 77"]
+
+
+def raised(error, line):
+    try:
+        exec(compile("\n" * (line - 1) + f"raise {error}", FOLDER / "train.py", "exec"))
+    except Exception as caught:
+        return summary_of(caught)
 
 
 def traceback_ending(last_line, file=f"{FOLDER}/train.py", prefix=""):
@@ -32,25 +41,33 @@ def traceback_ending(last_line, file=f"{FOLDER}/train.py", prefix=""):
 @pytest.mark.parametrize(
     ("error", "output", "expected"),
     [
-        ("", traceback_ending("ValueError: Smith has no date"), JobFailure("ValueError", HERE)),
-        ("", traceback_ending("KeyError: 'Smith'", prefix="[rank1]: "), JobFailure("KeyError", HERE)),
-        ("", traceback_ending("__main__.NoDate: Smith", file="train.py"), JobFailure("NoDate", HERE)),
-        ("", traceback_ending("Smith: 47 years"), JobFailure("", HERE)),
-        ("", traceback_ending("ValueError", file=f"{FOLDER}/Smith.py"), JobFailure("ValueError")),
-        ("ValueError: Smith (4711.py:3) (train.py:4 in data)", [], JobFailure("ValueError", HERE)),
-        ("TypeError: Smith (train.py:4711)", [], JobFailure("TypeError")),
-        (describe_script_end(["train.py"], 2, ["SmithError: 1"]), ["SmithError: 1"], JobFailure("exit code 2")),
-        (describe_script_end(["train.py"], 0, []), [], JobFailure("no call of murmuration.join")),
-        (NO_GUARD, traceback_ending("RuntimeError: "), JobFailure("no guard for __main__", HERE)),
-        ("Smith has no date", [], JobFailure()),
-        (describe_script_end(["train.py"], -9, []), [], JobFailure(signal=9)),
-        ("run.sh exited with code 139: Smith", [], JobFailure("exit code 139", signal=11)),
-        ("train.py: Signal 9 (SIGKILL) received by PID 77", [], JobFailure(signal=9)),
+        (TrainerError(), traceback_ending("ValueError: Smith has no date"), JobFailure("ValueError", HERE)),
+        (TrainerError(), traceback_ending("KeyError: 'Smith'", prefix="[rank1]: "), JobFailure("KeyError", HERE)),
+        (TrainerError(), traceback_ending("__main__.NoDate: Smith", file="train.py"), JobFailure("NoDate", HERE)),
+        (TrainerError(), traceback_ending("Smith: 47 years"), JobFailure("", HERE)),
+        (TrainerError(), traceback_ending("ValueError", file=f"{FOLDER}/Smith.py"), JobFailure("ValueError")),
+        (raised("ValueError('Smith (train.py:2)')", 4), [], JobFailure("ValueError", HERE)),
+        (raised("TypeError('Smith')", 4711), [], JobFailure("TypeError")),
+        (raised("type('Smith', (Exception,), {})", 4), [], JobFailure("", HERE)),
+        (raised("RuntimeError('CUDA out of memory')", 4), traceback_ending("OSError"), JobFailure("MemoryError", HERE)),
+        (script_error(["train.py"], 2, ["SmithError: 1"]), ["SmithError: 1"], JobFailure("exit code 2")),
+        (script_error(["train.py"], 0, []), [], JobFailure("no call of murmuration.join")),
+        (
+            ConfigError(NO_GUARD, LACKS_GUARD),
+            traceback_ending("RuntimeError: "),
+            JobFailure("no guard for __main__", HERE),
+        ),
+        (TrainerError("SmithError: killed by signal 9 (train.py:4)"), [], JobFailure()),
+        (script_error(["train.py"], -9, []), [], JobFailure(signal=9)),
+        (script_error(["run.sh"], 139, ["Smith"]), [], JobFailure("exit code 139", signal=11)),
+        (script_error(["train.py"], 1, KILLED_RANK), [], JobFailure(signal=9)),
     ],
 )
 def test_only_the_type_the_lines_and_the_signal_leave(error, output, expected):
-    assert failure_of(error, output, CODE, FOLDER, shares=False) == expected
-    assert failure_of(error, output, CODE, FOLDER, shares=True) == replace(expected, message=error)
+    assert failure_of(str(error), error.cause, output, CODE, FOLDER, shares=False) == expected
+    assert failure_of(str(error), error.cause, output, CODE, FOLDER, shares=True) == replace(
+        expected, message=str(error)
+    )
 
 
 LISTED = (

@@ -9,6 +9,7 @@ from peer.core.jobs.posts import JobFailure, Place
 from peer.jobs.code import CodeFile, write_code
 from peer.jobs.failures import failure_of
 from peer.jobs.opening import harmless_part
+from peer.train.failures import script_error
 from tests.jobs.examples import job_of
 
 pytestmark = pytest.mark.processes
@@ -38,7 +39,8 @@ def test_only_the_syntax_and_the_first_imports_are_shown(script, kind, line, tmp
     write_code(code, tmp_path)
     done = subprocess.run([sys.executable, "-S", "train.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
     lines = done.stderr.splitlines()
-    failure = failure_of(f"exited with code 1: {lines[-1]}", lines, code, tmp_path, shares=False)
+    error = script_error(["train.py"], done.returncode, lines)
+    failure = failure_of(str(error), error.cause, lines, code, tmp_path, shares=False)
     assert done.returncode == 1
     assert harmless_part(failure, job_of(), code) == JobFailure(kind, (Place("train.py", line),) * bool(line))
     assert harmless_part(failure, job_of("sh start.sh train.py"), code) == JobFailure()

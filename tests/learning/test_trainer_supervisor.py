@@ -16,7 +16,7 @@ from peer.learning import trainer_supervisor
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.status.waiting import Wait, Waiting
 from peer.train.client.requests import SavedCheckpoint, Train, TrainerAck, TrainerOpened
-from peer.train.out_of_memory import describe_shortage
+from peer.train.failures import summary_of
 from tests.node.harness import ScriptedExecutor
 from tests.waiting import until
 
@@ -117,7 +117,7 @@ async def test_data_that_do_not_fit_are_read_again_when_they_change(
 async def test_a_trainer_that_keeps_lacking_memory_waits_and_names_the_remedy(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
-    shortage = TrainerError(describe_shortage("OutOfMemoryError", "CUDA out of memory."))
+    shortage = summary_of(RuntimeError("CUDA out of memory."))
     executor = ScriptedExecutor(tmp_path, fail={"train": [shortage] * 2})
     supervisor = supervisor_of(executor)
     async with trio.open_nursery() as nursery:

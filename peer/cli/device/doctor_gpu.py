@@ -23,15 +23,10 @@ def gpu_findings(train: TrainSettings, status: Status | None) -> list[Finding]:
     in_use = "" if status is None or status.trainer.failures else status.trainer.device
     if in_use not in ("", "cpu"):
         return [Finding(TOPIC, "fine", f"The trainer computes on {in_use}.")]
-    found = list(_tried(train.device))
-    if in_use and found[-1].says.endswith(" works."):
-        return [
-            Finding(TOPIC, "note", f"{found[-1].says} But the running trainer uses the CPU.", "Restart the device.")
-        ]
-    return found
+    return list(_tried(train.device, trains_on_cpu=bool(in_use)))
 
 
-def _tried(name: str) -> Iterator[Finding]:
+def _tried(name: str, *, trains_on_cpu: bool = False) -> Iterator[Finding]:
     from peer.train.hardware.devices import GPU_NAMES, choose_device, num_gpus
 
     if name == "auto" and not any(map(num_gpus, GPU_NAMES)):
@@ -45,7 +40,9 @@ def _tried(name: str) -> Iterator[Finding]:
         return
     for failure in failures:
         yield Finding(TOPIC, "note", f"Training skips a GPU. {failure}.", REPAIR)
-    if device.type != "cpu":
+    if device.type != "cpu" and trains_on_cpu:
+        yield Finding(TOPIC, "note", f"{device} works. But the running trainer uses the CPU.", "Restart the device.")
+    elif device.type != "cpu":
         yield Finding(TOPIC, "fine", f"{device} works.")
 
 

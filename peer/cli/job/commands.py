@@ -12,7 +12,7 @@ from peer.cli.job_view import detail_lines, show_lines, show_list, with_local_er
 from peer.cli.terminal import PEER_FILE, command_for, echo_json, folder_argument, is_terminal, json_option
 from peer.control import calls
 from peer.control.calls import Call, JobRequest
-from peer.errors import ConfigError, MurmurationError
+from peer.errors import ConfigError, DeadlineError, MurmurationError
 from peer.jobs.records import JobRecord
 from peer.quoting import escape_unprintable
 from peer.status.jobs import JobList, JobRow
@@ -69,7 +69,9 @@ def show(name: str, folder: Path, as_json: bool) -> None:
 @click.command()
 @click.argument("name")
 @folder_argument
-@click.option("--timeout", type=click.FloatRange(min=0), metavar="SECONDS", help="Give up after this time.")
+@click.option(
+    "--timeout", type=click.FloatRange(min=0), metavar="SECONDS", help="Give up after this time, with code 124."
+)
 @json_option
 def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
     """Wait until the job NAME has ended, also if it has not arrived yet.
@@ -89,7 +91,7 @@ def wait(name: str, folder: Path, timeout: float | None, as_json: bool) -> None:
             click.echo(escape_unprintable(f"{name}: {line}"), err=True)
             shown = line
         if time.monotonic() > deadline:
-            raise MurmurationError(f"job {name} has not ended within {timeout:g} s")
+            raise DeadlineError(f"job {name} has not ended within {timeout:g} s")
         time.sleep(LOOK_S)
     row = with_local_error(record, site.own)
     if as_json:

@@ -45,6 +45,7 @@ from peer.planning.plan import (
 from peer.planning.private_fits import change_to_recipe
 from peer.planning.recipe_fits import limits_of
 from peer.planning.unused import warnings_of_swarm
+from peer.tasks.prompts import TARGET_QUESTION
 from peer.train.task import tasks
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
@@ -305,7 +306,7 @@ def _ask(question: str, default: str, takes_default: bool) -> str:
 
 def _ask_about_data(question: str, proposed: str, *, takes_default: bool) -> str:
     """Ask a question that the data leave open, or print the default that is used."""
-    is_shown_later = is_brief() and question == "Column to predict"  # with what was read
+    is_shown_later = is_brief() and question == TARGET_QUESTION  # with what was read
     if takes_default and proposed and not is_shown_later:
         click.echo("\n".join(answered(question, proposed)) if is_brief() else f"{question}: {proposed}")
     return _ask(question, proposed, takes_default)

@@ -16,7 +16,6 @@ from peer.flower.host.support import UnsupportedError
 from peer.flower.wire import TRAIN, ClientResult, Launch, RunClient
 
 RUN_ID = 1
-NO_EXAMPLES = "it has reported no examples"
 NO_EVALUATION = "No evaluate function"  # in an error of Flower
 
 
@@ -46,7 +45,8 @@ class LocalClient:
         context = self._context(saved)
         reply = self._reply_to(message, context, request)
         if not isinstance(reply, Error) and metrics_in(reply).get(weight_key) == 0:
-            return self._failed(request._replace(state=pickle.dumps(context.state)), order, NO_EXAMPLES)
+            request = request._replace(state=pickle.dumps(context.state))
+            return self._failed(request, order, "it has reported no examples", is_intended=True)
         if isinstance(reply, Error):
             return self._failed(request, order, reply.reason or f"error {reply.code}")
         if request.is_reply:
@@ -59,13 +59,13 @@ class LocalClient:
         report = report_of(reply, self._launch.node_id)
         return ClientResult(trained, int(examples), metrics, pickle.dumps(context.state), report)
 
-    def _failed(self, request: RunClient, order: ArrayOrder, reason: str) -> ClientResult:
+    def _failed(self, request: RunClient, order: ArrayOrder, reason: str, *, is_intended: bool = False) -> ClientResult:
         if request.kind == TRAIN:
             self.replies.setdefault(TRAIN, Error(0, reason))  # an earlier reply can carry the swarm's arrays
             return ClientResult(order.read(self.messages[TRAIN].content), 0, {}, request.state, error=reason)
         if request.is_reply:
             self.replies[request.kind] = Error(0, reason)
-        is_intended = reason == NO_EXAMPLES or NO_EVALUATION in reason
+        is_intended = is_intended or NO_EVALUATION in reason
         return ClientResult({}, 0, {}, request.state, error="" if is_intended else reason)
 
     def _reply_to(self, message: Message, context: Context, request: RunClient) -> RecordDict | Error:

@@ -29,13 +29,13 @@ from peer.core.admission.ticket import Ticket
 from peer.core.messages import NOT_A_MEMBER, PROTOCOL_VERSION, Grants, Hello, PeerId
 from peer.core.routing.addresses import endpoint_of, is_circuit
 from peer.core.routing.proxy import DialObstacle
-from peer.errors import FramingError, JoinRejectedError, NetError
+from peer.errors import FramingError, JoinRejectedError, NetError, UnsupportedProtocolError
 from peer.identity import Identity, peer_id_of, public_key_of
 from peer.net.admission.serving import FILE_PACE, JOIN_PROTOCOL
 from peer.net.content.protocol import receive_exactly
 from peer.net.dialing import DialRace, wait_for_punch
 from peer.net.link import MessageReader, send_message
-from peer.net.transport import UNSUPPORTED_PROTOCOL, Transport
+from peer.net.transport import Transport
 
 MAX_SHARED = 4096  # peers whose discovery key is remembered; the oldest entry is dropped
 _NONCE_BYTES = 12
@@ -201,6 +201,7 @@ async def ask_to_join(
     only_looks: bool = False,
     patience_s: float = STARTING_S,
     obstacle_to: Callable[[Iterable[str]], DialObstacle | None] = lambda _: None,
+    on_retry: Callable[[], None] = lambda: None,
 ) -> Admitted:
     """Contact members one after another, and return the answer of the first that admits us. The transport must run.
 
@@ -244,6 +245,7 @@ async def ask_to_join(
         again, limit_s = (busy, BUSY_S) if busy else (unreachable, patience_s if is_worth_waiting else 0.0)
         if not places and again and trio.current_time() < began + limit_s:
             on_progress(f"no answer yet; trying for up to {limit_s:g} s")
+            on_retry()
             await trio.sleep(random.uniform(*BUSY_PAUSE_S) if busy else STARTING_PAUSE_S)
             asked.difference_update(peer_id_of(place.member) for place in again)
             places.extend(again)
@@ -334,7 +336,7 @@ async def _answer(transport: Transport, member: PeerId, request: JoinRequest) ->
         try:
             stream = await transport.open_stream(member, JOIN_PROTOCOL)
         except NetError as error:
-            if str(error).startswith(UNSUPPORTED_PROTOCOL):
+            if isinstance(error, UnsupportedProtocolError):
                 raise FramingError("unknown_protocol", str(error)) from error
             raise
         try:

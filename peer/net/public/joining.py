@@ -60,19 +60,19 @@ async def request_admission(
         own = next(filter(websocket_of, (*announced, *transport.addresses())), None)
         patience_s = STARTING_S if own is None else CALLED_S
 
-        def report(line: str) -> None:
-            on_progress(line)
-            if own is not None and line.startswith("no answer"):
+        def advise() -> None:
+            if own is not None:
                 on_progress(f"if that member can only dial out, add {own} to its swarm.bootstrap, and restart it")
 
         return await ask_to_join(
             transport,
             identity,
             named,
-            report,
+            on_progress,
             only_looks=only_looks,
             patience_s=patience_s if waits else 0.0,
             obstacle_to=transport.websockets.obstacle_to,
+            on_retry=advise,
         )
 
     async def attempt(is_public: bool) -> None:

@@ -37,7 +37,7 @@ from multiaddr import Multiaddr
 
 from peer.net.stack.connection import UnreadBudget
 from peer.net.stack.yamux import YAMUX, Secured, Yamux
-from peer.net.transport import UNSUPPORTED_PROTOCOL, Limits
+from peer.net.transport import Limits
 
 MULTISTREAM = "/multistream/1.0.0"
 NOT_AVAILABLE = "na"
@@ -47,6 +47,10 @@ MAX_PROPOSALS = 16  # names that a dialer may try on one stream
 
 class NegotiationError(Exception):
     """The remote broke the negotiation, ended it, or speaks none of the protocols."""
+
+
+class NoCommonProtocolError(NegotiationError):
+    """The remote has declined all proposed protocols."""
 
 
 class HungUpError(NegotiationError):
@@ -98,7 +102,7 @@ async def propose_protocols(channel: ByteChannel, protocols: Sequence[str]) -> s
             return protocol
         if answer != NOT_AVAILABLE:
             raise NegotiationError("neither the protocol nor na was answered")
-    raise NegotiationError(f"{UNSUPPORTED_PROTOCOL} {', '.join(protocols)}")
+    raise NoCommonProtocolError(f"the remote does not speak {', '.join(protocols)}")
 
 
 def _encode(text: str) -> bytes:

@@ -15,7 +15,7 @@ from peer.readers.files import MOSTLY
 from peer.readers.identifiers import MIN_ROWS
 from peer.readers.numbers import MISSING
 from peer.readers.profile import COMMON, FEW, ColumnProfile, counts_in, profiles
-from peer.tasks.prompts import TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
+from peer.tasks.prompts import TARGET_QUESTION, TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
 from peer.tasks.table.persons import amounts_in, shared_names
 from peer.tasks.table.statistics import FilledCells
 from peer.train.local_task import Ask, WithGiven, note
@@ -52,7 +52,7 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         )
     proposed, doubt = _default_target(columns)
     lacking = f"{path}: {doubt}; name the column to predict with --param target=COLUMN"
-    target = ask_column(ask, "Column to predict", [column.name for column in found], proposed, "target", lacking)
+    target = ask_column(ask, TARGET_QUESTION, [column.name for column in found], proposed, "target", lacking)
     chosen = next(column for column in found if column.name == target)
     if chosen.content == "nothing":
         raise ConfigError(f"{path}: column {target!r} {chosen.fault or 'is empty'}; choose another column to predict")

@@ -10,7 +10,7 @@ from peer.evaluation.metrics import Sums
 from peer.readers.fit import POPULATION, Misfit, usual_by_scale
 from peer.tasks.table.config import TableTaskConfig
 from peer.train.batches import Score, default_loss
-from peer.train.client.notices import RECODE, Topic, not_measured, other_unit
+from peer.train.client.notices import Topic, not_measured, other_unit
 from peer.train.local_task import (
     Ask,
     ColumnSummary,
@@ -321,7 +321,7 @@ class TableTask(LocalTask):
         explained = {name for name, one in misfits.items() if one.kind in ("codes", POPULATION)}
         for name, one in misfits.items():
             if one.kind == "codes":
-                yield Topic(name, f"{RECODE}: {one.advice}."), one.says
+                yield Topic(name, f"The model may misread this column: {one.advice}.", is_of_column=True), one.says
         yield from ((topic, says) for topic, says in self._far_means(model, batches) if topic.name not in explained)
 
     def _far_means(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[tuple[Topic, str]]:

@@ -13,6 +13,7 @@ class Topic(NamedTuple):
 
     name: str
     do: str | Advice
+    is_of_column: bool = False  # the trainer compares the columns again when it has new data
 
 
 NoticeHook = Callable[[Topic | str, str], None]
@@ -119,15 +120,14 @@ UNFITTED_SCRIPT = Topic(
 )
 
 LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
-RECODE = "The model may misread this column"
 CONVERT = "Ignore this if all sites use one unit. If this site has another, convert it in peer.toml, under [data]"
 
 
 def other_unit(column: str) -> Topic:
     """Return the topic for a column that is far from the swarm's mean."""
-    return Topic(column, f'{CONVERT}: columns = {{ {toml_key(column)} = "NAME * FACTOR" }}.')
+    return Topic(column, f'{CONVERT}: columns = {{ {toml_key(column)} = "NAME * FACTOR" }}.', is_of_column=True)
 
 
 def not_measured(column: str) -> Topic:
     """Return the topic for a column with one value, which is far from the swarm's mean."""
-    return Topic(column, f'{LEAVE_OUT}: columns = {{ {toml_key(column)} = "" }}.')
+    return Topic(column, f'{LEAVE_OUT}: columns = {{ {toml_key(column)} = "" }}.', is_of_column=True)

@@ -5,6 +5,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from peer.errors import NO_CAUSE, Cause
+
 
 class ScriptStage(IntEnum):
     """How far a script's process has come. `ScriptEndRecord` shows whether its loop has ended by itself."""
@@ -28,7 +30,8 @@ class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScriptOutcome(NamedTuple):
-    """The result of the lines after a script's loop. Both fields are empty before their end."""
+    """The result of the lines after a script's loop. The fields are empty before their end."""
 
     has_finished: bool = False
     failure: str = ""  # a running daemon does not repeat these lines
+    cause: Cause = NO_CAUSE

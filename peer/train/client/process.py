@@ -15,7 +15,7 @@ import msgspec
 import structlog
 import trio
 
-from peer.errors import StoreError, TrainerError, UnfitDataError
+from peer.errors import NO_CAUSE, StoreError, TrainerError, UnfitDataError
 from peer.train.client import protocol
 from peer.train.client.liveness import SilenceTimeout
 from peer.train.client.notices import NoticeHook, Topic
@@ -24,7 +24,7 @@ from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.client.requests import AnyRequest, TrainerOpened, TrainerRequest
 from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.client.worker_process import Answer, WorkerProcess
-from peer.train.failures import describe_exit
+from peer.train.failures import cause_of_exit, describe_exit
 
 State = Literal["stopped", "starting", "ready", "busy"]
 KILL_S = 10.0  # more than `WorkerProcess.end` ever takes
@@ -61,6 +61,7 @@ class ProcessExecutor:
         self.state: State = "stopped"
         self.num_starts = 0
         self.last_error = ""
+        self._last_cause = NO_CAUSE
         self.output = OutputSplitter(on_line, on_notice)
         self._config = self._worker_config = config
         self._prewarmed = prewarmed
@@ -94,7 +95,7 @@ class ProcessExecutor:
             self._worker = await self._start()
         except TrainerError as error:
             self.state = "stopped"
-            self.last_error = str(error)
+            self.last_error, self._last_cause = str(error), error.cause
             raise
         return await self._open(self._worker, self._patience_at_start)
 
@@ -120,7 +121,7 @@ class ProcessExecutor:
 
     async def do[A](self, request: TrainerRequest[A]) -> A:
         if self._worker is None:
-            raise TrainerError(self.last_error or "the trainer is not open")
+            raise TrainerError(self.last_error or "the trainer is not open", self._last_cause)
         command = self._command_for(self._worker, request)
         answer: A = await self._call(self._worker, command, request.answer_type())
         return answer
@@ -163,6 +164,7 @@ class ProcessExecutor:
         if isinstance(answer, protocol.CommandDone):
             self.state = "ready"
             return protocol.decode_result(answer.result, kind)
+        cause = worker.cause
         if failed := isinstance(answer, protocol.CommandFailed):
             if answer.is_disk:
                 self.state = "ready"
@@ -171,20 +173,21 @@ class ProcessExecutor:
                 self.output.notice("trainer_traceback", answer.traceback)
             if answer.is_unfit and (error := self._unfit_error(answer.message)):
                 await self._end()
-                self.last_error = answer.message
+                self.last_error, self._last_cause = answer.message, answer.cause
                 raise error
-            answer = answer.message
+            answer, cause = answer.message, answer.cause
         returncode = worker.returncode
         await self._end()  # also reads its last output
         if returncode is not None and not (failed or worker.is_lost):
-            answer = self._describe_exit(returncode)
+            ending = self._exit_error(returncode)
+            answer, cause = str(ending), ending.cause
         asked = command.request if isinstance(command, protocol.RunRequest) else command
         stage = "open" if isinstance(asked, protocol.OpenTrainer) else type(asked).__name__.lower()
-        self.last_error = f"trainer {stage}: {answer}"
-        raise TrainerError(self.last_error)
+        self.last_error, self._last_cause = f"trainer {stage}: {answer}", cause
+        raise TrainerError(self.last_error, cause)
 
-    def _describe_exit(self, returncode: int) -> str:
-        return describe_exit(returncode)
+    def _exit_error(self, returncode: int) -> TrainerError:
+        return TrainerError(describe_exit(returncode), cause_of_exit(returncode))
 
     def _unfit_error(self, message: str) -> Exception | None:
         files = self._config.data.files

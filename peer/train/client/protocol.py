@@ -21,7 +21,7 @@ import msgspec
 from peer.core.run.position import Directions, Position
 from peer.core.scores import SwarmScore
 from peer.core.versions.buffers import BufferChecksum
-from peer.errors import TrainerError
+from peer.errors import NO_CAUSE, Cause, TrainerError
 from peer.train.client import app_requests, data_requests, event_requests, merge_requests, version_requests  # noqa: F401  they define requests
 from peer.train.client.notices import Topic
 from peer.train.client.outcome import ScriptEndRecord
@@ -126,6 +126,7 @@ class ScriptReport(WorkerMessage, frozen=True, tag=True):
     waypoint: int | None = None  # its steps
     pass_steps: int = 0  # as in `Place`
     needs_encore: bool = False  # its last lines have failed after an empty loop, and the next start avoids that
+    cause: Cause = NO_CAUSE  # of `failure`
 
 
 class PositionReport(WorkerMessage, frozen=True, tag=True):
@@ -175,6 +176,7 @@ class CommandFailed(WorkerMessage, frozen=True, tag=True):
     is_disk: bool = False  # a write failed, and the worker is still usable; any other failure ends it
     traceback: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)] = ""
     is_unfit: bool = False  # the operator has to correct a local file
+    cause: Cause = NO_CAUSE
 
 
 ScriptNews = ScriptReport | PositionReport | BufferReport | ScriptRestart | ScriptReturn | ScoreQuestion | RoleQuestion

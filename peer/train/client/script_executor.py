@@ -31,11 +31,10 @@ from peer.train.client.script_budget import budget_variables
 from peer.train.client.script_runner import with_runner
 from peer.train.client.settings import TrainConfig
 from peer.train.client.worker_process import Answer, WorkerProcess
-from peer.train.failures import NO_GUARD, describe_script_end, proves_missing_guard
+from peer.train.failures import BY_SIGNAL, LACKS_GUARD, NO_GUARD, proves_missing_guard, script_error
 
 STAND_IN = ("-P", "-u", "-m", "peer.script.stand_in")
 VERSION_WAIT_S = 60.0  # a version may need members that are failing, and the last lines must not wait for those
-BY_SIGNAL = 128  # launchers add a signal's number to this exit code
 
 log = structlog.get_logger()
 
@@ -124,7 +123,7 @@ class ScriptExecutor(ProcessExecutor):
         report = self._report
         awaits_exit_code = self._script is not None
         failure = report.failure if report.end.has_failed and not report.needs_encore else ""
-        return ScriptOutcome(report.end.has_exited and not awaits_exit_code, failure)
+        return ScriptOutcome(report.end.has_exited and not awaits_exit_code, failure, report.cause)
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
@@ -231,7 +230,7 @@ class ScriptExecutor(ProcessExecutor):
             return await super()._call(worker, command, kind, patience)
         except TrainerError as error:
             if self._lacks_guard and self.stage < ScriptStage.ENDED:
-                raise self._unfit_error(NO_GUARD) from error
+                raise ConfigError(NO_GUARD, LACKS_GUARD) from error  # a restart would fail in the same way
             raise
 
     def _note_line(self, line: str) -> None:
@@ -328,9 +327,10 @@ class ScriptExecutor(ProcessExecutor):
             return
         if report.end.has_exited and not 0 < returncode < BY_SIGNAL:
             return
-        failure = self._describe_exit(returncode) if returncode else report.failure
+        error = self._exit_error(returncode) if returncode else TrainerError(report.failure, report.cause)
+        failure = str(error)
         end = replace(report.end, has_exited=not failure, has_failed=bool(failure))
-        self._take_report(replace(report, end=end, failure=failure))
+        self._take_report(replace(report, end=end, failure=failure, cause=error.cause))
         if failure and report.lacks_exit_code:  # the script has saved the point from which it must resume
             return
         try:
@@ -338,14 +338,14 @@ class ScriptExecutor(ProcessExecutor):
         except StoreError as error:
             self.output.notice("script_not_saved", str(error))
 
-    def _describe_exit(self, returncode: int) -> str:
+    def _exit_error(self, returncode: int) -> TrainerError:
         if self._lacks_guard:
-            return NO_GUARD
+            return TrainerError(NO_GUARD, LACKS_GUARD)
         if self._report.failure:
-            return self._report.failure
+            return TrainerError(self._report.failure, self._report.cause)
         if self._report.handover and not returncode:
-            return "the script has exited while the daemon still needed it"
-        return describe_script_end(self._command, returncode, self.output.kept)
+            return TrainerError("the script has exited while the daemon still needed it")
+        return script_error(self._command, returncode, self.output.kept)
 
     def _unfit_error(self, message: str) -> ConfigError:
         return ConfigError(message)  # a restart would fail in the same way

@@ -17,7 +17,7 @@ import psutil
 import trio
 
 from peer.advice import reader_variables
-from peer.errors import TrainerError
+from peer.errors import NO_CAUSE, Cause, TrainerError
 from peer.train.client import protocol
 from peer.train.client.liveness import ResourceUsage, SilenceTimeout, process_tree, usage_of
 from peer.train.client.output import OutputSplitter
@@ -29,6 +29,8 @@ _READ_BYTES = 1 << 16
 _DRAIN_S = 0.5  # limit for reading a dead process's pipe, which its children may keep open
 _LAUNCHER_S = 60.0  # from the end of rank 0 to that of its launcher; torchrun gives the other ranks 30 s
 _REAP_S = 5.0  # SIGKILL is immediate, except in a system call that hangs (a dead network disk)
+
+HANG = Cause("a hang")
 
 Answer = protocol.CommandDone | protocol.CommandFailed | str
 
@@ -104,6 +106,7 @@ class WorkerProcess:
         self.pid = process.pid
         self.progress: protocol.CommandProgress | None = None
         self.is_lost = False  # it hangs or has broken the protocol
+        self.cause = NO_CAUSE  # of that
         self._process = process
         self._script_socket = connection if isinstance(connection, ScriptSocket) else None
         self._connection = None if isinstance(connection, ScriptSocket) else _stream_of(connection)
@@ -242,7 +245,7 @@ class WorkerProcess:
                 with trio.move_on_after(_LAUNCHER_S if self._script_socket else _REAP_S):
                     await self._process.wait()
             except TrainerError as error:
-                why = str(error)
+                why, self.cause = str(error), error.cause
                 self.is_lost = True
             nursery.cancel_scope.cancel()
         return why or ("closed its pipe" if self.returncode is None else describe_exit(self.returncode))
@@ -285,10 +288,10 @@ class WorkerProcess:
             if before is not None:
                 silence = f"no sign of life for {silent_s:.0f} s"
                 if not work.is_busy_since(before, half_s):
-                    raise TrainerError(f"{silence}{self._stage()}")
+                    raise TrainerError(f"{silence}{self._stage()}", HANG)
                 if silent_s >= most_s:
                     patience.note_ended(silent_s)
-                    raise TrainerError(f"{silence}, though it is busy{self._stage()}")
+                    raise TrainerError(f"{silence}, though it is busy{self._stage()}", HANG)
                 self._output.notice(patience.event, f"{silence}, but it is busy{self._stage()}: {patience.advice}")
             before = work
 

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset, get_worker_info
 
-from peer.errors import TrainerError
+from peer.errors import Cause, TrainerError
 from peer.train.data.seeding import all_seeded
-from peer.train.failures import describe_error
+from peer.train.failures import summary_of
 from peer.train.team.workers import end_with_parent
 
 Collate = Callable[[list[Any]], Any]
@@ -63,7 +63,7 @@ def batches_of(loader: DataLoader[Any]) -> Iterator[Any]:
     """Yield the batches of a loader. Raises `TrainerError` if a worker process has failed."""
     for batch in loader:
         if isinstance(batch, _Failure):
-            raise TrainerError(f"reading data: {batch.cause}")
+            raise TrainerError(f"reading data: {batch.says}", batch.cause)
         yield batch
 
 
@@ -259,7 +259,8 @@ class _Streamed(IterableDataset[Any]):
 class _Failure(NamedTuple):
     """An error in a worker process."""
 
-    cause: str
+    says: str
+    cause: Cause
 
 
 @contextlib.contextmanager
@@ -271,4 +272,5 @@ def _catching() -> Iterator[list[_Failure]]:
     except Exception as error:
         if get_worker_info() is None:
             raise
-        failures.append(_Failure(describe_error(error)))
+        summary = summary_of(error)
+        failures.append(_Failure(str(summary), summary.cause))

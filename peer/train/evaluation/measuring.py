@@ -20,7 +20,7 @@ from peer.system.memory import memory_bytes
 from peer.train.batches import Answers, accuracy_of, has_labels, sums_of
 from peer.train.data.loaders import BatchIndices, bytes_of, even_picks
 from peer.train.evaluation.scores import Scores
-from peer.train.failures import describe_error
+from peer.train.failures import summary_of
 from peer.train.local_task import LocalTask
 from peer.train.out_of_memory import is_out_of_memory
 
@@ -198,8 +198,8 @@ class MetricAccumulator:
         try:
             return method(*given)
         except Exception as error:  # such as a binary metric that gets two scores per sample
-            name = self._task.metric_name
-            raise TrainerError(f"{name} does not take {self._given}: {describe_error(error)}") from error
+            name, summary = self._task.metric_name, summary_of(error)
+            raise TrainerError(f"{name} does not take {self._given}: {summary}", summary.cause) from error
 
     def found(self, data: str) -> EvaluationResult | None:
         """Return the evaluation of the set called `data`, or None if it had no samples."""

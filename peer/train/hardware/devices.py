@@ -4,7 +4,7 @@ import torch
 
 from peer.errors import TrainerError
 from peer.train.client.notices import GPU_NOT_USED, NoticeHook, Topic
-from peer.train.failures import describe_error
+from peer.train.failures import summary_of
 from peer.train.hardware.drivers import remedy, unused_gpu
 
 CPU = torch.device("cpu")
@@ -69,7 +69,8 @@ def _tried(name: str) -> torch.device:
     except (RuntimeError, AssertionError) as error:  # torch raises both for a broken installation
         lacks_kernels = kind == "cuda" and "no kernel image" in str(error)  # the card is too old or too new
         do = f". {remedy('NVIDIA')}" if lacks_kernels else ""
-        raise TrainerError(f"{device} cannot compute: {describe_error(error)}{do}") from error
+        summary = summary_of(error)
+        raise TrainerError(f"{device} cannot compute: {summary}{do}", summary.cause) from error
     return device
 
 

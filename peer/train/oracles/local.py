@@ -23,7 +23,7 @@ from aggregation.selectors import frozen_layers, hold_still
 from aggregation.store import Store
 from peer.config.disclosure import MIN_SUMMED
 from peer.core.sources import Source
-from peer.errors import TrainerError
+from peer.errors import Cause, TrainerError
 from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
 from peer.train.batches import Answers, size_of, targets_of, with_other_targets
 from peer.train.client.notices import NoticeHook, Topic, other_unit
@@ -65,7 +65,7 @@ from peer.train.oracles.base import (
 )
 from peer.train.oracles.binding import Binding
 from peer.train.oracles.releases import MAX_SUMMARISED, Releases
-from peer.train.out_of_memory import is_out_of_memory
+from peer.train.out_of_memory import OUT_OF_MEMORY, is_out_of_memory
 
 USUAL_NORM = "trainer.usual_norm"  # store key: the norm to which frozen statistics clip the gradient, [1]
 SHORT_ROUND = 10  # steps; a shorter round fits to a random part of the samples, and compares them only sometimes
@@ -257,7 +257,7 @@ class LocalOracle(GradientOracle):
                 if not is_out_of_memory(error) or min(self._at_once, size_of(batch)) < 2:
                     raise
                 if not self.task.layout.has_samples_first:
-                    raise TrainerError(f"{describe_error(error)}; {NOT_CUT}") from error
+                    raise TrainerError(f"{describe_error(error)}; {NOT_CUT}", Cause(OUT_OF_MEMORY)) from error
             self._halve(batch)  # outside `except`, because the traceback keeps the tensors alive
         if self._at_once < before:
             self._report_micro_batch("memory_short")

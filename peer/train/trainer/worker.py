@@ -34,7 +34,7 @@ from peer.train.client import protocol
 from peer.train.client.notices import Topic
 from peer.train.client.prewarming import environment_for
 from peer.train.client.trial import TrialRequest
-from peer.train.failures import describe_error, traceback_tail
+from peer.train.failures import describe_error, summary_of, traceback_tail
 from peer.train.team.workers import end_workers_with_this_process
 
 if TYPE_CHECKING:
@@ -258,13 +258,16 @@ class CommandServer[T: Served]:
             return None
         except self._fatal:
             raise
-        except StoreError as error:
-            failed = protocol.CommandFailed(command.id, describe_error(error)[: protocol.MAX_TEXT], is_disk=True)
-        except ConfigError as error:
-            failed = protocol.CommandFailed(command.id, describe_error(error)[: protocol.MAX_TEXT], is_unfit=True)
         except Exception as error:  # the team's code may raise anything; the daemon then ends this process
-            message = describe_error(error)[: protocol.MAX_TEXT]
-            failed = protocol.CommandFailed(command.id, message, traceback=traceback_tail(error, protocol.MAX_TEXT))
+            summary = summary_of(error)
+            failed = protocol.CommandFailed(
+                command.id,
+                str(summary)[: protocol.MAX_TEXT],
+                is_disk=isinstance(error, StoreError),
+                traceback=traceback_tail(error, protocol.MAX_TEXT),
+                is_unfit=isinstance(error, ConfigError),
+                cause=summary.cause,
+            )
         self._channel.send(failed)
         return None
 

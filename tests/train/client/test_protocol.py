@@ -26,7 +26,7 @@ from peer.train.client.requests import (
     Train,
     TrainerOpened,
 )
-from peer.train.failures import describe_error, describe_exit, describe_script_end
+from peer.train.failures import describe_error, describe_exit, script_error
 from tests.train.samples import digits, manifest_of
 from tests.wording import mentions
 
@@ -179,7 +179,7 @@ ENDS = [
 
 @pytest.mark.parametrize(("code", "printed", "line"), ENDS)
 def test_how_a_script_ended(code: int, printed: str, line: str) -> None:
-    assert describe_script_end(["python", "-u", "/home/ann/train.py", "--fast"], code, printed.splitlines()) == line
+    assert str(script_error(["python", "-u", "/home/ann/train.py", "--fast"], code, printed.splitlines())) == line
 
 
 def caught(text: str) -> Exception:
