@@ -25,7 +25,7 @@ from peer.flower.project import config_text
 ERROR = "murmuration: "  # begins the last lines of a command that fails
 ERRORS: Mapping[int, type[Exception]] = {EXIT_CONFIG: ConfigError, EXIT_DEADLINE: TimeoutError}
 ENCODING = {"PYTHONIOENCODING": "utf-8"}
-NEXT_STEPS = ("Next:", "  murmuration run ", "  murmuration swarm ticket ", "  murmuration job ")  # only for terminals
+NEXT_STEPS = ("Next:", "  murmuration run ", "  murmuration invite ", "  murmuration job ")  # only for terminals
 
 
 def run_command(

@@ -303,8 +303,7 @@ class Device:
             from peer.inference.predictions import answers_to
 
             stored = source.load_fitted().moved_to(source.peer.train.device)
-            each_class = source.gives_each_class
-            batches = answers_to(stored, str(path), source.batch_size, max_tokens=MAX_TOKENS, each_class=each_class)
+            batches = answers_to(stored, str(path), source.batch_size, max_tokens=MAX_TOKENS, each_class=True)
             answers = predictions_of(batches, stored.task.classes, data)
         _note_origin(stored, self.folder)
         answers.attrs["version"] = stored.version and stored.version.number

@@ -1,6 +1,5 @@
 """Plain tables, and numbers with their units."""
 
-import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -13,20 +12,6 @@ if TYPE_CHECKING:
 
 UNKNOWN = "-"
 MIN_WIDTH = 160  # of `print_wide`
-PLAIN_WORDS = {
-    "disagreement": "model distance",
-    "due": "expected",
-    "mixed age": "model age",
-    "off": "not in effect",
-    "pointed": "announced",
-    "rows": "samples",
-    "worth": "rating",
-}
-
-
-def for_reader(word: str) -> str:
-    """Return the plain form of a released label on a terminal. A pipe keeps the label, because scripts read it."""
-    return PLAIN_WORDS.get(word, word) if sys.stdout.isatty() else word
 
 
 def plain_table(

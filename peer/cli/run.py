@@ -86,7 +86,6 @@ _MAX_PAUSE_S = 365 * 86_400
 @click.option("--new-run", is_flag=True, help="Train again with an unchanged script, from the saved model.")
 @click.option("--invites", type=click.IntRange(min=0), default=0, hidden=True)  # for `swarm new --run`
 @click.option("--background", is_flag=True, hidden=True)  # for `murmuration.Device`: the log goes to the state folder
-@click.option("--ends-script", is_flag=True, hidden=True, expose_value=False)  # released; every script ends now
 def run(folder: Path, **options: Any) -> None:
     """Run the daemon of the device in DIR (default: here) until Ctrl-C. A second Ctrl-C ends it without saving.
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from peer.cli.advice import for_device
-from peer.cli.formatting import UNKNOWN, bytes_, for_reader, number, plain_table, print_wide, seconds, share
+from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, print_wide, seconds, share
 from peer.cli.job_folders import record_of_resting_job, show_resting_job
 from peer.cli.status_view import piped_view, short_view, status_of, swarm_view_of, view
 from peer.cli.terminal import (
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 WATCH_INTERVAL_S = 1.0
 TOP_INTERVAL_S = 2.0
 PLACE = ("peer", "name", "state", "since", "path")  # headings
-WEIGHTS = ("samples", "due", "weight")  # headings
+WEIGHTS = ("samples", "expected", "weight")  # headings
 MAX_TOP_ROWS = 30
 REDIRECT = "open.html"
 STDIN = 0
@@ -114,7 +114,7 @@ def peers(folder: Path, as_json: bool) -> None:
     """List the members of the swarm and their latest figures, as seen by the device in DIR (default: here).
 
     A member's figure is measured on the common test set. Without one, it is measured on that member's held-out rows.
-    Members publish their figures about once a minute. A terminal has newer rounds, and hides outdated figures.
+    Members publish their figures about once a minute. The table has newer rounds, and hides outdated figures.
 
     "rating" is the median score that a member's models get from its neighbours. A neighbour gives 1 to the best
     models that it receives, and 0 to the worst. The column shows "-" unless the swarm sets method.contribution.
@@ -123,9 +123,7 @@ def peers(folder: Path, as_json: bool) -> None:
     one that they got. Both show "-" for members that are not neighbours.
 
     "change" is how far a member's recent models have moved in a round, as a multiple of the usual change. Above 5, its
-    device or data is probably broken. Only a terminal and --json show it.
-
-    In a pipe, "rating" has the heading "worth", and "expected" has "due".
+    device or data is probably broken.
     """
     peer = peer_file_in(folder)
     answer = PEERS.send_raw(peer)
@@ -133,17 +131,17 @@ def peers(folder: Path, as_json: bool) -> None:
         click.echo(answer)
         return
     found, now = PEERS.decode(answer), time.time()
-    figures = ("round", found.metric, "loss", *map(for_reader, ("worth", *WEIGHTS)))
+    figures = ("round", found.metric, "loss", "rating", *WEIGHTS)
     headings: tuple[str, ...] = (*PLACE, *figures, "can", "address")
-    swarm = swarm_view_of(peer) if sys.stdout.isatty() else None
+    swarm = swarm_view_of(peer)
     newest = {} if swarm is None else {row.peer: row for row in swarm.members}
     rows = [_peer_cells(newest.get(row.peer, row), found.metric, now) for row in found.peers]
-    if sys.stdout.isatty() and any(row.change is not None for row in found.peers):
+    if any(row.change is not None for row in found.peers):
         place = len(PLACE) + len(figures)
         changes = ["change", *(UNKNOWN if row.change is None else f"{row.change:.1f}" for row in found.peers)]
         lines = zip((headings, *rows), changes, strict=True)
         headings, *rows = [(*cells[:place], change, *cells[place:]) for cells, change in lines]
-    if sys.stdout.isatty() and all(row.accuracy is None for row in found.peers):  # programs count the columns
+    if all(row.accuracy is None for row in found.peers):
         place = len(PLACE) + 1
         headings, *rows = [(*cells[:place], *cells[place + 1 :]) for cells in (headings, *rows)]
     table = plain_table(headings, rows, right=("since", "change", *figures), uncut=("peer",))
@@ -217,7 +215,7 @@ def _members(view: View) -> Table:
         "device",
         "state",
         "path",
-        *(("round", view.metric, *map(for_reader, WEIGHTS)) if view.jobs is None else ()),
+        *(("round", view.metric, *WEIGHTS) if view.jobs is None else ()),
     )
     rows = (
         (

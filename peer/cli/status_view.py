@@ -18,7 +18,7 @@ import msgspec
 
 from aggregation.features import Feature
 from peer.cli.advice import for_device
-from peer.cli.formatting import UNKNOWN, bytes_, for_reader, number, plain_table, seconds, share
+from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, seconds, share
 from peer.config.features import SCRIPT_HAS_ENDED
 from peer.control.calls import HISTORY, STATUS, VIEW, Call, Empty
 from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
@@ -57,7 +57,17 @@ NEARLY_ALL = 0.9  # of its expected weight
 MAX_NAMES = 8  # of neighbours in the short view
 SHORT_ROUNDS = 3  # in the short view
 SAMPLED = "a new sample in each round"
-OF_TRAINING = ("round", "loss", "disagreement", "mixed age", "neighbours", "sites count", "trainer", "saved", "labels")
+OF_TRAINING = (
+    "round",
+    "loss",
+    "model distance",
+    "model age",
+    "neighbours",
+    "sites count",
+    "trainer",
+    "saved",
+    "labels",
+)
 """The rows that a site of jobs lacks, because each job has its own."""
 
 
@@ -215,7 +225,7 @@ def _members_online(status: Status) -> str:
 
 
 def _short_common(status: Status) -> str:
-    figure, progress = describe_common_metric(status, leads_with_auc=sys.stdout.isatty())
+    figure, progress = describe_common_metric(status)
     has_version = status.version is not None and status.version.current is not None
     model = "measured during training, not on the version" if has_version and status.common else ""
     return "; ".join(filter(None, (figure, model, progress)))
@@ -232,16 +242,12 @@ def _weights(status: Status, swarm: SwarmView | None) -> str:
     names = _names(swarm) | {status.peer: "this device"}
     rows = sorted(status.weights, key=lambda row: not row.left_out)
     weights = [f"{names.get(row.peer) or short_id(row.peer)} {weight_text(row.due, row.got)}" for row in rows]
-    return f"{listed(weights, MAX_NAMES)}; sites count {_sites_count(status)}"
-
-
-def _sites_count(status: Status) -> str:
-    return status.sites_count.replace("rows", for_reader("rows"))
+    return f"{listed(weights, MAX_NAMES)}; sites count {status.sites_count}"
 
 
 def weight_text(due: float, got: float) -> str:
     """Return the weight that a member got. The expected weight follows if it is much larger."""
-    return share(got) + (f" ({for_reader('due')} {share(due)})" if got < NEARLY_ALL * due else "")
+    return share(got) + (f" (expected {share(due)})" if got < NEARLY_ALL * due else "")
 
 
 def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
@@ -336,9 +342,7 @@ def view(status: Status, swarm: SwarmView | None = None, folder: Path = Path()) 
     facts.add_column(overflow="fold")
     for name, value in _rows(status):
         if value:
-            facts.add_row(
-                Text(escape_unprintable(for_reader(name))), Text(escape_unprintable(for_device(value, folder)))
-            )
+            facts.add_row(Text(escape_unprintable(name)), Text(escape_unprintable(for_device(value, folder))))
     return Group(facts, *_links(status, swarm), *_gain(status))
 
 
@@ -348,7 +352,7 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
 
     parts: list[RenderableType] = []
     if status.neighbours:
-        headings = ("neighbour", "link", "round", "lag", "age", for_reader("due"), "weight", "mixed last")
+        headings = ("neighbour", "link", "round", "lag", "age", "expected", "weight", "mixed last")
         names = _names(swarm)
         weights = {row.peer: row for row in status.weights}
         dropped = status.recent_rounds[-1].peers(Role.DROPPED) if status.recent_rounds else ()
@@ -373,19 +377,17 @@ def _feature_rows(features: Sequence[Feature]) -> list[tuple[str, str]]:
     unused = [feature for feature in features if not feature and feature.why_off != SCRIPT_HAS_ENDED]
     return [
         ("in effect", ", ".join(_with_value(feature) for feature in features if feature not in unused)),
-        *(("off", f"{feature.name}, because {feature.why_off}") for feature in unused),
+        *(("not in effect", f"{feature.name}, because {feature.why_off}") for feature in unused),
     ]
 
 
 def _disagreement(value: float | None) -> str:
     unit = " from the neighbours' models, relative to this model's norm"
-    return number(value) + (unit if value is not None and sys.stdout.isatty() else "")
+    return number(value) + (unit if value is not None else "")
 
 
 def _mixed_age(status: Status) -> str:
     mean, most = seconds(status.mixed_age_mean_s), seconds(status.mixed_age_max_s)
-    if not sys.stdout.isatty():
-        return f"{mean} mean, {most} most"
     return "" if mean == UNKNOWN else f"the neighbours' models were {mean} old in the last mix, and {most} at most"
 
 
@@ -408,11 +410,11 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("all members", _common(status)),
         ("loss", number(status.loss)),
         ("learning rate", "" if status.learning_rate is None else number(status.learning_rate)),
-        ("disagreement", _disagreement(status.disagreement)),
-        ("mixed age", _mixed_age(status)),
+        ("model distance", _disagreement(status.disagreement)),
+        ("model age", _mixed_age(status)),
         ("neighbours", SAMPLED if status.has_samples else linked),
         ("round time", round_time_line(status, {})),
-        ("sites count", "" if status.state == "relay" else _sites_count(status)),
+        ("sites count", "" if status.state == "relay" else status.sites_count),
         *_feature_rows(status.features),
         ("settings", "; ".join(status.turned_off)),
         ("swarm size", f"{status.num_members} members, {status.num_links} links"),

@@ -46,13 +46,12 @@ VALUES: dict[str, dict[str, str]] = {}
 INPUTS: dict[str, Any] = {}
 USUAL: dict[str, Any] = {}
 CLASSES: tuple[str, ...] = ()
-EACH_CLASS: bool = True
 ARCHITECTURE: dict[str, Any] = {}
 WEIGHTS = ""
 BATCH_SIZE = 1
 
 
-def program_for(task: TableTask, form: str, *, each_class: bool) -> str:
+def program_for(task: TableTask, form: str) -> str:
     """Return the program for a model in the format `form`. It reads tables as this device does."""
     config, is_onnx = task.config, form == ONNX
     constants = {
@@ -61,7 +60,6 @@ def program_for(task: TableTask, form: str, *, each_class: bool) -> str:
         "INPUTS": config.inputs._asdict(),
         "USUAL": {name: tuple(sizes) for name, sizes in task.usual.items()},
         "CLASSES": config.classes,
-        "EACH_CLASS": each_class,
         **({} if is_onnx else {"ARCHITECTURE": task.architecture}),
         "WEIGHTS": FILES[form],
         "BATCH_SIZE": task.evaluated_at_once,
@@ -82,7 +80,7 @@ def encode(data: Any) -> list[list[float]]:
 
 
 def predict(data: Any) -> list[dict[str, str | float]]:
-    """Return `label`, its probability `share` and with `EACH_CLASS` those of all, or the amount `value`.
+    """Return `label`, its probability `share` and those of all classes, or the amount `value`.
 
     `data` is a path, a data frame, or a list of rows as dictionaries. Raises `ConfigError` for an invalid cell.
     """
@@ -95,7 +93,7 @@ def predict(data: Any) -> list[dict[str, str | float]]:
 
 def _answer(shares: list[float]) -> dict[str, str | float]:
     of_each = {share_column(name): short(share) for name, share in zip(CLASSES, shares, strict=True)}
-    return {"label": CLASSES[shares.index(max(shares))], "share": short(max(shares)), **(of_each if EACH_CLASS else {})}
+    return {"label": CLASSES[shares.index(max(shares))], "share": short(max(shares)), **of_each}
 
 
 @functools.cache

@@ -108,7 +108,7 @@ def _sort_metadata(path: Path) -> None:
             file.write(content.ljust(size_bytes))
 
 
-def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_class: bool) -> None:
+def write_folder(ready: PreparedExport, folder: Path, task: LocalTask) -> None:
     """Write the model into the existing `folder`, with all that turns data into its inputs."""
     model: Any = ready.model
     _name_classes(model, task.classes)
@@ -128,7 +128,7 @@ def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_c
     if isinstance(task, TableTask):
         from peer.export.table_program import program_for  # it imports pandas
 
-        (folder / PROGRAM).write_text(program_for(task, ready.form, each_class=each_class), encoding="utf-8")
+        (folder / PROGRAM).write_text(program_for(task, ready.form), encoding="utf-8")
     if isinstance(task, TextTask):
         task.processor.model_max_length = task.config.max_tokens  # `truncation=True` then cuts as in training
     if task.processor is not None:

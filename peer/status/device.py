@@ -281,7 +281,7 @@ def version_line(status: Status) -> str:
     return "" if status.version is None else status.version.in_words()
 
 
-def describe_common_metric(status: Status, *, leads_with_auc: bool = True) -> tuple[str, str]:
+def describe_common_metric(status: Status) -> tuple[str, str]:
     """Describe the metric on the held-out rows of all members, and any lack of progress. Each part may be empty."""
     common = status.common
     if status.members_apart:
@@ -293,7 +293,7 @@ def describe_common_metric(status: Status, *, leads_with_auc: bool = True) -> tu
     between = interval_suffix(status.metric, common.value, common.effective_rows or common.rows)
     figure = f"{format_metric(status.metric, common.value)} on {common.rows:,} held-out rows of {members}{between}"
     if common.ranked is not None:
-        figure = f"{common.ranked}; {status.metric} {figure}" if leads_with_auc else f"{figure}; {common.ranked}"
+        figure = f"{common.ranked}; {status.metric} {figure}"
     if common.num_missing:
         more = common.num_missing - len(common.missing)
         figure += f"; without {', '.join(common.missing)}{f' and {more} more' if more else ''}"

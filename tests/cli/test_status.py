@@ -76,7 +76,7 @@ def test_a_finished_script_shows_the_features_of_its_training() -> None:
     assert SCRIPT_HAS_ENDED not in text
 
 
-def test_a_terminal_has_plain_words_and_a_pipe_the_released_ones(
+def test_a_pipe_has_the_plain_words_too(
     device: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status = a_status(disagreement=0.01, mixed_age_mean_s=0.2, features=(Feature("hops", True, "it is small"),))
@@ -85,16 +85,9 @@ def test_a_terminal_has_plain_words_and_a_pipe_the_released_ones(
     monkeypatch.setattr("peer.control.client.http_get", lambda _socket, path: msgspec.json.encode(answers[path]))
     monkeypatch.setenv("COLUMNS", "200")
 
-    def words() -> set[str]:
-        assert exit_code_of(["status", str(device), "--all"]) == exit_code_of(["peers", str(device)]) == 0
-        return set(re.split(r"\s{2,}|\n", Text.from_ansi(capsys.readouterr().out).plain))
-
-    released = {"disagreement", "mixed age", "off", "due", "worth"}
-    assert released <= words()
-    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    on_terminal = words()
-    assert {"model distance", "model age", "not in effect", "expected", "rating"} <= on_terminal
-    assert not released & on_terminal
+    assert exit_code_of(["status", str(device), "--all"]) == exit_code_of(["peers", str(device)]) == 0
+    words = set(re.split(r"\s{2,}|\n", capsys.readouterr().out))
+    assert {"model distance", "model age", "not in effect", "expected", "rating"} <= words
 
 
 def test_json_is_the_document_as_it_came(device: Path, capsys: pytest.CaptureFixture[str]) -> None:

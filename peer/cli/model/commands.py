@@ -124,8 +124,7 @@ def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool,
         if as_json:
             echo_json(one)
             continue
-        lines = [one.in_words(), *_ranking_line(one)]
-        for line in reversed(lines) if sys.stdout.isatty() else lines:  # programs read the first line
+        for line in (*_ranking_line(one), one.in_words()):
             click.echo(escape_unprintable(line))
         if one.classes:
             numbers = ("samples", "precision", "recall", "F1")
@@ -142,11 +141,7 @@ def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool,
 @click.option(
     "--tokens", type=click.IntRange(min=1), default=50, show_default=True, help="Most tokens to generate for a row."
 )
-@click.option(
-    "--each-class/--no-each-class",
-    default=None,
-    help="Add the probability of each class. Default: yes, except in a swarm from before version 0.4.0.",
-)
+@click.option("--each-class/--no-each-class", default=True, help="Add the probability of each class. Default: yes.")
 @click.option("--id", "id_column", metavar="COLUMN", help="Copy this column of DATA to the end of each answer.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON line for each row.")
 def predict(
@@ -154,7 +149,7 @@ def predict(
     data: str | None,
     choice: ModelChoice,
     tokens: int,
-    each_class: bool | None,
+    each_class: bool,
     id_column: str | None,
     as_json: bool,
 ) -> None:
@@ -171,7 +166,6 @@ def predict(
 
         stored = device.load_fitted().moved_to(device.peer.train.device)
         with counter("answered", is_shown=sys.stderr.isatty() and not out.isatty()) as count:
-            each_class = device.gives_each_class if each_class is None else each_class
             answers = answers_to(
                 stored, path, device.batch_size, max_tokens=tokens, each_class=each_class, on_batch=count
             )

@@ -192,7 +192,7 @@ def _write_folder(
     task, swarm = stored.task, device.swarm
     measured = _measured(device, stored)  # first, because merging destroys the model
     ready = prepare_export(stored, form, merge=merge, data=device.peer.data)
-    write_folder(ready, path, task, each_class=device.gives_each_class)
+    write_folder(ready, path, task)
     sources = [code for code, _ in code_of(device.peer, swarm)]
     for code in sources:
         copy = path / code.relative_to(sources[0].parent)

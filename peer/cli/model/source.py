@@ -151,11 +151,6 @@ class ModelSource(NamedTuple):
         return stored
 
     @property
-    def gives_each_class(self) -> bool:
-        """Whether predictions have the probability of each class. Programs may rely on the columns of older swarms."""
-        return self.swarm.method.site_weights != "off"  # as `swarm new` writes it since version 0.4.0
-
-    @property
     def batch_size(self) -> int:
         """Samples that are computed at once, as in training."""
         return min(self.swarm.method.batch_size, self.peer.train.micro_batch or self.swarm.method.batch_size)

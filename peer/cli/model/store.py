@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from peer.cli.formatting import UNKNOWN, bytes_, for_reader, plain_table, print_wide, seconds
+from peer.cli.formatting import UNKNOWN, bytes_, plain_table, print_wide, seconds
 from peer.cli.job_folders import is_site
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.terminal import command_for, echo_json, folder_argument, json_option, peer_file_in
@@ -16,6 +16,7 @@ from peer.errors import IntegrityError
 from peer.quoting import short_id
 from peer.status.content import CidRequest, FetchResult, ModelList, ModelRow
 from peer.status.versions import HASH_DIGITS, VersionRow, continuation_note
+from peer.store.content_index import POINTED
 from peer.system.atomic import HashingWriter, atomic_write
 
 cid_argument = click.argument("cid", metavar="CID", callback=checked_cid)
@@ -80,7 +81,7 @@ def _version_cells(row: VersionRow) -> tuple[str, ...]:
 
 
 def _pins(row: ModelRow) -> str:
-    return ", ".join(map(for_reader, row.pins))
+    return ", ".join("announced" if pin == POINTED else pin for pin in row.pins)
 
 
 def _model_cells(row: ModelRow) -> tuple[str, ...]:

@@ -211,9 +211,8 @@ def _show_next_steps(call: Invocation, swarm: SwarmFile) -> None:
     folder = quoted(call.folder)
     click.echo("\nNext, in another terminal:" if call.runs else "\nNext:")
     if not call.runs:
-        invite = "invite" if is_brief() else "swarm ticket"  # programs may read the line of earlier versions
         click.echo(f"  {run_command(call.folder, peer_file_in(call.folder), swarm, call.script)}")
-        click.echo(f"  murmuration {invite} {folder}    in another terminal, to invite a device")
+        click.echo(f"  murmuration invite {folder}    in another terminal, to invite a device")
     elif swarm.jobs:
         click.echo(f"  murmuration invite {folder}    a ticket for each further site")
     if swarm.jobs:

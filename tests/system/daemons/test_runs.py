@@ -102,8 +102,8 @@ def test_a_member_that_comes_after_the_end_trains_with_the_stand_in_under_modest
     file = plan_swarm(request).founded_by("the first daemon", request).swarm
     with LocalSwarm(tmp_path / "peers", file, 2, data=DataSettings()) as swarm:
         first, late = swarm.daemons
-        for daemon, option in ((first, "--ends-script"), (late, "--until-done")):
-            daemon.script, daemon.options = ("python", str(tmp_path / "train.py")), (option,)
+        for daemon, options in ((first, ()), (late, ("--until-done",))):
+            daemon.script, daemon.options = ("python", str(tmp_path / "train.py")), options
         first.start()
         until(lambda: list(log_events(first.log_path, ("version_agreed",))), swarm)
         swarm.tell(late, first.status().addresses)

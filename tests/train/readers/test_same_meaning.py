@@ -116,7 +116,7 @@ def exported(swarm: ComponentSpec, own: ColumnMap = SAME) -> Callable[[Any], np.
     task = tasks.build(swarm.name, swarm.params)
     task.own_columns = own
     program: dict[str, Any] = {"__name__": "predict"}
-    exec(program_for(task, "onnx", each_class=False), program)
+    exec(program_for(task, "onnx"), program)
     return lambda data: np.array(program["encode"](data), dtype=np.float32)
 
 
