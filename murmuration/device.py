@@ -335,7 +335,7 @@ class Device:
 
     def report(self, output: Folder, version: int | None = None) -> None:
         """Write the HTML report of a version, or of a site's jobs, as `murmuration report` does."""
-        from peer.cli.job_report import is_comparison, write_jobs_report
+        from peer.cli.job.report import is_comparison, write_jobs_report
         from peer.cli.swarm.versions import write_version_report
 
         with self._messages():

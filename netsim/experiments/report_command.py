@@ -12,7 +12,7 @@ from netsim.experiments.report.page import read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.style import COLUMN, parse_style
 from netsim.experiments.running import print_line
-from peer.cli.job_report import is_comparison, write_jobs_report
+from peer.cli.job.report import is_comparison, write_jobs_report
 from peer.cli.swarm.versions import write_version_report
 from peer.cli.terminal import PEER_FILE
 from peer.errors import need

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, seconds
+from peer.jobs.comparison import Comparison
 from peer.quoting import escape_unprintable
-from peer.status.job_metrics import Comparison
 from peer.status.jobs import FailureRow, JobRow, JobSiteRow, differing_arguments
 
 if TYPE_CHECKING:

@@ -19,4 +19,5 @@ run.py         one start of a job's daemon, with `transport.py`, `policy.py` and
 solo.py        the end of a run without other members, whose result is its metrics
 failures.py    describes a failure without quoting records; `opening.py` decides that for a job with noise
 results.py     a job's version, for the members that were not there at its end
+comparison.py  compares the metrics of several jobs; `report_page.py` shows them
 """

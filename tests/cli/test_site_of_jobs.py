@@ -11,11 +11,11 @@ from peer.cli.device.leave import _delete
 from peer.cli.status_view import short_view
 from peer.config.reading import read_peer_file
 from peer.jobs.records import JobFolders, JobRecord
+from peer.jobs.report_page import ComparedJob, jobs_html
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.status.device import Notice
 from peer.status.history import Point
 from peer.status.jobs import MAX_ROWS, JobRow, queue_line
-from peer.versions.report.jobs_page import ComparedJob, jobs_html
 from tests.cli.conftest import Says
 from tests.control.a_status import a_status
 from tests.control.some_jobs import JOBS, a_job

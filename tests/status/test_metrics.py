@@ -9,11 +9,11 @@ from peer.config.disclosure import Disclosure
 from peer.config.swarm_file import SwarmFile
 from peer.core.versions.metrics import SiteMetrics
 from peer.evaluation.metrics import format_metric
-from peer.status.job_metrics import Comparison
+from peer.jobs.comparison import Comparison
+from peer.jobs.report_page import ComparedJob, jobs_html
 from peer.status.jobs import JobRow
 from peer.status.metrics import MetricsTable, metrics_table
 from peer.status.site_metrics import metrics_row
-from peer.versions.report.jobs_page import ComparedJob, jobs_html
 from peer.versions.report.metrics import metrics_section
 from topology.registry import ComponentSpec
 

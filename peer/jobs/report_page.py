@@ -6,8 +6,8 @@ from itertools import cycle
 from typing import NamedTuple
 
 from peer.evaluation.metrics import format_metric
+from peer.jobs.comparison import Comparison, side_by_side
 from peer.status.history import Point, finite
-from peer.status.job_metrics import Comparison, side_by_side
 from peer.status.jobs import JobRow, differing_arguments
 from peer.versions.report.charts import XY, Score, SvgChart, score_rows, span
 from peer.versions.report.html import document, table

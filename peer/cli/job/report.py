@@ -11,9 +11,9 @@ from peer.cli.status_view import history_of
 from peer.cli.terminal import PEER_FILE, command_for, peer_file_in, site_of
 from peer.errors import ConfigError
 from peer.jobs.records import JOBS, JobRecord
+from peer.jobs.report_page import ComparedJob, jobs_html
 from peer.system.atomic import atomic_path
 from peer.versions.ledger import SavedVersions
-from peer.versions.report.jobs_page import ComparedJob, jobs_html
 from peer.versions.report.version_page import may_show_curve
 
 
