@@ -108,6 +108,6 @@ def test_repeated_steps_are_no_progress():
 def test_only_a_whole_and_sound_version_is_a_success(fields, word):
     row = VersionRow(number=1, hash="ab", cid="", round=1, made_s=0.0, reason="last round", members=2)
     assert [judgement(row, is_default=one).result for one in (True, False)] == ["success", "failure"]
-    result, says = judgement(replace(row, **fields), is_default=True)
+    result, says, _ = judgement(replace(row, **fields), is_default=True)
     assert result == "failure"
     assert word in says
