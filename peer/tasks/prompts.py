@@ -71,7 +71,7 @@ def ask_classes(ask: Ask, what: str, found: Iterable[str], apart: Collection[str
 
     Names that differ only in case are one class, unless they are in `apart`.
     """
-    question = f"Classes of {what}, which members will see (add others here or by --add-class)"
+    question = f"Classes of {what} at all sites; members see them (more: --add-class)"
     answer = ask_names(ask, question, ordered(found), "classes")
     names = {name if name in apart else category_key(name): name for name in answer}
     if len(names) < 2:

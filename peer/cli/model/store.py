@@ -16,7 +16,6 @@ from peer.errors import IntegrityError
 from peer.quoting import short_id
 from peer.status.content import CidRequest, FetchResult, ModelList, ModelRow
 from peer.status.versions import HASH_DIGITS, VersionRow, continuation_note
-from peer.store.content_index import POINTED
 from peer.system.atomic import HashingWriter, atomic_write
 
 cid_argument = click.argument("cid", metavar="CID", callback=checked_cid)
@@ -81,7 +80,7 @@ def _version_cells(row: VersionRow) -> tuple[str, ...]:
 
 
 def _pins(row: ModelRow) -> str:
-    return ", ".join("announced" if pin == POINTED else pin for pin in row.pins)
+    return ", ".join("announced" if pin == "pointed" else pin for pin in row.pins)
 
 
 def _model_cells(row: ModelRow) -> tuple[str, ...]:

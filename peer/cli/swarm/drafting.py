@@ -45,7 +45,6 @@ from peer.planning.plan import (
 from peer.planning.private_fits import change_to_recipe
 from peer.planning.recipe_fits import limits_of
 from peer.planning.unused import warnings_of_swarm
-from peer.tasks.prompts import TARGET_QUESTION
 from peer.train.task import tasks
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
@@ -306,6 +305,8 @@ def _ask(question: str, default: str, takes_default: bool) -> str:
 
 def _ask_about_data(question: str, proposed: str, *, takes_default: bool) -> str:
     """Ask a question that the data leave open, or print the default that is used."""
+    from peer.tasks.prompts import TARGET_QUESTION
+
     is_shown_later = is_brief() and question == TARGET_QUESTION  # with what was read
     if takes_default and proposed and not is_shown_later:
         click.echo("\n".join(answered(question, proposed)) if is_brief() else f"{question}: {proposed}")

@@ -175,7 +175,7 @@ class ProcessExecutor:
                 await self._end()
                 self.last_error, self._last_cause = answer.message, answer.cause
                 raise error
-            answer, cause = answer.message, answer.cause
+            cause, answer = answer.cause, answer.message
         returncode = worker.returncode
         await self._end()  # also reads its last output
         if returncode is not None and not (failed or worker.is_lost):

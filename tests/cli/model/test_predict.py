@@ -108,7 +108,7 @@ def test_the_round_is_reported_beside_the_output(
 
 def test_rows_without_what_is_to_be_predicted(says: Says, tmp_path: Path) -> None:
     folder, _ = made(tmp_path, CODE)
-    assert rows_of(says("predict", folder, tmp_path / "own.csv"))[0] == ["label", "share"]
+    assert rows_of(says("predict", folder, tmp_path / "own.csv", "--no-each-class"))[0] == ["label", "share"]
     (tmp_path / "new.csv").write_text("a,b\n1,2\n")
     line = CODE.splitlines().index(next(line for line in CODE.splitlines() if '"kind"' in line)) + 1
     assert says("predict", folder, tmp_path / "new.csv", code=EXIT_FAILED) == (

@@ -79,7 +79,7 @@ def test_data_for_all_members_are_listed_and_asked_for(clinic: Says, monkeypatch
 def test_answers_taken_from_the_data_are_printed(clinic: Says) -> None:
     Path("ill.csv").write_text("age,ill\n" + "40,yes\n50,no\n" * 20)
     said = clinic("swarm", "new", "clinic", "--data", "ill.csv", "--yes", *LISTEN)
-    assert said.startswith("Column to predict: ill\nClasses of ill, which members will see; ")
+    assert said.startswith("Column to predict: ill\nClasses of ill at all sites; members see them ")
     assert ": no, yes\n" in said
 
 

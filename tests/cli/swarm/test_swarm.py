@@ -30,7 +30,7 @@ LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/40404")
 
 
 def test_a_swarm_is_founded(says: Says) -> None:
-    assert "murmuration swarm ticket ada" in says("swarm", "new", "ada", "--yes", *LISTEN)
+    assert "murmuration invite ada" in says("swarm", "new", "ada", "--yes", *LISTEN)
     swarm, peer = read_swarm_file(Path("ada/swarm.toml")), read_peer_file(Path("ada/peer.toml"))
     identity, card = Identity.load(peer.identity.key), read_card(peer.swarm.card)
     assert (swarm.name, swarm.membership.admission, swarm.membership.founder) == ("ada", "invite", identity.peer_id)
@@ -159,7 +159,7 @@ def test_join_names_a_new_device_and_a_copy(says: Says, monkeypatch: pytest.Monk
 
 
 def test_a_terminal_shows_the_command_that_joins(says: Says, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "swarm ticket 'my birds' " in says("swarm", "new", "my birds", "--yes", *LISTEN)
+    assert "invite 'my birds' " in says("swarm", "new", "my birds", "--yes", *LISTEN)
     assert len(says("swarm", "ticket", "my birds").split()) == 1, "scripts get the bare ticket"
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     said = says("swarm", "ticket", "my birds")

@@ -144,7 +144,7 @@ def test_images_are_answered_by_name(says: Says, tmp_path: Path, monkeypatch: py
     trained(make_device(tmp_path / "desk", piece, data=own, method=MethodSettings(selector=ComponentSpec("trained"))))
     new = write_digits(tmp_path / "new", range(40, 60), only=(0, 1))
     heading, *rows = says("predict", tmp_path / "desk", new).splitlines()
-    assert heading == "file,label,share"
+    assert heading == "file,label,share,share 0,share 1"
     assert [row.partition(",")[0] for row in rows] == [str(path) for path in sorted(new.rglob("*.png"))]
     says("export", tmp_path / "desk", "-o", tmp_path / "out")
     assert (tmp_path / "out" / "preprocessor_config.json").exists()
