@@ -51,7 +51,7 @@ def change_setting(path: str, value: str, folder: str = "") -> Advice:
 
 
 def new_swarm(options: str, job_options: str = "") -> Advice:
-    """Return the command that starts anew. A job has the same `options`, unless `job_options` are given."""
+    """Return the command for a new swarm or job. A job has the same `options`, unless `job_options` are given."""
     return Advice(f"`murmuration swarm new {options}`", f"`murmuration job submit {job_options or options} ...`")
 
 
@@ -77,7 +77,7 @@ def add_classes(names: Sequence[str]) -> Advice:
 
 
 def train_again(for_swarm: str) -> Advice:
-    """Return the sentences that begin a new run, of which a job has only one."""
+    """Return the sentences on how to begin a new run. A job has only one run."""
     return Advice(for_swarm, "To train again with all sites, submit the job again.")
 
 

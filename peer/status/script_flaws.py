@@ -85,9 +85,10 @@ SCRIPT_FLAWS: Mapping[str, ScriptFlaw] = {
 }
 
 
-def remedy_for(key: str, *, has_statistics: bool) -> str:
+def remedy_for(key: str, *, has_statistics: bool) -> str | Advice:
     """Return the remedy for a flaw. `has_statistics`: the model has BatchNorm."""
-    return str(SCRIPT_FLAWS[key].remedy) + f" {CHECK_STATISTICS}" * (has_statistics and key == "far worse")
+    remedy = SCRIPT_FLAWS[key].remedy
+    return f"{remedy} {CHECK_STATISTICS}" if has_statistics and key == "far worse" else remedy
 
 
 def common_flaw(flaws: Sequence[str]) -> VersionFlaw:

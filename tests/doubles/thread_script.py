@@ -4,7 +4,6 @@ The thread runs only while the event loop waits for it, so the order of events f
 """
 
 import contextlib
-import contextvars
 import os
 import threading
 import traceback
@@ -15,6 +14,7 @@ from unittest.mock import patch
 
 import trio
 
+from peer.advice import VARIABLE, advising, reader_variables
 from peer.errors import NO_CAUSE
 from peer.script import answering, leader, session, stand_in
 from peer.script.observer import interpreter
@@ -106,7 +106,8 @@ class ThreadProcess:
         self._is_killed = False
         self._script_turn, self._loop_turn = threading.Semaphore(0), threading.Semaphore(0)
         self._sent, self._reported = trio.Event(), trio.Event()
-        self._thread = threading.Thread(target=contextvars.copy_context().run, args=(self._run, main))
+        reader = advising(is_job=bool(reader_variables()[VARIABLE]))  # a process gets it from its environment
+        self._thread = threading.Thread(target=reader(self._run), args=(main,))
         self._thread.start()
         trio.lowlevel.spawn_system_task(self._drive)
 

@@ -122,8 +122,10 @@ class ScriptExecutor(ProcessExecutor):
     def outcome(self) -> ScriptOutcome:
         report = self._report
         awaits_exit_code = self._script is not None
-        failure = report.failure if report.end.has_failed and not report.needs_encore else ""
-        return ScriptOutcome(report.end.has_exited and not awaits_exit_code, failure, report.cause)
+        has_finished = report.end.has_exited and not awaits_exit_code
+        if report.end.has_failed and not report.needs_encore:
+            return ScriptOutcome(has_finished, report.failure, report.cause)
+        return ScriptOutcome(has_finished)
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:

@@ -43,7 +43,7 @@ class Job(VersionedDevice):
         self.daemon = Daemon(*parts, offload=inline, wall_clock=WallClock(is_synced=lambda: False))
         ends = []
         assert await self.daemon.run_until_done(ends.append)
-        ((self.result, self.says),) = ends
+        ((self.result, self.says, _),) = ends
         self.notices = " ".join(notice.says for notice in self.daemon.notices.all())
 
 

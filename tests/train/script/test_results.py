@@ -139,7 +139,7 @@ def test_only_a_model_with_batch_norm_gets_advice_on_it(tmp_path, has_batch_norm
     figures = figures_of(sites[0])
     (note,) = flaw_notes([("north", figures.script_flaw), ("north", figures.statistics_flaw)])
     (notice,) = (event for event in events(sites[0]) if getattr(event, "name", "") == FAR_WORSE.name)
-    assert ("BatchNorm" in note, "BatchNorm" in notice.do) == (has_batch_norm, has_batch_norm)
+    assert ("BatchNorm" in note, "BatchNorm" in str(notice.do)) == (has_batch_norm, has_batch_norm)
 
 
 def test_steps_that_give_nan_are_a_flaw_without_any_score(tmp_path):
