@@ -8,6 +8,7 @@ from typing import NamedTuple
 import structlog
 import trio
 
+from peer.advice import advising
 from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file
@@ -15,7 +16,7 @@ from peer.core.jobs.posts import JobMetrics, mark_of
 from peer.core.messages import PeerId
 from peer.core.versions.metrics import SiteMetrics
 from peer.daemon import Daemon
-from peer.errors import MurmurationError, first_error
+from peer.errors import NO_CAUSE, Cause, MurmurationError, first_error
 from peer.flower.project import trainer_command
 from peer.jobs import solo
 from peer.jobs.ending import JobEnding, fail_if_model_differs, until_trained
@@ -29,7 +30,6 @@ from peer.monitoring.logs import logging_as_job
 from peer.net.content.protocol import ContentServer
 from peer.network import Host
 from peer.planning.checks import check_components
-from peer.status.job_advice import for_job
 from peer.store.content_folder import memory_folder
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.script_executor import ScriptExecutor
@@ -46,6 +46,7 @@ class RunReport(NamedTuple):
     output: tuple[str, ...] = ()  # the trainer's last lines
     has_result: bool = False
     metrics: JobMetrics | None = None  # of a solo run, before the site's policy withholds any
+    cause: Cause = NO_CAUSE
 
 
 class JobRun:
@@ -97,13 +98,15 @@ class JobRun:
         )
         parts.node.expect(self._partners)
         try:
-            with logging_as_job(self._folder.name, self._folder / STATE / LOG):
+            with logging_as_job(self._folder.name, self._folder / STATE / LOG), advising(is_job=True):
                 end = await self._run_daemon(transport)
         except Exception as group:  # boundary: a bug must end only this job
             error = first_error(group)
-            if not isinstance(error, MurmurationError):
+            if isinstance(error, MurmurationError):
+                end = RunEnd("failure", str(error), error.cause)
+            else:
                 log.exception("job_failed", job=self._folder.name)
-            end = RunEnd("failure", str(error) if isinstance(error, MurmurationError) else repr(error))
+                end = RunEnd("failure", repr(error))
         finally:
             transport.close()
             parts.node.expect(())
@@ -111,7 +114,7 @@ class JobRun:
         if end.result == "success":
             return RunReport(has_result=self._ending.is_agreed, metrics=metrics)
         output = tuple(self._executor.output.kept) if self._executor else ()
-        return RunReport(for_job(end.says) or "the job has failed", output, self._ending.is_agreed, metrics)
+        return RunReport(end.says or "the job has failed", output, self._ending.is_agreed, metrics, end.cause)
 
     def _solo_metrics(self) -> JobMetrics | None:
         if self._metrics is None:

@@ -61,7 +61,6 @@ from peer.status.device import (
     WeightRow,
 )
 from peer.status.history import finite
-from peer.status.job_advice import for_job
 from peer.status.jobs import JobRow
 from peer.status.members import PeerList, PeerRow
 from peer.status.picture import SwarmGraph
@@ -378,7 +377,7 @@ class StatusReporter:
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
         site_gain = None if self._site_gain is None else self._site_gain.newest
         members_apart = max(self._common.num_apart, self.is_apart)
-        status = Status(
+        return Status(
             peer=self._peer_id,
             name=self._peer.identity.name,
             swarm=self._swarm.name,
@@ -452,7 +451,6 @@ class StatusReporter:
             is_job=self._peer.jobs.site is not None,
             http=self.http,
         )
-        return for_job(status) if status.is_job else status
 
     def _common_with_age(self) -> CommonStatus | None:
         """Return the figure of all members. It may be old, because they publish their sums about once a minute."""
@@ -571,7 +569,9 @@ class StatusReporter:
             return TrainerStatus()
         device = progress.opened.device if progress.opened is not None else ""
         if not isinstance(executor, ProcessExecutor):
-            return TrainerStatus(state="ready", device=device, last_error=progress.last_error)
+            return TrainerStatus(
+                state="ready", device=device, last_error=progress.last_error, last_cause=progress.last_cause
+            )
         beat = executor.progress
         is_in_steps = beat is not None and beat.stage == "training" and progress.state == "training"
         steps_done, steps_planned = (beat.done, beat.total) if beat and is_in_steps else (0, 0)
@@ -582,6 +582,7 @@ class StatusReporter:
             restarts=max(0, executor.num_starts - 1),
             failures=progress.num_failures,
             last_error=progress.last_error,
+            last_cause=progress.last_cause,
             resident_bytes=executor.resident_bytes(),
             steps_done=steps_done,
             steps_planned=steps_planned,

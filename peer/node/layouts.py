@@ -10,11 +10,12 @@ from typing import Final
 
 import trio
 
+from peer.advice import Advice
 from peer.core.layouts import ModelLayout, difference
 from peer.core.messages import PeerId
-from peer.errors import NetError
+from peer.errors import NetError, UnsupportedProtocolError
 from peer.net.link import MessageReader, send_message
-from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream, Transport
+from peer.net.transport import Stream, Transport
 from peer.quoting import escape_unprintable, short_id
 from peer.status.notices import Notices
 
@@ -24,10 +25,11 @@ MAX_TRIES, RETRY_S = 30, 1.0
 REMIND_S = 30.0
 MAX_BYTES = 4 * 1024**2  # `MAX_TENSORS` with the longest names
 TOPIC = "other model"
-REMEDY = (
-    "All sites need the same model. At the site whose model is wrong, correct the code or its packages, delete the "
-    "folder state/snapshots, and start the device again. To change the model at all sites, make a new swarm."
-)
+REMEDY = Advice(
+    "the code or its packages, delete the folder state/snapshots, and start the device again. To change the model at "
+    "all sites, make a new swarm",
+    "the packages or the data. Then submit the job again",
+).within("All sites need the same model. At the site whose model is wrong, correct {}.")
 
 
 class LayoutChecker:
@@ -93,7 +95,7 @@ class LayoutChecker:
         try:
             theirs = await self._ask(peer, own)
         except NetError as error:
-            if str(error).startswith(UNSUPPORTED_PROTOCOL):
+            if isinstance(error, UnsupportedProtocolError):
                 self._note(peer, "its version of Murmuration cannot name the tensor" if is_known else "")
             return
         if theirs is not None:

@@ -14,6 +14,7 @@ import msgspec
 from aggregation.features import Feature
 from peer.core.rounds.round_time import RoundTime
 from peer.core.routing.reachability import ReachStatus
+from peer.errors import NO_CAUSE, Cause
 from peer.evaluation.histograms import RankingMetrics
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.quoting import short_id
@@ -73,6 +74,7 @@ class TrainerStatus(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int = 0
     failures: int = 0  # in a row, since its last success
     last_error: str = ""
+    last_cause: Cause = NO_CAUSE
     resident_bytes: int | None = None
     steps_done: int = 0  # of the local steps that are running
     steps_planned: int = 0  # 0: unknown, or no steps are running
@@ -279,7 +281,7 @@ def version_line(status: Status) -> str:
     return "" if status.version is None else status.version.in_words()
 
 
-def describe_common_metric(status: Status, *, leads_with_auc: bool = True) -> tuple[str, str]:
+def describe_common_metric(status: Status) -> tuple[str, str]:
     """Describe the metric on the held-out rows of all members, and any lack of progress. Each part may be empty."""
     common = status.common
     if status.members_apart:
@@ -291,7 +293,7 @@ def describe_common_metric(status: Status, *, leads_with_auc: bool = True) -> tu
     between = interval_suffix(status.metric, common.value, common.effective_rows or common.rows)
     figure = f"{format_metric(status.metric, common.value)} on {common.rows:,} held-out rows of {members}{between}"
     if common.ranked is not None:
-        figure = f"{common.ranked}; {status.metric} {figure}" if leads_with_auc else f"{figure}; {common.ranked}"
+        figure = f"{common.ranked}; {status.metric} {figure}"
     if common.num_missing:
         more = common.num_missing - len(common.missing)
         figure += f"; without {', '.join(common.missing)}{f' and {more} more' if more else ''}"

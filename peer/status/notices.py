@@ -10,6 +10,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from peer.advice import Advice
 from peer.status.device import Notice
 from peer.status.failures import Activity, Failure
 from peer.system.atomic import quarantined_in
@@ -28,17 +29,19 @@ class Notices:
 
     def __init__(self, wall_s: Callable[[], float] = time.time) -> None:
         self.remedies: Mapping[str, str] = {}  # by topic; they replace `do` while a notice has another cause
+        self.columns: set[str] = set()  # the topics that name a column of the data
         self._wall_s = wall_s
         self._lock = threading.Lock()
         self._notices: dict[str, Notice] = {}
         self._quarantined: dict[str, Path] = {}  # by topic
         self._failures: dict[Activity, dict[object, Failure]] = {}  # by step
 
-    def say(self, topic: str, says: str, do: str = "", *, is_blocking: bool = False) -> None:
+    def say(self, topic: str, says: str, do: str | Advice = "", *, is_blocking: bool = False) -> None:
         """Set the notice of `topic`. A repeated notice is not logged again.
 
         `says` is one sentence with the cause. `do` is one sentence with the command or setting that helps.
         """
+        do = str(do)
         with self._lock:
             known = self._notices.get(topic)
             if known is not None and (known.says, known.do) == (says, do):
@@ -56,6 +59,11 @@ class Notices:
             ended = self._notices.pop(topic, None)
         if ended is not None:
             log.info("notice_ended", topic=topic, said=ended.says)
+
+    def end_columns(self) -> None:
+        """End the notices about columns, because the trainer compares new data again."""
+        while self.columns:
+            self.end(self.columns.pop())
 
     def fail(self, activity: Activity, error: Exception, step: object = None) -> None:
         """Note a failure, which gets a notice if it lasts a minute. Each `step` of an activity recovers by itself."""

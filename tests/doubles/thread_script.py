@@ -14,6 +14,8 @@ from unittest.mock import patch
 
 import trio
 
+from peer.advice import VARIABLE, advising, reader_variables
+from peer.errors import NO_CAUSE
 from peer.script import answering, leader, session, stand_in
 from peer.script.observer import interpreter
 from peer.script.process import ScriptProcess
@@ -94,7 +96,7 @@ def scripts_in_threads():
 class ThreadProcess:
     """Has the methods of `WorkerProcess`. `main(process)` is the script, which calls `join` and `pause`."""
 
-    pid, is_lost = os.getpid(), False
+    pid, is_lost, cause = os.getpid(), False, NO_CAUSE
 
     def __init__(self, main, output, on_report):
         self.inbox, self.outbox = deque(), deque()
@@ -104,7 +106,8 @@ class ThreadProcess:
         self._is_killed = False
         self._script_turn, self._loop_turn = threading.Semaphore(0), threading.Semaphore(0)
         self._sent, self._reported = trio.Event(), trio.Event()
-        self._thread = threading.Thread(target=self._run, args=(main,))
+        reader = advising(is_job=bool(reader_variables()[VARIABLE]))  # a process gets it from its environment
+        self._thread = threading.Thread(target=reader(self._run), args=(main,))
         self._thread.start()
         trio.lowlevel.spawn_system_task(self._drive)
 

@@ -305,7 +305,9 @@ def _ask(question: str, default: str, takes_default: bool) -> str:
 
 def _ask_about_data(question: str, proposed: str, *, takes_default: bool) -> str:
     """Ask a question that the data leave open, or print the default that is used."""
-    is_shown_later = is_brief() and question == "Column to predict"  # with what was read
+    from peer.tasks.prompts import TARGET_QUESTION
+
+    is_shown_later = is_brief() and question == TARGET_QUESTION  # with what was read
     if takes_default and proposed and not is_shown_later:
         click.echo("\n".join(answered(question, proposed)) if is_brief() else f"{question}: {proposed}")
     return _ask(question, proposed, takes_default)

@@ -8,6 +8,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from peer.advice import command_to_add
 from peer.cli.announce import announce_option
 from peer.cli.brief import is_brief, one_line_for_files
 from peer.cli.daemon_process import restart_command, run_here, until_done_option
@@ -49,7 +50,6 @@ from peer.cli.swarm.trial import after_trial, device_option
 from peer.cli.swarm.values import settings_in
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.cli.tickets import public_network_option
-from peer.config.column_map import command_to_add
 from peer.config.components import run_command
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
@@ -211,9 +211,8 @@ def _show_next_steps(call: Invocation, swarm: SwarmFile) -> None:
     folder = quoted(call.folder)
     click.echo("\nNext, in another terminal:" if call.runs else "\nNext:")
     if not call.runs:
-        invite = "invite" if is_brief() else "swarm ticket"  # programs may read the line of earlier versions
         click.echo(f"  {run_command(call.folder, peer_file_in(call.folder), swarm, call.script)}")
-        click.echo(f"  murmuration {invite} {folder}    in another terminal, to invite a device")
+        click.echo(f"  murmuration invite {folder}    in another terminal, to invite a device")
     elif swarm.jobs:
         click.echo(f"  murmuration invite {folder}    a ticket for each further site")
     if swarm.jobs:
