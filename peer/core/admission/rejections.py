@@ -54,7 +54,7 @@ def explain_rejection(fault: str, peer: PeerId, folder: str) -> tuple[str, str]:
         "banned": f"The member that banned it can run `murmuration swarm unban {peer} DIR`.",
         PROTOCOL_VIOLATION: "Install the same version of Murmuration on all devices; the log has details.",
         EQUIVOCATED: f"{join[:-1]} --new-key` makes this device a member again, with another key.",
-        WRONG_VERSION: "Update Murmuration on this device, and start it again.",
+        WRONG_VERSION: "Install the newest release of Murmuration on this device, and start it again.",
         SWARM_FULL: f"This device keeps trying. A founder can raise the limit with {RAISE_LIMIT}.",
     }
     why = REJECTION_REASONS.get(fault) or OTHER_CAUSES[fault]

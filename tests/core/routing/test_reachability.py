@@ -584,7 +584,8 @@ def test_candidates_are_what_may_be_public() -> None:
     assert candidates(known) == ["/ip4/25.2.2.2/tcp/1", OWN, OUTER.address]
 
 
-ANY = st.sampled_from([LAN, LOOP, OWN, OUTER.address, "/ip4/25.2.2.2/udp/1/quic-v1", "/dns4/x/tcp/1"])
+NAMED = "/dns4/x/tcp/1"  # it can be announced, but no socket listens there
+ANY = st.sampled_from([LAN, LOOP, OWN, OUTER.address, "/ip4/25.2.2.2/udp/1/quic-v1", NAMED])
 
 
 @given(
@@ -608,5 +609,5 @@ def test_never_too_many_never_twice(announced, listening, public, private, num_c
     published = addresses(plan_reachability(known, relay="auto"), "me")
     assert len(published) <= MAX_ADDRESSES
     assert len(set(published)) == len(published)
-    if verdict == "private" and num_circuits and not set(listening) <= {LOOP}:
+    if verdict == "private" and num_circuits and not set(listening) <= {LOOP, NAMED}:
         assert any("/p2p-circuit/" in address for address in published)
