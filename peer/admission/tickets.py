@@ -96,7 +96,7 @@ def member_addresses(members: Mapping[PeerId, Sequence[str]]) -> tuple[MemberAdd
 def _ways_to(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return a member's best address and one more, which is a circuit if it has one. Add one for each other network.
 
-    WebSockets are added to these. Older versions cannot dial them, and devices behind a proxy dial nothing else.
+    WebSockets are added to these. Devices behind a proxy dial nothing else.
     """
     ways = [way for way, _ in map(split_peer, addresses)]
     plain = [way for way in ways if not is_websocket(way) and len(way.encode()) <= MAX_ADDRESS_BYTES]

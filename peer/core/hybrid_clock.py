@@ -19,7 +19,7 @@ class ClockReport(NamedTuple):
     wall_ms: int
     is_set: bool = False  # the clock is known to be synchronised (NTP)
     time_ms: int = 0  # the corrected time that the peer uses
-    num_clocks: int = 0  # clocks that voted on that time, or 0 from an older version
+    num_clocks: int = 0  # clocks that voted on that time
     num_hops: int = 0  # distance to the device that held the vote
 
     def plus(self, ms: int) -> ClockReport:
@@ -54,8 +54,7 @@ class ClockVotes:
     3. The median of the synchronised clocks, or of all if none is synchronised. Two devices that already use the same
        time keep it. Otherwise the later clock wins, because a clock without a battery starts in the past.
 
-    Both ends of a link decide alike, so they accept each other's entries even if both are wrong. Older versions report
-    only their wall clock and keep it against a single peer, so rule 3 treats them as synchronised. An attacker with
+    Both ends of a link decide alike, so they accept each other's entries even if both are wrong. An attacker with
     half of a device's links can set its time.
     """
 
@@ -86,7 +85,7 @@ class ClockVotes:
 
     def _settle(self, own: ClockReport, votes: Sequence[ClockReport], *, is_sure: bool) -> AgreedTime:
         """Apply rule 3."""
-        kept = [vote for vote in votes if vote.is_set or not vote.num_clocks]
+        kept = [vote for vote in votes if vote.is_set]
         if len(votes) > 2:
             return AgreedTime(_median(kept or votes), len(votes))
         if not kept and _is_near(votes[1].time_ms, own.time_ms):
@@ -106,7 +105,7 @@ def _median(votes: Sequence[ClockReport]) -> int:
     """Return the median. Of two middle values, choose the one that more clocks agree with."""
     walls = sorted(vote.wall_ms for vote in votes)
     middle = (walls[(len(walls) - 1) // 2], walls[len(walls) // 2])
-    return max(middle, key=lambda ms: (_num_near(votes, ms), _num_near([v for v in votes if not v.num_clocks], ms), ms))
+    return max(middle, key=lambda ms: (_num_near(votes, ms), ms))
 
 
 def _num_near(votes: Sequence[ClockReport], ms: int) -> int:
@@ -194,7 +193,7 @@ class HybridClock:
             return
         self._detect_jump()
         report = report.plus(-self._steady_ms())
-        if self._is_resumed and report.num_clocks:
+        if self._is_resumed:
             self.missed_ms = max(0, report.time_ms - self._lead_ms - self._correction_ms)
             self._is_resumed = False
         self._votes.reports[peer] = report

@@ -45,7 +45,7 @@ EMPTY = bytes(DIGEST_BYTES)
 
 
 class RootDigest(Message, frozen=True, tag="Compare"):
-    """Starts a comparison with the sender's root digest. It also carries a `clocks.ClockReport`."""
+    """Starts a comparison with the sender's root digest. It also carries a `hybrid_clock.ClockReport`."""
 
     topic: Count
     root: Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]

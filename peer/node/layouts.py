@@ -13,7 +13,7 @@ import trio
 from peer.advice import Advice
 from peer.core.layouts import ModelLayout, difference
 from peer.core.messages import PeerId
-from peer.errors import NetError, UnsupportedProtocolError
+from peer.errors import NetError
 from peer.net.link import MessageReader, send_message
 from peer.net.transport import Stream, Transport
 from peer.quoting import escape_unprintable, short_id
@@ -65,7 +65,7 @@ class LayoutChecker:
             return
         self._explaining.add(peer)
         try:
-            await self._compare(peer, is_known=True)
+            await self._compare(peer)
         finally:
             self._explaining.discard(peer)
 
@@ -88,15 +88,13 @@ class LayoutChecker:
         if self.mismatched.pop(peer, None) is not None:
             self._show()
 
-    async def _compare(self, peer: PeerId, *, is_known: bool = False) -> None:
+    async def _compare(self, peer: PeerId) -> None:
         own = self._own()
         if own is None:
             return
         try:
             theirs = await self._ask(peer, own)
-        except NetError as error:
-            if isinstance(error, UnsupportedProtocolError):
-                self._note(peer, "its version of Murmuration cannot name the tensor" if is_known else "")
+        except NetError:
             return
         if theirs is not None:
             self._note(peer, "" if theirs.space == own.space else difference(own, theirs))

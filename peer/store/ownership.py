@@ -77,7 +77,7 @@ def _lock(descriptor: int, path: Path, setting: str) -> None:
             fcntl.flock(descriptor, fcntl.LOCK_UN)  # only `lock_holder` shares the lock
             time.sleep(0.01)
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, f"{os.getpid():<15}\n{socket.gethostname()}\n".encode(), 0)  # 0.8.0 reads 16 bytes
+        os.pwrite(descriptor, f"{os.getpid()}\n{socket.gethostname()}\n".encode(), 0)
         with contextlib.suppress(OSError):
             os.fsync(descriptor)  # so that other machines can read it
     except OSError as error:

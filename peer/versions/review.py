@@ -1,6 +1,6 @@
 """Checks a version that was made without this site, and wakes the swarm if it serves the site badly.
 
-An *objection* changes the site's data stamp. So all members see news, also those with version 0.4.0.
+An *objection* changes the site's data stamp. So all members see news.
 """
 
 import structlog

@@ -44,7 +44,7 @@ def behind_s(*others_ms: int) -> float | None:
     clock = HybridClock(lambda: TRUE_MS)
     peers = [PeerId(str(number)) for number in range(len(others_ms))]
     for peer, ahead_ms in zip(peers, others_ms, strict=True):
-        clock.compare(peer, ClockReport(TRUE_MS + ahead_ms))
+        clock.compare(peer, ClockReport(TRUE_MS + ahead_ms, time_ms=TRUE_MS + ahead_ms, num_clocks=1))
     node = SimpleNamespace(links=SimpleNamespace(peers=lambda: peers), state=SimpleNamespace(clock=clock))
     return StatusReporter._clock_behind_s(SimpleNamespace(_node=node))  # type: ignore[arg-type]  # all that it reads
 

@@ -230,14 +230,6 @@ def test_of_two_unknown_ones_both_are_told():
     assert [clock.fault() for clock in peers.clocks] == [(-H_MS, False), (H_MS, False)]
 
 
-@pytest.mark.parametrize("kept", [set(), {0}])
-def test_a_released_version_that_tells_its_wall_clock_only_has_its_way(kept):
-    peers = Peers([0], [], kept=kept)
-    for wrong_ms in (2 * H_MS, -2 * H_MS):
-        peers.clocks[0].compare(PeerId("released"), ClockReport(TRUE_MS + wrong_ms))
-        assert peers.settle() == [wrong_ms]
-
-
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_clocks_that_are_set_right_count_again(graph):
     peers = Peers([H_MS, 0, -H_MS, 2 * H_MS, 5 * H_MS], GRAPHS[graph](5))

@@ -233,7 +233,7 @@ def copy_out(fetched: FetchResult, target: Path) -> None:
         with source.open("rb") as file:
             while data := file.read(1 << 20):
                 sink.write(data)
-        if fetched.sha256 not in ("", sink.written().sha256.hex()):  # "": a daemon of an earlier version
+        if fetched.sha256 != sink.written().sha256.hex():
             raise IntegrityError(f"{source} has changed since it was checked; fetch it again")
 
     with as_store_errors(source):

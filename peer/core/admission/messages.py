@@ -75,7 +75,7 @@ class JoinRedirect(Message, frozen=True, tag="Elsewhere"):
 class JoinRejected(Message, frozen=True, tag="Refused"):
     """Rejects the newcomer. `reason` is a key of `FAULTS`, or `busy`.
 
-    A full swarm sends `no_room` and its limit, because older versions ignore a reason that they do not know.
+    A full swarm sends `no_room` and its limit.
     """
 
     reason: Word

@@ -71,7 +71,7 @@ class DuplicateKeyDetector:
 
 
 def is_other_instance(one: Hello, other: Hello) -> bool:
-    """Return whether two greetings are from different instances. Older versions send no instance."""
+    """Return whether two greetings are from different instances. A greeting may name none."""
     return bool(one.instance and other.instance) and one.instance != other.instance
 
 

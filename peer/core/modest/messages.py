@@ -52,9 +52,9 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     kind: ModelKind
     author: PeerName
     digest: ContentName = b""
-    trained_s: Count = 0  # 0 from older versions
+    trained_s: Count = 0
     rows: Count = 0  # the weight of a trained model in the mean; 0: all have the same weight
-    reach: Count = 0  # of a mean: the members that its aggregator could reach; 0 from older versions
+    reach: Count = 0  # of a mean: the members that its aggregator could reach
 
     @property
     def rank(self) -> tuple[int, bytes]:
@@ -89,7 +89,7 @@ class ModestPing(Message, frozen=True, tag="SamplePing"):
 
 
 class ModestPong(Message, frozen=True, tag="Pong"):
-    """Answers `ModestPing` with the same nonce. Older versions do not report their work."""
+    """Answers `ModestPing` with the same nonce."""
 
     round: Round
     idx: Count

@@ -1,7 +1,7 @@
 """Takes a banned member's data out of the swarm's model.
 
 A ban becomes an entry of the log. That entry is a rollback to the last version that the member has not taught, and it
-covers no data. So all members continue from that version, also those whose release knows no such entry.
+covers no data. So all members continue from that version.
 If the member has taught every version, training continues from the current one.
 A ban that keeps the model gets no entry.
 """

@@ -148,7 +148,7 @@ def _typical_gain(survey: Survey, losses: dict[PeerId, tuple[float, float]]) -> 
 
 def is_settled(survey: Survey) -> bool:
     """Return whether the loss is flat on the present data of all members."""
-    return any(survey.sites[peer].settled in (None, survey.period) for peer in survey.members_at("flat"))
+    return any(survey.sites[peer].settled == survey.period for peer in survey.members_at("flat"))
 
 
 def version_entry(survey: Survey, version: Version) -> LogEntry:

@@ -1,6 +1,6 @@
 """The posts about versions that each member publishes in its document.
 
-Fields are added only at the end of a struct, where version 0.4.0 ignores them.
+Fields are added only at the end of a struct, so that stored posts and those of the previous release stay readable.
 """
 
 from typing import Annotated, Literal, NamedTuple
@@ -35,7 +35,7 @@ class SiteState(msgspec.Struct, frozen=True, array_like=True):
     settings: Annotated[Stamp, Source.PUBLIC]  # that it trains with
     stage: Annotated[SiteStage, Source.PUBLIC]
     settled: Annotated[Stamp | None, Source.PUBLIC] = (
-        None  # the `Survey.period` in which the loss is flat, or empty; None: version 0.4.0
+        None  # the `Survey.period` in which the loss is flat, or empty; None: stored by version 0.4.0
     )
     has_contributed: Annotated[bool, Source.PUBLIC] = True  # a model has kept some of its local steps
     objections: Annotated[Count, Source.PUBLIC] = (
@@ -169,7 +169,7 @@ class MemberPosts(NamedTuple):
     set_aside: SetAside | None = None
     script_run: ScriptRun | None = None
     start: FirstWeights | None = None
-    run: RunState | None = None  # None: version 0.8.0 or older
+    run: RunState | None = None  # None: not posted yet
     position: Position | None = None
     course: Course | None = None
     buffers: BufferChecksums | None = None

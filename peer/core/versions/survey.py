@@ -112,7 +112,7 @@ class Survey:
 
     @cached_property
     def _suspects(self) -> frozenset[PeerId]:
-        """The sites that do not lead. All members must find the same leader, so this is the rule of version 0.7.0."""
+        """The sites that do not lead. All members must find the same leader, so this rule must not change."""
         found = self._accused(lambda _, site: site.sound)
         return found if 2 * len(found) <= len(self.sites) else frozenset()
 

@@ -206,7 +206,8 @@ async def test_through_the_daemon_the_words_are_the_same(device: Path, says: Say
         assert says("store", "pin", cid, device) == f"{cid}: pinned for operator, provided\n"
         assert says("store", "unpin", cid, device) == f"{cid}: not pinned\n"
         assert says("store", "verify", device) == "1 files, 4.0 kB, 0 damaged\n"
-        network.answer = FetchResult(cid=cid, path=str(stored.path), size_bytes=3996)
+        sha256 = hashlib.sha256(content(1)).hexdigest()
+        network.answer = FetchResult(cid=cid, path=str(stored.path), size_bytes=3996, sha256=sha256)
         assert says("fetch", cid, device, "-o", "out").strip() == "out"
         assert Path("out").read_bytes() == content(1)
         *told, last = map(json.loads, says("fetch", cid, device, "--json").splitlines())
