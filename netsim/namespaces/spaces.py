@@ -16,13 +16,8 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from peer.errors import MurmurationError
-
-if TYPE_CHECKING:
-    pass
-
 
 FOLDER = Path("/run/netns")  # where iproute2 keeps named namespaces
 COMMAND_S = 20.0  # no command of ours takes a second; a hung kernel should not hang a test

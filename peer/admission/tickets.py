@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
-import structlog
 
 from peer.config.net_settings import DiscoverySettings
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -29,8 +28,6 @@ WEEK_S = 7 * DAY_S
 MAX_WEBSOCKET_BYTES = 200  # a circuit through a relay with a long name
 MAX_ADDRESS_BYTES = 128  # a member may publish a longer address, but that would make the ticket unreadable
 MAX_MEMBER_BYTES = 2 * (MAX_ADDRESS_BYTES + MAX_WEBSOCKET_BYTES)  # of all addresses of one member
-
-log = structlog.get_logger()
 
 
 class TicketNote(msgspec.Struct, frozen=True, kw_only=True):

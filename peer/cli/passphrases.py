@@ -3,16 +3,11 @@
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from peer.errors import IdentityError
 from topology.text import NotTextError, text_of
-
-if TYPE_CHECKING:
-    pass
-
 
 VARIABLE = "MURMURATION_PASSPHRASE"
 CREDENTIAL = "murmuration-passphrase"  # the name of a systemd credential

@@ -2,14 +2,11 @@
 
 from collections import Counter, deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
 from peer.core.messages import Message, PeerId
-
-if TYPE_CHECKING:
-    pass
 
 
 class Core(Protocol):

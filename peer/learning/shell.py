@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Sequence, Set
 from typing import Any, Protocol
 
-import structlog
 import trio
 
 from peer.admission.settings import ROUND
@@ -31,9 +30,6 @@ from peer.status.waiting import Wait
 
 LOOK_S = 2.0  # between two checks whether other members have started to train
 MEETING_S = 60.0  # a daemon has met all online members this long after its start
-
-
-log = structlog.get_logger()
 
 
 class LearningLoop(Protocol):

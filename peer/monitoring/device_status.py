@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from aggregation.contribution import median_reputations
@@ -74,8 +73,6 @@ from peer.train.team.task_files import consent_needed
 
 MAX_VERSIONS = 8  # in the status; a limit is needed because members can claim any version
 MAX_WEIGHTS = 256  # rows in the status
-
-log = structlog.get_logger()
 
 
 def peer_rows(

@@ -1,11 +1,8 @@
 """The members, founders, bans and tickets of a swarm, as commands show them. `--json` prints these structs."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import msgspec
-
-if TYPE_CHECKING:
-    pass
 
 
 class PeerRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,7 +4,6 @@ import math
 from collections.abc import Mapping, Sequence
 
 import msgspec
-import structlog
 
 from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import capitalised
@@ -26,9 +25,6 @@ from peer.status.picture import NO_GRAPH, LinkRow, SwarmGraph, links_between, sh
 from peer.status.recent_rounds import RoundTable, round_table
 from peer.status.waiting import Wait
 from peer.store.daily_totals import DailyTotals
-
-log = structlog.get_logger()
-
 
 MAX_MEMBERS_SHOWN = 200
 HOUR_S = 3600

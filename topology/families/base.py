@@ -1,14 +1,10 @@
 """The interface of graph families, and the places of nodes in a plane."""
 
 from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, ClassVar, Protocol, runtime_checkable
+from typing import ClassVar, Protocol, runtime_checkable
 
 from topology.graph import Graph, Node
 from topology.hashing import fraction, position
-
-if TYPE_CHECKING:
-    pass
-
 
 Place = tuple[float, float]  # (x, y) on the map, which is the unit square [0, 1)²
 

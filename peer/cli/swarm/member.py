@@ -4,7 +4,6 @@ import re
 from collections.abc import Sequence
 from itertools import chain, repeat
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -37,10 +36,6 @@ from peer.train.team.task_files import (
     is_content_of,
     task_files,
 )
-
-if TYPE_CHECKING:
-    pass
-
 
 MAX_BOOTSTRAP = 32  # addresses
 USABLE = re.compile(r"/[!-~]{1,255}")

@@ -2,15 +2,10 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from peer.core.messages import Goodbye, Hello, PeerId, Signature
-
-if TYPE_CHECKING:
-    pass
-
 
 KEY_IN_USE = "key_in_use"
 
