@@ -45,7 +45,6 @@ class StoredModels(Evaluation):
         self._scenario = scenario
         self._cohort = cohort
         self._folders = folders
-        self._names = names
         self._known = dict(enumerate(cohort.first_models(names)))
         self.rounds: dict[int, int] = {}
         """The rounds in each peer's model as last loaded. A daemon may be further than its newest checkpoint."""

@@ -131,10 +131,7 @@ class HybridClock:
         steady_ms: Callable[[], int] | None = None,
         *,
         is_set: Callable[[], bool] = lambda: False,
-        max_skew_ms: int = MAX_SKEW_MS,
-        newest: int = 0,
     ) -> None:
-        self.max_skew_ms = max_skew_ms
         self.stepped_ms = 0  # sum of all jumps of the corrected time
         self.missed_ms = 0  # the part of it that really passed before `resume`, according to peers
         self._wall_ms = wall_ms
@@ -147,7 +144,7 @@ class HybridClock:
         self._votes = ClockVotes()
         self._agreed = AgreedTime(self._lead_ms)
         self._last_report = self._local_report()
-        self._newest = newest  # the last timestamp, possibly from an earlier run
+        self._newest = 0  # the last timestamp, possibly from an earlier run
 
     def resume(self, newest: int) -> None:
         """Continue after `newest`, the last timestamp of an earlier run, even if the wall clock is behind it.
@@ -162,7 +159,7 @@ class HybridClock:
     def timestamp(self) -> int:
         """Return a timestamp later than all that were issued or received.
 
-        Timestamps decrease only if the corrected time is set back by more than `max_skew_ms`.
+        Timestamps decrease only if the corrected time is set back by more than `MAX_SKEW_MS`.
         """
         if self.is_ahead(self._newest):
             self._newest = 0
@@ -171,7 +168,7 @@ class HybridClock:
 
     def is_ahead(self, at: int) -> bool:
         """Return whether a timestamp is too far in the future to accept yet."""
-        return unix_ms(at) > self.now_ms() + self.max_skew_ms
+        return unix_ms(at) > self.now_ms() + MAX_SKEW_MS
 
     def observe(self, at: int) -> bool:
         """Receive a remote timestamp. Return False and ignore it if it is too far ahead."""
@@ -222,7 +219,7 @@ class HybridClock:
             ahead_ms = self._votes.ahead_ms(self._lead_ms, self._agreed)
         else:
             ahead_ms = -self._correction_ms if self._is_sure else 0
-        return ClockFault(ahead_ms, self._is_sure) if abs(ahead_ms) > self.max_skew_ms else None
+        return ClockFault(ahead_ms, self._is_sure) if abs(ahead_ms) > MAX_SKEW_MS else None
 
     def _local_report(self) -> ClockReport:
         agreed, time_ms = self._agreed, self._lead_ms + self._correction_ms
@@ -251,7 +248,7 @@ class HybridClock:
         jump_ms, self._lead_ms = lead_ms - self._lead_ms, lead_ms
         if abs(jump_ms) <= JUMP_MS:
             return
-        if jump_ms > 0 and abs(jump_ms - self._correction_ms) > self.max_skew_ms:
+        if jump_ms > 0 and abs(jump_ms - self._correction_ms) > MAX_SKEW_MS:
             self._votes.shift(jump_ms)  # the device slept, and the steady clock stopped
         else:  # the wall clock was set, which may replace a part of the correction
             before_ms = self._correction_ms

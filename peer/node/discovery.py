@@ -83,11 +83,9 @@ class Discovery:
         *,
         ip_of: Callable[[PeerId], str | None] | None = None,
         on_found: OnFound = lambda _source, _addresses: False,
-        make_mdns: Callable[..., Mdns] = Mdns,
     ) -> None:
         self._transport = transport
         self._identity = identity
-        self._make_mdns = make_mdns
         self._settings = settings
         self._on_found = on_found
         self._members = members
@@ -113,7 +111,7 @@ class Discovery:
     def _new_sources(self, name: bytes) -> _Sources:
         return _Sources(
             SwarmPointers(self.dht, self._identity, name),
-            self._make_mdns(
+            Mdns(
                 self._identity.peer_id,
                 service_of(name) if self._settings.mdns == "swarm" else STANDARD,
                 random.Random(),  # unseeded, so that the mDNS name is unique and changes at each start

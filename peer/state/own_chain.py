@@ -6,7 +6,7 @@ from collections.abc import Callable
 import msgspec
 import trio
 
-from peer.core.hybrid_clock import LOGICAL_BITS, HybridClock, unix_ms
+from peer.core.hybrid_clock import LOGICAL_BITS, MAX_SKEW_MS, HybridClock, unix_ms
 from peer.core.messages import Digest
 from peer.core.replication.chains import OVERHEAD_BYTES, Envelope
 from peer.core.replication.gossip import QUEUE_FACTOR
@@ -88,7 +88,7 @@ class OwnChain:
     @property
     def is_misdated(self) -> bool:
         """Whether the clock was corrected since the last entry, so that timestamps are wrong."""
-        return self.seq > 0 and abs(self._clock.stepped_ms - self._stepped_ms) > self._clock.max_skew_ms
+        return self.seq > 0 and abs(self._clock.stepped_ms - self._stepped_ms) > MAX_SKEW_MS
 
     def note_recovered(self) -> None:
         """Note that members have returned an entry that this device had lost."""

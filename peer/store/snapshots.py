@@ -284,10 +284,6 @@ class SnapshotStore:
                 num_removed += 1
         return num_removed
 
-    def size_bytes(self) -> int:
-        """Return the bytes that this store holds on disk, damaged and temporary files included."""
-        return self._size_of(self._names())
-
     def _settled(self) -> list[str]:
         """Return the names of all files but those that are being written."""
         return [name for name in self._names() if not any(writing in name for writing in self._writing)]

@@ -64,7 +64,9 @@ def test_who_was_years_ahead_goes_back_when_its_clock_is_set_right() -> None:
 
 def test_a_new_life_says_later_times_than_the_one_before() -> None:
     last = HybridClock(Wall(1_000_000)).timestamp()
-    assert HybridClock(Wall(999_990), newest=last).timestamp() > last
+    clock = HybridClock(Wall(999_990))
+    clock.resume(last)
+    assert clock.timestamp() > last
 
 
 def test_times_fit_a_count_for_a_lifetime() -> None:

@@ -195,7 +195,7 @@ def test_the_byte_bound_holds_and_spares_the_newest_of_each_kind(tmp_path: Path)
     for turn in range(8):
         commit(store, turn, "snapshot")
         commit(store, turn, size_bytes=1000)
-        assert store.size_bytes() <= 10_000
+        assert sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file()) <= 10_000
     full = rounds(store) + rounds(store, "snapshot")
     with pytest.raises(StoreError, match=r"no room .* of `store.max_bytes`"):
         commit(store, 9, size_bytes=5000)

@@ -315,11 +315,6 @@ class MembershipCore(QueuedCore[MembershipEvent]):
         """Return all other known members, alive or not."""
         return self._roster.entries
 
-    @property
-    def health(self) -> int:
-        """The local health score, from 0 (healthy) to `peer.core.membership.swim.MAX_SCORE`."""
-        return self._detector.health.score
-
     # The `MemberTable` interface, for `FailureDetector`
     # ----------------------------------------------------------------------
 

@@ -157,9 +157,6 @@ class StreamCore:
     def failed(self, peer: PeerId) -> None:
         self._failures[peer] += 1
 
-    def lose(self, peer: PeerId) -> None:
-        self._held[peer] = b""
-
     def keep(self, peers: Collection[PeerId]) -> list[PeerId]:
         """Drop the replicas of all other peers, and return those peers."""
         gone = sorted(self._held.keys() - set(peers))

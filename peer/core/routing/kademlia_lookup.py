@@ -142,12 +142,6 @@ class Lookup:
         near_first = [contact for contact in sorted(found, key=self._distance) if diverse.admits(contact.addresses)]
         return near_first[: self.config.k if count is None else count]
 
-    def named(self, peer: PeerId) -> Contact | None:
-        """Return the contact of `peer` if the search came across it."""
-        if peer in self._contacts:
-            return self._contacts[peer]
-        return next((path.candidates[peer].contact for path in self._paths if peer in path.candidates), None)
-
     def _distance(self, contact: Contact) -> int:
         return contact.position ^ self.target
 

@@ -158,12 +158,6 @@ class Dht:
 
     # Lookups and publishing
 
-    async def find_peer(self, peer: PeerId) -> Contact | None:
-        """Return the addresses of `peer`, or None after `lookup_s`. Raises `ValueError` for an invalid peer id."""
-        peer_id_bytes(peer)
-        known = self._peers.address_cache.of(peer, trio.current_time()) or self.table.get(peer)
-        return known or await self._searches.find_peer(peer)
-
     async def closest(self, key: bytes) -> list[Contact]:
         return await self._searches.closest(key)
 

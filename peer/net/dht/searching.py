@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from peer.core.messages import PeerId
-from peer.core.routing.kademlia import Contact, peer_id_bytes, position_of
+from peer.core.routing.kademlia import Contact, position_of
 from peer.core.routing.kademlia_lookup import Lookup
 from peer.core.routing.kademlia_records import RecordError, RepublishSchedule, Validators, ValueSearch
 from peer.errors import NetError
@@ -21,7 +21,7 @@ Query = Callable[[Contact], Awaitable[Sequence[Contact]]]
 
 
 class DhtLookups:
-    """Looks up peers, values and providers, at most `max_lookups` at once. `clock` is Unix time."""
+    """Looks up the nearest peers, values and providers, at most `max_lookups` at once. `clock` is Unix time."""
 
     def __init__(
         self, peers: KnownPeers, settings: DhtSettings, clock: Callable[[], float], fault_log: FaultLog
@@ -36,17 +36,6 @@ class DhtLookups:
         """Return the peers nearest to a key that answered, nearest first."""
         lookup = await self._look_up(key, lambda contact: self._peers.find_node(contact, key))
         return lookup.closest()
-
-    async def find_peer(self, peer: PeerId) -> Contact | None:
-        found: list[Contact] = []
-
-        async def ask(contact: Contact) -> Sequence[Contact]:
-            closer = await self._peers.find_node(contact, peer_id_bytes(peer))
-            found.extend(one for one in map(self._peers.useful, closer) if one.peer == peer and one.addresses)
-            return closer
-
-        await self._look_up(peer_id_bytes(peer), ask, lambda: bool(found))
-        return found[0] if found else None
 
     async def find_providers(self, key: bytes, limit: int, known: Sequence[Contact]) -> list[Contact]:
         """Return up to `limit` providers of a multihash, each once, beginning with those that are `known` here."""

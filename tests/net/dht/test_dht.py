@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from peer.core.routing.kademlia import peer_id_bytes
 from peer.core.routing.kademlia_records import RecordError, SwarmPointer, encode_pointer, pointer_key
 from peer.identity import Identity, signed
 from peer.net.dht.dht import Dht, SwarmPointers
@@ -50,16 +51,21 @@ async def test_clients_find_and_publish_and_are_in_no_table(village, autojump_cl
     assert village.faults() == {}
 
 
+async def addresses_in_answers(seeker, peer):
+    """Ask the servers for `peer`, as another libp2p does."""
+    key = peer_id_bytes(peer)
+    answers = [await seeker.dht._peers.find_node(server, key) for server in await seeker.dht._searches.closest(key)]
+    return {contact.addresses for answer in answers for contact in answer if contact.peer == peer}
+
+
 async def test_a_peer_is_found_by_its_id_client_or_server(village, autojump_clock):
     await village.add(8)
     (client,) = await village.add(1, serves=False)
     (seeker,) = await village.add(1, serves=False)
     await settle(village)
     for wanted in (client, village.nodes[6]):
-        contact = await seeker.dht.find_peer(wanted.id)
-        assert contact is not None
-        assert contact.addresses == (f"/memory/{wanted.name}",)
-    assert await seeker.dht.find_peer(village.nodes[0].identity.__class__(b"x" * 32).peer_id) is None
+        assert await addresses_in_answers(seeker, wanted.id) == {(f"/memory/{wanted.name}",)}
+    assert not await addresses_in_answers(seeker, village.nodes[0].identity.__class__(b"x" * 32).peer_id)
 
 
 async def test_a_value_is_found_by_everybody_and_the_newest_one_wins(village, autojump_clock):
@@ -144,7 +150,7 @@ async def test_a_stale_bootstrap_address_does_not_matter(village, autojump_clock
     await village.start(late)
     late.dht.bootstrap([gone.address, "/ip4/192.0.2.1/tcp/1", "/memory/x/p2p/garbage", nodes[2].address])
     await late.dht.wait_joined()
-    assert await late.dht.find_peer(node.id) is not None
+    assert await addresses_in_answers(late, node.id)
 
 
 async def test_the_network_was_away_for_a_minute(village, autojump_clock):

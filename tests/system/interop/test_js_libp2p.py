@@ -190,9 +190,6 @@ async def test_kademlia_between_ours_and_js(join, protocol):
         # Peers
         (found,) = (await js_other("peer", peer=other.transport.peer_id))["found"]
         assert found["peer"] == other.transport.peer_id
-        contact = await other.dht.find_peer(js_other.peer_id)
-        assert contact is not None
-        assert contact.addresses
     assert not one.dht.faults
     assert not other.dht.faults
     assert not one.transport.faults

@@ -133,10 +133,12 @@ def test_an_answer_counts_for_k_contacts_and_unasked_answers_for_none():
     assert lookup.next_queries(0.0) == contacts[:1]
     lookup.answered(contacts[0].peer, contacts[1:])
     lookup.answered(contacts[0].peer, contacts[1:])
-    assert set(lookup.next_queries(0.0)) <= set(contacts[1:5])
-    for contact in contacts[1:5]:
-        assert lookup.named(contact.peer) == contact
-    assert lookup.named(contacts[5].peer) is None
+    asked = []
+    while queries := lookup.next_queries(0.0):
+        asked += queries
+        for contact in queries:
+            lookup.failed(contact.peer)
+    assert set(asked) == set(contacts[1:5])
 
 
 def test_a_chain_of_liars_cannot_keep_a_lookup_busy_for_ever():
