@@ -267,6 +267,15 @@ def peer_id_of(public_key: bytes) -> PeerId:
 
 
 @lru_cache(maxsize=4096)
+def is_peer_id(text: str) -> bool:
+    """Return whether `text` is the full peer id of a device."""
+    try:
+        public_key_of(PeerId(text))
+    except ValueError:
+        return False
+    return True
+
+
 def public_key_of(peer_id: PeerId) -> bytes:
     """Return the Ed25519 public key (32 bytes) within a peer id.
 

@@ -60,6 +60,7 @@ from peer.planning.chosen_task import Source
 from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.quoting import escape_unprintable
 from peer.status.device import Status
+from peer.status.history import finite
 from peer.status.versions import VersionRow
 from peer.system.atomic import atomic_write
 from topology.registry import ComponentSpec
@@ -352,7 +353,7 @@ def _with_figures(
     is_comparable = alone.get("is_auc", False) == (metric == AUC)
     kinds = alone.get("alternatives", [""] * len(together))
     devices = tuple(
-        replace(device, alone=own if is_comparable else None, together=_finite(value), alternative=kind)
+        replace(device, alone=own if is_comparable else None, together=finite(value), alternative=kind)
         for device, own, kind, value in zip(found.devices, alone["alone"], kinds, together, strict=True)
     )
     return replace(found, devices=devices, metric=metric)
@@ -368,10 +369,6 @@ def _rounds_together(start: DemoComparison, daemon_logs: Sequence[Path]) -> list
         for line in sorted(means, key=lambda line: line["round"])
     ]
     return [lines] * len(start.devices)
-
-
-def _finite(value: float | None) -> float | None:
-    return value if value is not None and np.isfinite(value) else None
 
 
 def comparison_table(found: DemoComparison, caption: str = "", states: Sequence[Text] = ()) -> Table:

@@ -31,7 +31,7 @@ import numpy as np
 import numpy.typing as npt
 
 from peer.errors import ConfigError, StoreError
-from peer.system.atomic import atomic_write, flush_to_disk, plain_reason, sync_file
+from peer.system.atomic import as_write_errors, atomic_write, flush_to_disk, plain_reason, sync_file
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -349,7 +349,7 @@ class RunWriter:
             raise ConfigError(f"{folder}: exists already; results are never overwritten")
         self._totals = self._begin()
         try:
-            with _store_errors(self.part):
+            with as_write_errors(self.part):
                 self._series[""] = _Series(self._totals, self.part / PEERS)
         except BaseException:
             self._discard()
@@ -365,14 +365,14 @@ class RunWriter:
         rows = {name: np.asarray(peers_columns[name]).astype(dtype) for name, dtype in COLUMNS.items()}
         if len({len(column) for column in rows.values()}) != 1:
             raise ValueError("columns of different lengths")
-        with _store_errors(self.part):
+        with as_write_errors(self.part):
             if series not in self._series:
                 self._series[series] = _Series((self.part / (series + TOTALS)).open("xb"), self.part / (series + PEERS))
             self._series[series].add(totals, rows)
 
     def finish(self, record: RunRecord, timing: RunTiming) -> None:
         """Write the remaining files, flush them to the disk, and give the folder its final name."""
-        with _store_errors(self.part):
+        with as_write_errors(self.part):
             for series in self._series.values():
                 series.write_rows()
                 series.peers.close()
@@ -395,7 +395,7 @@ class RunWriter:
 
     def _begin(self) -> IO[bytes]:
         """Create an empty `.part` folder and return its totals file, locked."""
-        with _store_errors(self.part):
+        with as_write_errors(self.part):
             self.folder.parent.mkdir(parents=True, exist_ok=True)
             if self.part.exists():
                 with (self.part / TOTALS).open("ab") as old:
@@ -561,15 +561,6 @@ def _sync(path: Path) -> None:
         os.close(fd)
 
 
-@contextlib.contextmanager
-def _store_errors(path: Path) -> Iterator[None]:
-    """Turn an `OSError` into a one-line `StoreError` with the path."""
-    try:
-        yield
-    except OSError as error:
-        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
-
-
 _AT_S = "Time of the measurement in virtual seconds. For real daemons, seconds since all had begun."
 
 TOTALS_COLUMN_DOCS: Mapping[str, str] = {
@@ -630,7 +621,7 @@ def unpack(files: Files, folder: Path) -> None:
     """Create the folder of a run atomically. Raises `StoreError`."""
     part = folder.with_name(f"{folder.name}.{secrets.token_hex(4)}{PART}")
     try:
-        with _store_errors(folder):
+        with as_write_errors(folder):
             part.mkdir(parents=True)
             for name, content in files.items():
                 atomic_write(part / name, content)

@@ -23,11 +23,10 @@ from peer.control.client import NoDaemonError, OtherMachineError
 from peer.core.admission.grants import chain_rejection, may_invite
 from peer.core.admission.messages import MemberAddress
 from peer.core.admission.ticket import Ticket, TicketError, read_ticket, ticket_text
-from peer.core.messages import PeerId
 from peer.core.routing.addresses import endpoint_of, is_name, scope_of, websocket_of
 from peer.core.routing.kademlia import ip_of
 from peer.errors import ConfigError
-from peer.identity import Identity, peer_id_of, public_key_in, public_key_of, verify
+from peer.identity import Identity, is_peer_id, peer_id_of, public_key_in, verify
 from peer.quoting import PlainTerminal, escape_unprintable, short_id
 from peer.train.team.task_files import reads_local_data
 from topology.text import NotTextError, text_of
@@ -226,15 +225,6 @@ def names_of(peer: PeerFile) -> dict[str, str]:
         **register.names,
         **{row.peer: row.name for row in rows},
     }
-
-
-def is_peer_id(text: str) -> bool:
-    """Return whether `text` is the full peer id of a device."""
-    try:
-        public_key_of(PeerId(text))
-    except ValueError:
-        return False
-    return True
 
 
 def member_id(peer: PeerFile, given: str) -> str:

@@ -8,7 +8,6 @@ state/       as on any device
 
 import contextlib
 import os
-import shutil
 from pathlib import Path
 
 import msgspec
@@ -34,7 +33,7 @@ from peer.store.personal_layers import newest_checkpoint_files, personal_layers
 from peer.store.pooled import PoolRecord, read_pooled
 from peer.store.record import write_record
 from peer.store.state_files import HISTORY_FILE, POOLED_FILE, SKETCHES_FILE, SPLIT_FILE
-from peer.system.atomic import atomic_write
+from peer.system.atomic import atomic_write, remove_tree
 from peer.train.team.task_files import code_of_task, reads_local_data, task_files
 from peer.versions.files import pin_of
 from peer.versions.ledger import LEDGER_FILE
@@ -135,7 +134,7 @@ def trim(folder: Path, job: Job) -> None:
     with as_store_errors(state):
         _trim_snapshots(state / "snapshots", job, has_version=saved.current is not None)
         for path in [path for path in state.iterdir() if path.name not in KEPT]:
-            _delete(path)
+            remove_tree(path)
         if (state / LOG).is_file() and (state / LOG).stat().st_size > MAX_LOG_BYTES:
             atomic_write(state / LOG, (state / LOG).read_bytes()[-MAX_LOG_BYTES:].partition(b"\n")[2])
     with contextlib.closing(ContentStore(state / "content", max_bytes=NO_LIMIT)) as store:
@@ -156,17 +155,10 @@ def _trim_snapshots(folder: Path, job: Job, *, has_version: bool) -> None:
         kept.update(newest_checkpoint_files(folder))
     for path in [*folder.glob(f"{FOLDER}/*"), *folder.iterdir()]:
         if path not in kept:
-            _delete(path)
+            remove_tree(path)
 
 
 def remove(folder: Path) -> None:
     """Delete a job's folder, with all that its script has written there."""
     with as_store_errors(folder), contextlib.suppress(FileNotFoundError):
-        _delete(folder)
-
-
-def _delete(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink()
+        remove_tree(folder)

@@ -1,6 +1,6 @@
 """Finds what an approved job lacks at this site: a program, packages, or data that fit. None of its code runs here."""
 
-import codecs
+import contextlib
 import re
 import shutil
 import subprocess
@@ -23,6 +23,7 @@ from peer.jobs.job import Job
 from peer.release import numbers
 from peer.train.client.worker_process import search_path
 from peer.train.team.task_files import dependencies_of, path_exists
+from topology.text import NotTextError, encoding_of
 
 REQUIREMENTS = "requirements.txt"
 CHECK_S = 600.0  # reading a large table takes long
@@ -140,15 +141,12 @@ def requirements_of(job: Job, code: Code) -> Iterator[Requirement]:
     except ValueError:
         lines = ()
     if not lines and REQUIREMENTS in code:
-        lines = tuple(_text_of(code[REQUIREMENTS].content).replace("\\\n", " ").splitlines())
+        content = code[REQUIREMENTS].content
+        with contextlib.suppress(NotTextError):
+            text = content.decode(encoding_of(content), "replace")  # a comment may be in any code page
+            lines = tuple(re.sub(r"\\\r?\n", " ", text).splitlines())
     for line in lines:
         try:
             yield Requirement(re.sub(r"(^|\s)(#|--).*", "", line).strip())
         except InvalidRequirement:  # an option of pip, a path or an empty line
             continue
-
-
-def _text_of(content: bytes) -> str:
-    """PowerShell writes the output of `pip freeze` in UTF-16."""
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if is_wide else "utf-8-sig", "replace").replace("\r\n", "\n")

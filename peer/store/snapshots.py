@@ -40,6 +40,7 @@ from peer.system.atomic import (
     DAMAGED,
     Disk,
     HashingWriter,
+    as_write_errors,
     atomic_write,
     is_temporary,
     plain_reason,
@@ -176,7 +177,7 @@ class SnapshotStore:
         """Write the bytes of a checkpoint, and leave the slow part of `commit` for later. Raises like `commit`."""
         with contextlib.ExitStack() as on_failure:
             path, offset = self._reserve("checkpoint", size_bytes, on_failure), 0
-            with _write_failures(path), contextlib.ExitStack() as closing:
+            with as_write_errors(path), contextlib.ExitStack() as closing:
                 fd = self._disk.create(path)
                 closing.callback(self._disk.close, fd)
                 for piece in pieces:
@@ -189,7 +190,7 @@ class SnapshotStore:
         self, path: Path, fd: int, origin: Origin, chunk_bytes: int, on_failure: contextlib.ExitStack
     ) -> StoredSnapshot:
         with on_failure:
-            with _write_failures(path):
+            with as_write_errors(path):
                 try:
                     written = _digest_of(path, chunk_bytes)
                     self._disk.fsync(fd)
@@ -428,14 +429,6 @@ def _kind(name: str) -> str:
 
 def _order(name: str) -> int:
     return int(name.partition("-")[2])
-
-
-@contextlib.contextmanager
-def _write_failures(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
 
 
 @contextlib.contextmanager

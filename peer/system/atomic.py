@@ -203,6 +203,15 @@ def plain_reason(error: OSError) -> str:
     return _REASONS.get(error.errno or 0, error.strerror or str(error))
 
 
+@contextlib.contextmanager
+def as_write_errors(path: Path) -> Iterator[None]:
+    """Turn an `OSError` into a one-line `StoreError` with the path."""
+    try:
+        yield
+    except OSError as error:
+        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
+
+
 def _write_new(path: Path, content: bytes | Writer, disk: Disk, durable: bool, chunk_bytes: int | None) -> FileDigest:
     fd = disk.create(path)
     try:
@@ -298,14 +307,15 @@ def _staging_folder(target: Path) -> Iterator[Path]:
         if (folder / _REPLACED).exists() and not target.exists():  # a writer was killed between the two renames
             (folder / _REPLACED).rename(target)
         for left in folder.iterdir():
-            _remove(left)
+            remove_tree(left)
         yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
         os.close(descriptor)
 
 
-def _remove(path: Path) -> None:
+def remove_tree(path: Path) -> None:
+    """Delete a file, a link, or a folder with its content. Raises `OSError`."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     else:

@@ -1,11 +1,10 @@
 """One site during a run: its daemon, its script's loop, and its figures over time."""
 
-import math
-
 from netsim.demo.script_site import ScriptSite
 from netsim.emulation.rehearsal.progress import SiteProgress
 from netsim.emulation.rehearsal.results import OFFLINE, Sample, SiteResult
 from netsim.emulation.stage import LivePeer
+from peer.status.history import finite
 from peer.status.versions import VersionRow
 
 MAX_SAMPLES = 1000
@@ -72,7 +71,7 @@ class RehearsedSite:
             self.script.fail("its daemon has ended")
         if (status := self.device.status) is not None:
             self.metric = self.metric if status.accuracy_own is None else status.metric
-            self._loss = self._loss if status.loss is None else _finite(status.loss)
+            self._loss = self._loss if status.loss is None else finite(status.loss)
 
     def sample(self, now_s: float) -> None:
         """Add a point to the curves. A long run keeps fewer points."""
@@ -81,7 +80,7 @@ class RehearsedSite:
         status, at_s = self.device.status, round(now_s, 2)
         if self.is_online and status is not None and self.is_ready:
             epochs = round(self.progress.epochs, 3)
-            self._samples.append(Sample(at_s, epochs, _finite(status.accuracy_own), _finite(status.loss)))
+            self._samples.append(Sample(at_s, epochs, finite(status.accuracy_own), finite(status.loss)))
         else:
             self._samples.append(Sample(at_s))
         if len(self._samples) > MAX_SAMPLES:
@@ -99,7 +98,7 @@ class RehearsedSite:
         return SiteResult(
             name=self.name,
             is_online=self.is_online,
-            score=_finite(score),
+            score=finite(score),
             loss=self._loss,
             epochs=round(progress.epochs, 2),
             missed_epochs=round(progress.missed_epochs + rest, 2),
@@ -108,7 +107,3 @@ class RehearsedSite:
             notices=status.notices if status else (),
             samples=tuple(self._samples),
         )
-
-
-def _finite(value: float | None) -> float | None:
-    return value if value is not None and math.isfinite(value) else None

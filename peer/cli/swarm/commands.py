@@ -19,7 +19,6 @@ from peer.cli.terminal import command_for, echo_json, folder_argument, json_opti
 from peer.cli.tickets import (
     display_name,
     invitation_lines,
-    is_peer_id,
     member_id,
     names_of,
     new_ticket,
@@ -49,6 +48,7 @@ from peer.control.calls import (
 )
 from peer.core.admission.ticket import SHORT_ID, read_ticket, ticket_text
 from peer.errors import ConfigError
+from peer.identity import is_peer_id
 from peer.quoting import escape_unprintable, listed, short_id
 from peer.status.members import BanRow, FounderRow, MemberRow, TicketRow
 

@@ -108,7 +108,7 @@ def websocket_of(address: str) -> WebSocketAddress | None:
 def scope_of(ip: str) -> Scope:
     """Return the scope of `ip`. Addresses reserved for documentation count as public."""
     try:
-        parsed = _parse_ip(ip)
+        parsed = plain_ip(ip)
     except ValueError:
         return "unusable"
     if parsed.is_loopback:
@@ -125,11 +125,11 @@ def scope_of(ip: str) -> Scope:
 @lru_cache(maxsize=MAX_REMEMBERED)
 def subnet_of(ip: str) -> str:
     """Return the /24 (IPv4) or /48 (IPv6) of `ip` as text. Raises `ValueError`."""
-    parsed = _parse_ip(ip)
+    parsed = plain_ip(ip)
     return str(ipaddress.ip_network(f"{parsed}/{SUBNET_BITS[parsed.version]}", strict=False))
 
 
-def _parse_ip(ip: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def plain_ip(ip: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parse an IP without its zone. An IPv4-mapped IPv6 address becomes IPv4."""
     parsed = ipaddress.ip_address(ip.partition("%")[0])
     return (parsed.ipv4_mapped or parsed) if isinstance(parsed, ipaddress.IPv6Address) else parsed

@@ -37,7 +37,7 @@ from zeroconf._protocol.outgoing import DNSOutgoing
 from peer.core.messages import MAX_ADDRESSES, PeerId
 from peer.core.routing.addresses import endpoint_of, is_circuit, scope_of, split_peer
 from peer.core.routing.discovery import MAX_ADDRESS_CHARS
-from peer.identity import public_key_of
+from peer.identity import is_peer_id
 from peer.net.transport import interface_addresses
 
 STANDARD: Final = "_p2p._udp.local."
@@ -113,7 +113,7 @@ def _peers(texts: Iterable[bytes], sender_ip: str) -> dict[PeerId, tuple[str, ..
         for address in _addresses(text):
             place, peer = split_peer(address)
             endpoint = endpoint_of(place)
-            if peer is None or endpoint is None or endpoint.ip != sender_ip or not _is_peer(peer):
+            if peer is None or endpoint is None or endpoint.ip != sender_ip or not is_peer_id(peer):
                 continue
             if peer not in found and len(found) == MAX_PEERS_IN_PACKET:
                 continue
@@ -132,14 +132,6 @@ def _addresses(text: bytes) -> Iterator[str]:
             address = value.decode()
             if len(address) <= MAX_ADDRESS_CHARS and not is_circuit(address):
                 yield address
-
-
-def _is_peer(name: str) -> bool:
-    try:
-        public_key_of(PeerId(name))
-    except ValueError:
-        return False
-    return True
 
 
 GROUP, PORT = "224.0.0.251", 5353

@@ -37,14 +37,14 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import MultiaddrError
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import Endpoint, endpoint_of, subnet_of
+from peer.core.routing.addresses import Endpoint, endpoint_of, plain_ip, subnet_of
 from peer.core.routing.reachability import Outcome
 from peer.net.stack.connection import Connection, MuxedConnection
 from peer.net.stack.host import Host, endpoint_in, read_identify
 from peer.net.stack.quic import Quic
 from peer.net.stack.quic_tls import QuicIdentity
 from peer.net.stack.swarm import BoundedSwarm
-from peer.net.stack.tcp import Tcp, plain_ip
+from peer.net.stack.tcp import Tcp
 from peer.net.stack.upgrader import NoiseTransport, Upgrader, propose_protocols
 from peer.net.transport import FaultLog
 

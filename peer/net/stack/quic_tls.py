@@ -42,7 +42,7 @@ from libp2p.security.tls.certificate import (
 from libp2p.transport.exceptions import OpenConnectionError, SecurityUpgradeFailure
 from multiaddr import Multiaddr
 
-from peer.net.stack.tcp import plain_ip
+from peer.core.routing.addresses import plain_ip
 from peer.net.stack.upgrader import ED25519_ID
 
 HOSTS = ("ip4", "ip6", "dns", "dns4", "dns6")

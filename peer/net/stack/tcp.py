@@ -38,6 +38,8 @@ from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 from multiaddr.exceptions import MultiaddrError
 
+from peer.core.routing.addresses import plain_ip
+
 Endpoint = tuple[str, int]
 Address = tuple[str, *tuple[Any, ...]]
 """A socket address: IP, port, and for IPv6 flow and scope."""
@@ -185,12 +187,6 @@ def socket_address(address: Multiaddr) -> tuple[str, int]:
     if names[:2] not in [[kind, "tcp"] for kind in ("ip4", "ip6", *DNS_PROTOCOLS)] or names[2:] not in ([], ["p2p"]):
         raise OpenConnectionError(f"{address}: only /ip4|ip6|dns*/<host>/tcp/<port> can be used here")
     return str(parts[0][1]), int(str(parts[1][1]))
-
-
-def plain_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """Parse an IP without its scope. An IPv4 address that is mapped into IPv6 is returned as IPv4."""
-    ip = ipaddress.ip_address(host.partition("%")[0])
-    return ip.ipv4_mapped or ip if isinstance(ip, ipaddress.IPv6Address) else ip
 
 
 def multiaddr_of(host: str, port: int) -> Multiaddr:
