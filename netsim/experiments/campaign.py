@@ -38,7 +38,7 @@ from peer.config.reading import read_text
 from peer.config.toml_text import short_toml, toml_value
 from peer.errors import ConfigError, MurmurationError, StoreError
 from peer.release import VERSION
-from peer.system.atomic import plain_reason
+from peer.system.atomic import as_write_errors
 
 FOLDER = Path(str(files("netsim"))) / "scenarios"
 DISASTERS = Path(str(files("netsim"))) / "emulation" / "rehearsal" / "disasters.toml"
@@ -303,10 +303,8 @@ def run_campaign(
     Raises `StoreError` if `out` cannot be created.
     """
     is_new = not out.exists()
-    try:
+    with as_write_errors(out):
         out.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise StoreError(f"cannot write {out}: {plain_reason(error)}") from error
     results: dict[int, RunResult] = {}
     waiting: dict[Future[Answer], int] = {}
 

@@ -7,9 +7,9 @@ import click
 
 from netsim.experiments.workers import command_imports
 from peer.cli.scripts import ArgumentsWithScript
-from peer.errors import ConfigError, StoreError
+from peer.errors import ConfigError
 from peer.quoting import escape_unprintable
-from peer.system.atomic import plain_reason
+from peer.system.atomic import as_write_errors
 
 with command_imports():
     from netsim.experiments.campaign import about_of, file_name, load_scenario, run_specs, scenario_names, scenario_text
@@ -95,9 +95,7 @@ def sim(
 def _saved(text: str, name: str, out: Path) -> str:
     """Write a scenario beside its runs, whose commands name it. Return its path."""
     path = out / f"{file_name(name)}.{hashlib.sha256(text.encode()).hexdigest()[:6]}.toml"
-    try:
+    with as_write_errors(path):
         out.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
     return str(path)

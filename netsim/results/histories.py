@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from netsim.results.run_folder import Run
-from peer.errors import ConfigError, StoreError
-from peer.system.atomic import plain_reason
+from peer.errors import ConfigError
+from peer.system.atomic import as_write_errors, plain_reason
 from topology.graph import Graph
 
 GRAPHS, CLASSES, METRICS = "graphs.jsonl", "classes.jsonl", "metrics.jsonl"
@@ -66,11 +66,9 @@ class GraphHistory:
 
 def _append(path: Path, line: msgspec.Struct) -> None:
     """Add a line of JSON to a file. Raises `StoreError`."""
-    try:
+    with as_write_errors(path):
         with path.open("ab") as file:
             file.write(msgspec.json.encode(line) + b"\n")
-    except OSError as error:
-        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
 
 
 def _lines_in(path: Path, kind: type[Any]) -> list[Any]:

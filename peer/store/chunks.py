@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 
 from peer.errors import IntegrityError, StoreError
 from peer.store.dag import Root
-from peer.system.atomic import Disk, OpenFile, plain_reason, read_exactly, write_all_at
+from peer.system.atomic import Disk, OpenFile, as_write_errors, plain_reason, read_exactly, write_all_at
 
 if TYPE_CHECKING:
     from peer.store.content_objects import ContentObjects, StoredObject
@@ -214,12 +214,10 @@ class PartialFile:
         self._put(missing, data)
 
     def _put(self, missing: list[int], data: bytes | memoryview) -> None:
-        try:
+        with as_write_errors(self.file.path):
             with self.file.held() as fd:
                 for place in missing:
                     write_all_at(self._disk, fd, data, place * self.root.chunk_bytes)
-        except OSError as error:
-            raise StoreError(f"cannot write {self.file.path}: {plain_reason(error)}") from error
         self._mark(missing)
 
     def recover(self) -> None:

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from peer.errors import StoreError
-from peer.system.atomic import atomic_write, plain_reason
+from peer.system.atomic import as_write_errors, atomic_write
 
 PAUSE_FILE = "pause.json"
 
@@ -35,13 +34,11 @@ class PauseFile:
 
     def write(self, pause: Pause | None) -> None:
         """Save a pause, or remove it with None. Raises `StoreError` if the disk fails."""
-        try:
+        with as_write_errors(self._path):
             if pause is None:
                 self._path.unlink(missing_ok=True)
                 return
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except OSError as error:
-            raise StoreError(f"cannot write {self._path}: {plain_reason(error)}") from error
         atomic_write(self._path, msgspec.json.encode(pause))
 
 

@@ -154,7 +154,7 @@ def atomic_write(
     """
     disk = disk or Disk()
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}{_TEMPORARY}")
-    try:
+    with as_write_errors(path):
         try:
             written = _write_new(temporary, content, disk, durable, chunk_bytes)
             disk.replace(temporary, path)
@@ -164,23 +164,19 @@ def atomic_write(
             raise
         if durable:
             disk.fsync_folder(path.parent)
-    except OSError as error:
-        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
     return written
 
 
 def sync_file(path: Path, *, disk: Disk | None = None) -> None:
     """Flush an existing file and its name to the disk. Raises `StoreError`."""
     disk = disk or Disk()
-    try:
+    with as_write_errors(path):
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             disk.fsync(fd)
         finally:
             disk.close(fd)
         disk.fsync_folder(path.parent)
-    except OSError as error:
-        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
 
 
 def flush_to_disk(fd: int) -> None:
@@ -264,7 +260,7 @@ def atomic_path(target: Path, *, replaces: bool = False) -> Iterator[Path]:
     Raises `StoreError` if `target` exists and `replaces` is false, or if the disk fails.
     """
     target = target.absolute()
-    try:
+    with as_write_errors(target):
         with _staging_folder(target) as staging:
             if not replaces and is_taken(target):
                 raise StoreError(f"{target}: exists already")
@@ -281,8 +277,6 @@ def atomic_path(target: Path, *, replaces: bool = False) -> Iterator[Path]:
                     old.rename(target)
                 raise
             sync_file(target)
-    except OSError as error:
-        raise StoreError(f"cannot write {target}: {plain_reason(error)}") from error
 
 
 def is_taken(target: Path) -> bool:
