@@ -1,4 +1,13 @@
-"""A hybrid logical clock, which follows the majority of the members when this device's clock is wrong."""
+"""A hybrid logical clock, which follows the majority of the members when this device's clock is wrong.
+
+A timestamp is one integer: Unix milliseconds shifted by `LOGICAL_BITS`, plus a counter, which may harmlessly overflow
+into the milliseconds. After receiving a timestamp, a device issues only later ones. So an effect is always later than
+its cause [Kulkarni, Demirbas, Madappa, Avva, Leone 2014, Logical Physical Clocks, figure 5].
+
+The paper assumes bounded skew. Here a peer may lie, so timestamps more than `MAX_SKEW_MS` ahead are not accepted.
+That would isolate a device with a wrong clock. So linked devices vote on the time (`ClockVotes`), and each adds a
+*correction* to its wall clock. The correction outlasts the links, until the wall clock is set.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

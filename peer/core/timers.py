@@ -115,14 +115,3 @@ class UnitTime:
         """Update the estimate with the duration of a round of local steps."""
         self._at, self._since = self.at(now), now
         self.unit_s = (1 - SHARE) * self.unit_s + SHARE * max(duration_s, 1e-3)
-
-
-# A hybrid logical clock that keeps working when the wall clocks of devices are wrong.
-#
-# A timestamp is one integer: Unix milliseconds shifted by `LOGICAL_BITS`, plus a counter, which may harmlessly overflow
-# into the milliseconds. After receiving a timestamp, a device issues only later ones. So an effect is always later than
-# its cause [Kulkarni, Demirbas, Madappa, Avva, Leone 2014, Logical Physical Clocks, figure 5].
-#
-# The paper assumes bounded skew. Here a peer may lie, so timestamps more than `max_skew_ms` ahead are not accepted.
-# That would isolate a device with a wrong clock. So linked devices vote on the time (`ClockVotes`), and each adds a
-# *correction* to its wall clock. The correction outlasts the links, until the wall clock is set.
