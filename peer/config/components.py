@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
@@ -101,7 +101,14 @@ def _score_needs_data(c: ComponentChoice) -> bool:
     return score is not None and (not contribution.is_builtin(score.name) or contribution.piece(score.name).needs_data)
 
 
-CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
+class Conflict(NamedTuple):
+    """A reason whose remedy suits a settings file. A command with other remedies shows only the reason."""
+
+    reason: str
+    remedy: str = ""
+
+
+CONFLICTS: Mapping[str, Mapping[str | Conflict, Callable[[ComponentChoice], bool]]] = {
     "script": {
         "step {step!r}: each script has its own optimizer; leave method.step out": (
             lambda c: c.method.step != MethodSettings().step and not is_sam_for_script(c.method.step)
@@ -176,10 +183,12 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
         ),
         "protocol {protocol!r} sends models in the middle of a round, before they are hidden; choose one of "
         + ", ".join(PRIVATE_PROTOCOLS): lambda c: not traits_of(c.protocol).allows_noise,
-        "algorithm {algorithm!r} may reveal more of the data than its model does; choose one of"
-        " accelerated-gossip, choco, gossip, qgm": lambda c: not c.has("algorithm", Trait.KEEPS_NOISE),
+        Conflict(
+            "algorithm {algorithm!r} may reveal more of the data than its model does",
+            "choose one of accelerated-gossip, choco, gossip, qgm",
+        ): lambda c: not c.has("algorithm", Trait.KEEPS_NOISE),
         # Mixers from other packages pass, because the trainer gives them no access to the data.
-        "mixer {mixer!r} looks at this device's data, which no noise hides; choose another": (
+        Conflict("mixer {mixer!r} looks at this device's data, which no noise hides", "choose another"): (
             lambda c: c.has("mixer", Trait.READS_DATA) or "loss" in getattr(c.mixer, "needs", ())
         ),
         "contribution score {contribution!r} looks at this device's data, which no noise hides; choose 'cosine'": (
@@ -190,13 +199,21 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
 """Feature -> why it cannot be used -> the test for that case. A reason may name the protocol and the method's parts."""
 
 
-def check_conflicts(feature: str, choice: ComponentChoice, message: str = "{}") -> None:
-    """Raise `BadParameterError` for the first conflict of `feature`. Its reason replaces the `{}` in `message`."""
-    for reason, applies in CONFLICTS[feature].items():
+def first_conflict(feature: str, choice: ComponentChoice) -> Conflict | None:
+    """Return the first conflict of `feature`, with the names of the chosen components."""
+    for row, applies in CONFLICTS[feature].items():
         if applies(choice):
             parts = {name: getattr(choice.method, name) for name in choice.method.__struct_fields__}
             names = {name: part.name for name, part in parts.items() if isinstance(part, ComponentSpec)}
-            raise BadParameterError(message.format(reason.format(protocol=choice.protocol, **names)))
+            reason, remedy = Conflict(row) if isinstance(row, str) else row
+            return Conflict(reason.format(protocol=choice.protocol, **names), remedy)
+    return None
+
+
+def check_conflicts(feature: str, choice: ComponentChoice, message: str = "{}") -> None:
+    """Raise `BadParameterError` for the first conflict of `feature`. Its text replaces the `{}` in `message`."""
+    if conflict := first_conflict(feature, choice):
+        raise BadParameterError(message.format("; ".join(filter(None, conflict))))
 
 
 def check_codec(method: MethodSettings, protocol: str = "rounds") -> None:

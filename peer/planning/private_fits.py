@@ -8,14 +8,13 @@ from msgspec.structs import replace
 
 from aggregation.recipes import RECIPES
 from peer.config.column_map import key
-from peer.config.components import SCRIPT_TASK, ComponentChoice, check_conflicts
+from peer.config.components import SCRIPT_TASK, ComponentChoice, first_conflict
 from peer.config.protocols import traits_of
 from peer.config.recipes import PLAIN
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.errors import ConfigError
 from peer.planning.site_fits import MAX_COMPLETE, with_every_site
 from peer.train.task import task_traits
-from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
 
 ROUNDS, LOCAL_STEPS = 60, 5
@@ -61,10 +60,8 @@ def check_recipe(name: str) -> None:
         not traits_of(recipe.protocol.name).mixes_in_rounds or recipe.protocol.params.get("overlap")
     ):
         reason = "the noise is planned for rounds in which all sites train and then mix"
-    try:
-        check_conflicts("privacy", ComponentChoice(method))
-    except BadParameterError as error:
-        reason = str(error).partition(";")[0]
+    if conflict := first_conflict("privacy", ComponentChoice(method)):
+        reason = conflict.reason
     if reason:
         raise ConfigError(f"--epsilon excludes --method {name}, because {reason}; leave out one of the two options")
 
