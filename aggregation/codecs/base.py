@@ -114,6 +114,10 @@ class Codec(ABC):
         """Return the bytes on the wire of one row of `width` entries."""
         return sum(field.num_bytes for field in self.layout(width))
 
+    def bytes_per_parameter(self, width: int) -> float:
+        """Return `num_bytes` divided by `width`."""
+        return self.num_bytes(width) / width
+
     def encode(self, v: Tensor, ctx: Ctx) -> Packet:
         """Return the packet of `v` [B, W]. Memory beyond the packet: a few pieces of v, not a copy.
 

@@ -1,5 +1,7 @@
 """What every codec must do: each check raises AssertionError for a codec that does not."""
 
+import math
+
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -105,6 +107,7 @@ def check_bytes(codec):
         packet = c.encode(vectors(2, width), context(2))
         data = packet.to_bytes()
         assert packet.num_bytes == c.num_bytes(width) == len(data) / 2
+        assert math.isclose(c.bytes_per_parameter(width), packet.num_bytes / width)
         same(c.packet_from(data, width, rows=2), packet)
         same(c.packet_from(memoryview(data)[: len(data) // 2], width), packet.rows(torch.tensor([0])))
         for wrong in (data[:-1], data + b"\0", b"", data[: len(data) // 2]):

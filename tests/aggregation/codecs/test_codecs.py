@@ -281,7 +281,7 @@ def test_powersgd_sends_small_tensors_and_vectors_whole():
     ],
 )
 def test_bytes_per_parameter_at_a_hundred_thousand(name, params, bytes_per_parameter):
-    assert registry.build(name, params).num_bytes(100_000) / 100_000 == pytest.approx(bytes_per_parameter, rel=2e-3)
+    assert registry.build(name, params).bytes_per_parameter(100_000) == pytest.approx(bytes_per_parameter, rel=2e-3)
 
 
 def _broken(name, params, width, change, space=None):
