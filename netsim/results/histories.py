@@ -66,9 +66,8 @@ class GraphHistory:
 
 def _append(path: Path, line: msgspec.Struct) -> None:
     """Add a line of JSON to a file. Raises `StoreError`."""
-    with as_write_errors(path):
-        with path.open("ab") as file:
-            file.write(msgspec.json.encode(line) + b"\n")
+    with as_write_errors(path), path.open("ab") as file:
+        file.write(msgspec.json.encode(line) + b"\n")
 
 
 def _lines_in(path: Path, kind: type[Any]) -> list[Any]:

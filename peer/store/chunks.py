@@ -214,10 +214,9 @@ class PartialFile:
         self._put(missing, data)
 
     def _put(self, missing: list[int], data: bytes | memoryview) -> None:
-        with as_write_errors(self.file.path):
-            with self.file.held() as fd:
-                for place in missing:
-                    write_all_at(self._disk, fd, data, place * self.root.chunk_bytes)
+        with as_write_errors(self.file.path), self.file.held() as fd:
+            for place in missing:
+                write_all_at(self._disk, fd, data, place * self.root.chunk_bytes)
         self._mark(missing)
 
     def recover(self) -> None:

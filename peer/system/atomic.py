@@ -260,23 +260,22 @@ def atomic_path(target: Path, *, replaces: bool = False) -> Iterator[Path]:
     Raises `StoreError` if `target` exists and `replaces` is false, or if the disk fails.
     """
     target = target.absolute()
-    with as_write_errors(target):
-        with _staging_folder(target) as staging:
-            if not replaces and is_taken(target):
-                raise StoreError(f"{target}: exists already")
-            new, old = staging / target.name, staging / _REPLACED
-            yield new
-            for path in (new, *new.rglob("*")) if new.is_dir() else (new,):
-                sync_file(path)
-            if target.is_dir():  # cannot be replaced in one step
-                target.rename(old)
-            try:
-                new.rename(target)
-            except OSError:
-                if old.exists():
-                    old.rename(target)
-                raise
-            sync_file(target)
+    with as_write_errors(target), _staging_folder(target) as staging:
+        if not replaces and is_taken(target):
+            raise StoreError(f"{target}: exists already")
+        new, old = staging / target.name, staging / _REPLACED
+        yield new
+        for path in (new, *new.rglob("*")) if new.is_dir() else (new,):
+            sync_file(path)
+        if target.is_dir():  # cannot be replaced in one step
+            target.rename(old)
+        try:
+            new.rename(target)
+        except OSError:
+            if old.exists():
+                old.rename(target)
+            raise
+        sync_file(target)
 
 
 def is_taken(target: Path) -> bool:
