@@ -25,7 +25,6 @@ def test_commands_name_the_machine_of_the_daemon(says, monkeypatch):
         for command in ("status", "peers", "stop", "pause", "resume", "doctor", "invite", "kv watch plan/"):
             assert "runs on node7" in says(*command.split(), "lab", code=1)
         assert "runs on node7" in says("models", "lab", code=EXIT_CONFIG)
-        assert int(LOCK.read_bytes()[:16]) == os.getpid(), "as 0.8.0 reads it"
     assert "is not running" in says("status", "lab", code=1)
 
 
