@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
-import structlog
 
 from peer.config.net_settings import DiscoverySettings
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -29,8 +28,6 @@ WEEK_S = 7 * DAY_S
 MAX_WEBSOCKET_BYTES = 200  # a circuit through a relay with a long name
 MAX_ADDRESS_BYTES = 128  # a member may publish a longer address, but that would make the ticket unreadable
 MAX_MEMBER_BYTES = 2 * (MAX_ADDRESS_BYTES + MAX_WEBSOCKET_BYTES)  # of all addresses of one member
-
-log = structlog.get_logger()
 
 
 class TicketNote(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,7 +93,7 @@ def member_addresses(members: Mapping[PeerId, Sequence[str]]) -> tuple[MemberAdd
 def _ways_to(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return a member's best address and one more, which is a circuit if it has one. Add one for each other network.
 
-    WebSockets are added to these. Older versions cannot dial them, and devices behind a proxy dial nothing else.
+    WebSockets are added to these. Devices behind a proxy dial nothing else.
     """
     ways = [way for way, _ in map(split_peer, addresses)]
     plain = [way for way in ways if not is_websocket(way) and len(way.encode()) <= MAX_ADDRESS_BYTES]

@@ -1,4 +1,13 @@
-"""A hybrid logical clock, which follows the majority of the members when this device's clock is wrong."""
+"""A hybrid logical clock, which follows the majority of the members when this device's clock is wrong.
+
+A timestamp is one integer: Unix milliseconds shifted by `LOGICAL_BITS`, plus a counter, which may harmlessly overflow
+into the milliseconds. After receiving a timestamp, a device issues only later ones. So an effect is always later than
+its cause [Kulkarni, Demirbas, Madappa, Avva, Leone 2014, Logical Physical Clocks, figure 5].
+
+The paper assumes bounded skew. Here a peer may lie, so timestamps more than `MAX_SKEW_MS` ahead are not accepted.
+That would isolate a device with a wrong clock. So linked devices vote on the time (`ClockVotes`), and each adds a
+*correction* to its wall clock. The correction outlasts the links, until the wall clock is set.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -19,7 +28,7 @@ class ClockReport(NamedTuple):
     wall_ms: int
     is_set: bool = False  # the clock is known to be synchronised (NTP)
     time_ms: int = 0  # the corrected time that the peer uses
-    num_clocks: int = 0  # clocks that voted on that time, or 0 from an older version
+    num_clocks: int = 0  # clocks that voted on that time
     num_hops: int = 0  # distance to the device that held the vote
 
     def plus(self, ms: int) -> ClockReport:
@@ -54,8 +63,7 @@ class ClockVotes:
     3. The median of the synchronised clocks, or of all if none is synchronised. Two devices that already use the same
        time keep it. Otherwise the later clock wins, because a clock without a battery starts in the past.
 
-    Both ends of a link decide alike, so they accept each other's entries even if both are wrong. Older versions report
-    only their wall clock and keep it against a single peer, so rule 3 treats them as synchronised. An attacker with
+    Both ends of a link decide alike, so they accept each other's entries even if both are wrong. An attacker with
     half of a device's links can set its time.
     """
 
@@ -86,7 +94,7 @@ class ClockVotes:
 
     def _settle(self, own: ClockReport, votes: Sequence[ClockReport], *, is_sure: bool) -> AgreedTime:
         """Apply rule 3."""
-        kept = [vote for vote in votes if vote.is_set or not vote.num_clocks]
+        kept = [vote for vote in votes if vote.is_set]
         if len(votes) > 2:
             return AgreedTime(_median(kept or votes), len(votes))
         if not kept and _is_near(votes[1].time_ms, own.time_ms):
@@ -106,7 +114,7 @@ def _median(votes: Sequence[ClockReport]) -> int:
     """Return the median. Of two middle values, choose the one that more clocks agree with."""
     walls = sorted(vote.wall_ms for vote in votes)
     middle = (walls[(len(walls) - 1) // 2], walls[len(walls) // 2])
-    return max(middle, key=lambda ms: (_num_near(votes, ms), _num_near([v for v in votes if not v.num_clocks], ms), ms))
+    return max(middle, key=lambda ms: (_num_near(votes, ms), ms))
 
 
 def _num_near(votes: Sequence[ClockReport], ms: int) -> int:
@@ -132,10 +140,7 @@ class HybridClock:
         steady_ms: Callable[[], int] | None = None,
         *,
         is_set: Callable[[], bool] = lambda: False,
-        max_skew_ms: int = MAX_SKEW_MS,
-        newest: int = 0,
     ) -> None:
-        self.max_skew_ms = max_skew_ms
         self.stepped_ms = 0  # sum of all jumps of the corrected time
         self.missed_ms = 0  # the part of it that really passed before `resume`, according to peers
         self._wall_ms = wall_ms
@@ -148,7 +153,7 @@ class HybridClock:
         self._votes = ClockVotes()
         self._agreed = AgreedTime(self._lead_ms)
         self._last_report = self._local_report()
-        self._newest = newest  # the last timestamp, possibly from an earlier run
+        self._newest = 0  # the last timestamp, possibly from an earlier run
 
     def resume(self, newest: int) -> None:
         """Continue after `newest`, the last timestamp of an earlier run, even if the wall clock is behind it.
@@ -163,7 +168,7 @@ class HybridClock:
     def timestamp(self) -> int:
         """Return a timestamp later than all that were issued or received.
 
-        Timestamps decrease only if the corrected time is set back by more than `max_skew_ms`.
+        Timestamps decrease only if the corrected time is set back by more than `MAX_SKEW_MS`.
         """
         if self.is_ahead(self._newest):
             self._newest = 0
@@ -172,7 +177,7 @@ class HybridClock:
 
     def is_ahead(self, at: int) -> bool:
         """Return whether a timestamp is too far in the future to accept yet."""
-        return unix_ms(at) > self.now_ms() + self.max_skew_ms
+        return unix_ms(at) > self.now_ms() + MAX_SKEW_MS
 
     def observe(self, at: int) -> bool:
         """Receive a remote timestamp. Return False and ignore it if it is too far ahead."""
@@ -194,7 +199,7 @@ class HybridClock:
             return
         self._detect_jump()
         report = report.plus(-self._steady_ms())
-        if self._is_resumed and report.num_clocks:
+        if self._is_resumed:
             self.missed_ms = max(0, report.time_ms - self._lead_ms - self._correction_ms)
             self._is_resumed = False
         self._votes.reports[peer] = report
@@ -223,7 +228,7 @@ class HybridClock:
             ahead_ms = self._votes.ahead_ms(self._lead_ms, self._agreed)
         else:
             ahead_ms = -self._correction_ms if self._is_sure else 0
-        return ClockFault(ahead_ms, self._is_sure) if abs(ahead_ms) > self.max_skew_ms else None
+        return ClockFault(ahead_ms, self._is_sure) if abs(ahead_ms) > MAX_SKEW_MS else None
 
     def _local_report(self) -> ClockReport:
         agreed, time_ms = self._agreed, self._lead_ms + self._correction_ms
@@ -252,7 +257,7 @@ class HybridClock:
         jump_ms, self._lead_ms = lead_ms - self._lead_ms, lead_ms
         if abs(jump_ms) <= JUMP_MS:
             return
-        if jump_ms > 0 and abs(jump_ms - self._correction_ms) > self.max_skew_ms:
+        if jump_ms > 0 and abs(jump_ms - self._correction_ms) > MAX_SKEW_MS:
             self._votes.shift(jump_ms)  # the device slept, and the steady clock stopped
         else:  # the wall clock was set, which may replace a part of the correction
             before_ms = self._correction_ms

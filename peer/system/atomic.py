@@ -154,7 +154,7 @@ def atomic_write(
     """
     disk = disk or Disk()
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}{_TEMPORARY}")
-    try:
+    with as_write_errors(path):
         try:
             written = _write_new(temporary, content, disk, durable, chunk_bytes)
             disk.replace(temporary, path)
@@ -164,23 +164,19 @@ def atomic_write(
             raise
         if durable:
             disk.fsync_folder(path.parent)
-    except OSError as error:
-        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
     return written
 
 
 def sync_file(path: Path, *, disk: Disk | None = None) -> None:
     """Flush an existing file and its name to the disk. Raises `StoreError`."""
     disk = disk or Disk()
-    try:
+    with as_write_errors(path):
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             disk.fsync(fd)
         finally:
             disk.close(fd)
         disk.fsync_folder(path.parent)
-    except OSError as error:
-        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
 
 
 def flush_to_disk(fd: int) -> None:
@@ -201,6 +197,15 @@ def is_temporary(name: str) -> bool:
 def plain_reason(error: OSError) -> str:
     """Describe an error and its remedy. The text ends a message that names the file."""
     return _REASONS.get(error.errno or 0, error.strerror or str(error))
+
+
+@contextlib.contextmanager
+def as_write_errors(path: Path) -> Iterator[None]:
+    """Turn an `OSError` into a one-line `StoreError` with the path."""
+    try:
+        yield
+    except OSError as error:
+        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
 
 
 def _write_new(path: Path, content: bytes | Writer, disk: Disk, durable: bool, chunk_bytes: int | None) -> FileDigest:
@@ -255,25 +260,22 @@ def atomic_path(target: Path, *, replaces: bool = False) -> Iterator[Path]:
     Raises `StoreError` if `target` exists and `replaces` is false, or if the disk fails.
     """
     target = target.absolute()
-    try:
-        with _staging_folder(target) as staging:
-            if not replaces and is_taken(target):
-                raise StoreError(f"{target}: exists already")
-            new, old = staging / target.name, staging / _REPLACED
-            yield new
-            for path in (new, *new.rglob("*")) if new.is_dir() else (new,):
-                sync_file(path)
-            if target.is_dir():  # cannot be replaced in one step
-                target.rename(old)
-            try:
-                new.rename(target)
-            except OSError:
-                if old.exists():
-                    old.rename(target)
-                raise
-            sync_file(target)
-    except OSError as error:
-        raise StoreError(f"cannot write {target}: {plain_reason(error)}") from error
+    with as_write_errors(target), _staging_folder(target) as staging:
+        if not replaces and is_taken(target):
+            raise StoreError(f"{target}: exists already")
+        new, old = staging / target.name, staging / _REPLACED
+        yield new
+        for path in (new, *new.rglob("*")) if new.is_dir() else (new,):
+            sync_file(path)
+        if target.is_dir():  # cannot be replaced in one step
+            target.rename(old)
+        try:
+            new.rename(target)
+        except OSError:
+            if old.exists():
+                old.rename(target)
+            raise
+        sync_file(target)
 
 
 def is_taken(target: Path) -> bool:
@@ -298,14 +300,15 @@ def _staging_folder(target: Path) -> Iterator[Path]:
         if (folder / _REPLACED).exists() and not target.exists():  # a writer was killed between the two renames
             (folder / _REPLACED).rename(target)
         for left in folder.iterdir():
-            _remove(left)
+            remove_tree(left)
         yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
         os.close(descriptor)
 
 
-def _remove(path: Path) -> None:
+def remove_tree(path: Path) -> None:
+    """Delete a file, a link, or a folder with its content. Raises `OSError`."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     else:

@@ -64,7 +64,9 @@ def test_who_was_years_ahead_goes_back_when_its_clock_is_set_right() -> None:
 
 def test_a_new_life_says_later_times_than_the_one_before() -> None:
     last = HybridClock(Wall(1_000_000)).timestamp()
-    assert HybridClock(Wall(999_990), newest=last).timestamp() > last
+    clock = HybridClock(Wall(999_990))
+    clock.resume(last)
+    assert clock.timestamp() > last
 
 
 def test_times_fit_a_count_for_a_lifetime() -> None:
@@ -228,14 +230,6 @@ def test_of_two_unknown_ones_both_are_told():
     peers = Peers([0, H_MS], [(0, 1)])
     assert peers.settle() == [H_MS, H_MS]
     assert [clock.fault() for clock in peers.clocks] == [(-H_MS, False), (H_MS, False)]
-
-
-@pytest.mark.parametrize("kept", [set(), {0}])
-def test_a_released_version_that_tells_its_wall_clock_only_has_its_way(kept):
-    peers = Peers([0], [], kept=kept)
-    for wrong_ms in (2 * H_MS, -2 * H_MS):
-        peers.clocks[0].compare(PeerId("released"), ClockReport(TRUE_MS + wrong_ms))
-        assert peers.settle() == [wrong_ms]
 
 
 @pytest.mark.parametrize("graph", GRAPHS)

@@ -2,15 +2,10 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from peer.core.messages import Goodbye, Hello, PeerId, Signature
-
-if TYPE_CHECKING:
-    pass
-
 
 KEY_IN_USE = "key_in_use"
 
@@ -71,7 +66,7 @@ class DuplicateKeyDetector:
 
 
 def is_other_instance(one: Hello, other: Hello) -> bool:
-    """Return whether two greetings are from different instances. Older versions send no instance."""
+    """Return whether two greetings are from different instances. A greeting may name none."""
     return bool(one.instance and other.instance) and one.instance != other.instance
 
 
