@@ -266,7 +266,6 @@ def peer_id_of(public_key: bytes) -> PeerId:
     return PeerId(base58.b58encode(_PEER_ID_PREFIX + public_key).decode("ascii"))
 
 
-@lru_cache(maxsize=4096)
 def is_peer_id(text: str) -> bool:
     """Return whether `text` is the full peer id of a device."""
     try:
@@ -276,6 +275,7 @@ def is_peer_id(text: str) -> bool:
     return True
 
 
+@lru_cache(maxsize=4096)
 def public_key_of(peer_id: PeerId) -> bytes:
     """Return the Ed25519 public key (32 bytes) within a peer id.
 
