@@ -10,6 +10,7 @@ import pytest
 
 from peer.installation import how_to_install_ours, is_ours, pip_install
 from peer.monitoring.diagnostics import _help_for_trainer
+from peer.status.device import TrainerStatus
 from tests.wording import mentions
 
 OTHER = Path("/site/python")
@@ -70,6 +71,6 @@ def test_each_spelling_of_our_name_is_known():
 
 
 def test_doctor_names_the_source_for_a_script_whose_python_lacks_murmuration():
-    advice = _help_for_trainer("ModuleNotFoundError: No module named 'murmuration' (train.py:1)")
+    advice = _help_for_trainer(TrainerStatus(last_error="ModuleNotFoundError: No module named 'murmuration'"))
     assert mentions(advice, "3.14 or newer")
     assert advice.endswith(how_to_install_ours(Path("PYTHON")))

@@ -34,6 +34,7 @@ STATE_FILES = frozenset(
         "allow-list",
         "backup.json",
         "banned-founders",
+        "changed-rules",
         "content",
         "daemon.lock",
         "exchanges",
